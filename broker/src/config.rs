@@ -33,8 +33,12 @@ use log_store::{
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing_subscriber::EnvFilter;
 
+use crate::tls::{ClientCertificates, TlsSettings};
+
 pub(crate) use file::client_text;
-pub(crate) use settings::{BROKERS, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, TIMEOUT};
+pub(crate) use settings::{
+    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, SECURITY, TIMEOUT,
+};
 pub use settings::{Kind, SETTINGS, Setting};
 
 /// Where a value came from.
@@ -196,6 +200,8 @@ pub struct Listener {
     pub advertised_host: String,
     /// Port advertised to clients; 0 stands for the port that was bound.
     pub advertised_port: u16,
+    /// Whether its clients speak TLS.
+    pub is_tls: bool,
 }
 
 /// The settings, checked and typed. The fields are those that the broker itself reads; all values by name are in
@@ -214,6 +220,8 @@ pub struct Config {
     pub wal_file_bytes: u64,
     /// `listeners` joined with `advertised.listeners`.
     pub listeners: Vec<Listener>,
+    /// `ssl.*`, if a listener needs it.
+    pub tls: Option<TlsSettings>,
     /// `peer.listen` with `peer.advertise` and `peer.seeds`.
     pub peers: Option<Peers>,
     /// `admin.listen`.
@@ -440,6 +448,32 @@ impl Config {
             errors.push(error);
             Vec::new()
         });
+        let tls = listeners.iter().find(|listener| listener.is_tls).map(|listener| {
+            let files = |name: &'static str| {
+                let named = values[name].0.split(',').map(str::trim).filter(|path| !path.is_empty());
+                named.map(PathBuf::from).collect::<Vec<_>>()
+            };
+            let settings = TlsSettings {
+                keystore: files("ssl.keystore.location"),
+                truststore: files("ssl.truststore.location"),
+                clients: match text("ssl.client.auth").as_str() {
+                    "required" => ClientCertificates::Required,
+                    "requested" => ClientCertificates::Requested,
+                    _ => ClientCertificates::None,
+                },
+            };
+            let mut lacks = |name: &str, what: &str| {
+                let listener = &listener.name;
+                errors.push(ConfigError::Contradiction(format!("{listener} speaks SSL, and {name} {what}")));
+            };
+            if settings.keystore.is_empty() {
+                lacks("ssl.keystore.location", "names no certificate for it");
+            }
+            if settings.clients != ClientCertificates::None && settings.truststore.is_empty() {
+                lacks("ssl.truststore.location", "does not say who may issue certificates of clients");
+            }
+            settings
+        });
         let log_defaults = LogConfig::from_broker_settings(|name| Some(values.get(name)?.0.clone()))
             .unwrap_or_else(|error| {
                 errors.push(ConfigError::Contradiction(error.to_string()));
@@ -452,6 +486,7 @@ impl Config {
             wal_dir: optional("wal.dir").map(PathBuf::from),
             wal_file_bytes: number("wal.file.bytes").unsigned_abs(),
             listeners,
+            tls,
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),
@@ -854,18 +889,18 @@ fn listeners(values: &Values) -> Result<Vec<Listener>, ConfigError> {
     if bound.is_empty() {
         return Err(ConfigError::Contradiction("listeners is empty: no client could connect".to_owned()));
     }
-    let plaintext = plaintext_listeners(values)?;
+    let protocols = protocols(values)?;
     for (at, (name, host, port)) in bound.iter().enumerate() {
-        if !plaintext.contains(name) {
-            return Err(invalid(
-                values,
-                "listeners",
-                name,
-                format!(
-                    "only PLAINTEXT is spoken here, and listener.security.protocol.map does not say that {name} is; \
-                     {name}:PLAINTEXT there serves it unencrypted"
-                ),
-            ));
+        let reason = match protocols.get(name).map(String::as_str) {
+            Some("PLAINTEXT" | "SSL") => None,
+            Some(other) => Some(format!("only PLAINTEXT and SSL are spoken here, not {other}")),
+            None => Some(format!(
+                "listener.security.protocol.map does not say what {name} speaks; {name}:PLAINTEXT there serves it unencrypted, {name}:SSL \
+                 in TLS"
+            )),
+        };
+        if let Some(reason) = reason {
+            return Err(invalid(values, "listeners", name, reason));
         }
         if *port != 0 && bound[..at].iter().any(|(_, other, taken)| (other, taken) == (host, port)) {
             return Err(invalid(values, "listeners", name, format!("{host}:{port} is another listener's")));
@@ -883,7 +918,8 @@ fn listeners(values: &Values) -> Result<Vec<Listener>, ConfigError> {
             "" | "0.0.0.0" | "::" => host_name().unwrap_or_else(|| "127.0.0.1".to_owned()),
             _ => advertised_host,
         };
-        joined.push(Listener { name, host, port, advertised_host, advertised_port });
+        let is_tls = protocols.get(&name).is_some_and(|protocol| protocol == "SSL");
+        joined.push(Listener { name, host, port, advertised_host, advertised_port, is_tls });
     }
     if let Some((name, ..)) = advertised.first() {
         return Err(ConfigError::Contradiction(format!(
@@ -893,19 +929,20 @@ fn listeners(values: &Values) -> Result<Vec<Listener>, ConfigError> {
     Ok(joined)
 }
 
-/// Names of listeners that speak PLAINTEXT: the one of that name, and those that `listener.security.protocol.map` maps to it.
-fn plaintext_listeners(values: &Values) -> Result<Vec<String>, ConfigError> {
+/// The protocol of each listener name.
+fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
     const MAP: &str = "listener.security.protocol.map";
-    let mut names = vec!["PLAINTEXT".to_owned()];
+    const ALL: [&str; 4] = ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"];
+    let mut protocols: BTreeMap<String, String> = ALL.map(|name| (name.to_owned(), name.to_owned())).into();
     for item in values[MAP].0.split(',').map(str::trim).filter(|item| !item.is_empty()) {
         match item.split_once(':') {
-            Some((name, "PLAINTEXT")) if !name.is_empty() => names.push(name.to_ascii_uppercase()),
-            // Kafka's own `server.properties` maps all of these. A listener that uses one is refused.
-            Some((name, "SSL" | "SASL_PLAINTEXT" | "SASL_SSL")) if !name.is_empty() => {}
-            _ => return Err(invalid(values, MAP, item, "it takes NAME:PLAINTEXT".to_owned())),
+            Some((name, protocol)) if !name.is_empty() && ALL.contains(&protocol) => {
+                protocols.insert(name.to_ascii_uppercase(), protocol.to_owned());
+            }
+            _ => return Err(invalid(values, MAP, item, "it takes NAME:PLAINTEXT or NAME:SSL".to_owned())),
         }
     }
-    Ok(names)
+    Ok(protocols)
 }
 
 /// The error for a value, or a part of one, that turned out to be wrong.

@@ -35,7 +35,7 @@ use replication::{AppendResult, CompletionQueue};
 use tokio::{
     io::AsyncReadExt,
     net::TcpStream,
-    time::{Instant, Sleep},
+    time::{Instant, Sleep, timeout},
 };
 
 use crate::{
@@ -43,6 +43,8 @@ use crate::{
     broker::{Broker, Context as RequestContext},
     budget::Share,
     output::Output,
+    socket::Socket,
+    tls::{self, Tls},
 };
 
 /// Most requests in flight on one connection.
@@ -67,6 +69,10 @@ const LARGE_FRAME: usize = 1 << 20;
 const MAX_NOT_DURABLE: u64 = 64 << 20;
 /// How soon a connection that stopped reading for that reason looks again, if no produce of its own will wake it.
 const BRAKE_INTERVAL: Duration = Duration::from_millis(2);
+/// How long a client may take until its connection in TLS is there.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+/// How long a client in TLS may take to hear that its connection ends.
+const END: Duration = Duration::from_secs(1);
 /// How long a connection may take after the stop signal to finish its running requests.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -130,6 +136,9 @@ pub enum Close {
     /// A frame came too slowly.
     #[error("a frame was begun and not continued")]
     Slow,
+    /// No connection in TLS came about.
+    #[error("no connection in TLS: {0}")]
+    Handshake(String),
     /// The server stops.
     #[error("the server stops")]
     Stopping,
@@ -149,27 +158,61 @@ impl Close {
             Self::Unanswered(_) => ("unanswered", true),
             Self::Idle => ("idle", false),
             Self::Slow => ("slow", true),
+            Self::Handshake(_) => ("handshake", true),
             Self::Stopping => ("stopping", false),
         }
     }
 }
 
 /// Serves one client until it leaves, is closed for what it sent, or the server stops.
-pub async fn serve(broker: Arc<Broker>, mut stream: TcpStream, peer: SocketAddr, listener: usize) {
-    let close = {
-        let mut connection = Connection::new(Arc::clone(&broker), peer, listener);
-        let stopping = broker.stopping.register();
-        std::future::poll_fn(|context| {
-            stopping.register(context.waker());
-            connection.poll(&mut stream, context)
-        })
-        .await
+pub(crate) async fn serve(
+    broker: Arc<Broker>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    listener: usize,
+    tls: Option<Arc<Tls>>,
+) {
+    let close = match greet(stream, tls, &broker).await {
+        Ok(mut socket) => {
+            let close = serve_requests(&broker, &mut socket, peer, listener).await;
+            _ = timeout(END, socket.end()).await;
+            close
+        }
+        Err(close) => close,
     };
     let (kind, worth_a_line) = close.kind();
     broker.metrics.connections_closed.with_label_values(&[kind]).inc();
     if worth_a_line && let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(%peer, listener = %broker.endpoints[listener].listener, suppressed, "connection closed: {close}");
     }
+}
+
+/// The socket of a client, in TLS where its listener says so.
+async fn greet(stream: TcpStream, tls: Option<Arc<Tls>>, broker: &Broker) -> Result<Socket, Close> {
+    let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
+    tokio::select! {
+        greeted = timeout(HANDSHAKE, tls.accept(stream)) => match greeted {
+            Ok(Ok(stream)) => Ok(Socket::Tls(Box::new(stream))),
+            Ok(Err(error)) => Err(Close::Handshake(tls::reason(&error))),
+            Err(_) => Err(Close::Handshake(format!("it took longer than {} s", HANDSHAKE.as_secs()))),
+        },
+        () = broker.stopping.wait() => Err(Close::Stopping),
+    }
+}
+
+async fn serve_requests(
+    broker: &Arc<Broker>,
+    socket: &mut Socket,
+    peer: SocketAddr,
+    listener: usize,
+) -> Close {
+    let mut connection = Connection::new(Arc::clone(broker), peer, listener);
+    let stopping = broker.stopping.register();
+    std::future::poll_fn(|context| {
+        stopping.register(context.waker());
+        connection.poll(socket, context)
+    })
+    .await
 }
 
 /// Limits the log lines about clients' mistakes to a few a second, whatever the clients do.
@@ -300,7 +343,7 @@ impl Connection {
     }
 
     /// Takes one turn; pending until there is reason for another.
-    fn poll(&mut self, stream: &mut TcpStream, context: &mut Context<'_>) -> Poll<Close> {
+    fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Close> {
         match self.turn(stream, context) {
             Ok(true) => {
                 // Let other connections run first: one that always has something to read must not starve them.
@@ -313,7 +356,7 @@ impl Connection {
     }
 
     /// Does what can be done now. True: there may be more to do at once.
-    fn turn(&mut self, stream: &mut TcpStream, context: &mut Context<'_>) -> Result<bool, Close> {
+    fn turn(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         let mut more = false;
         let could_read = self.may_read();
         if could_read {
@@ -390,7 +433,7 @@ impl Connection {
     }
 
     /// Reads what has arrived, up to a full buffer. True: the buffer was filled, and there may be more.
-    fn read(&mut self, stream: &mut TcpStream, context: &mut Context<'_>) -> Result<bool, Close> {
+    fn read(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         loop {
             self.make_room();
             let room = self.incoming.capacity() - self.incoming.len();
@@ -609,7 +652,7 @@ impl Connection {
         Ok(())
     }
 
-    fn write(&mut self, stream: &mut TcpStream, context: &mut Context<'_>) -> Result<(), Close> {
+    fn write(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<(), Close> {
         if self.output.is_empty() {
             return Ok(());
         }

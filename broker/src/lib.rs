@@ -45,8 +45,10 @@ pub mod output;
 pub mod partitions;
 pub mod protocol;
 pub mod server;
+pub mod socket;
 pub mod stopping;
 mod text_input;
+pub mod tls;
 mod topics;
 pub mod transactions;
 

@@ -3,10 +3,13 @@
 //! Pieces in memory leave with one vectored write for all answers that are ready; ranges of files leave by `sendfile`
 //! from a thread that may wait for the disk, on a duplicate of the socket's descriptor.
 
+mod sealed;
+
 use std::{
     collections::VecDeque,
     future::Future,
     io::{self, IoSlice},
+    ops::Range,
     os::fd::OwnedFd,
     pin::Pin,
     sync::{Arc, Weak},
@@ -14,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use log_store::{
     LogSlice,
     disk::{Advice, DiskFile},
@@ -28,7 +31,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{budget::Share, protocol::Piece};
+use crate::{budget::Share, protocol::Piece, socket::Socket};
 
 /// Bytes of memory that one connection hands to the kernel before other connections have their turn: copying them is this thread's work.
 const TURN_BYTES: usize = 512 << 10;
@@ -73,6 +76,11 @@ pub struct Output {
     added: u64,
     removed: u64,
     sending: Option<JoinHandle<io::Result<usize>>>,
+    /// For a client in TLS: the first bytes of the queue, a range of a file that is being read for it, and whether sealed bytes wait for
+    /// the socket.
+    collected: Bytes,
+    reading: Option<JoinHandle<io::Result<Bytes>>>,
+    unflushed: bool,
 }
 
 impl Output {
@@ -83,7 +91,7 @@ impl Output {
 
     /// Whether everything was handed to the kernel.
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
+        self.pieces.is_empty() && !self.unflushed
     }
 
     /// Queues an answer. Once it is written, `share` is returned to the budget and `send` observes the time since `ready`.
@@ -103,11 +111,15 @@ impl Output {
     /// node's number of commits: while it grows, files are read in a way that lets commits use the disk first.
     pub fn poll_write(
         &mut self,
-        stream: &mut TcpStream,
+        socket: &mut Socket,
         context: &mut Context<'_>,
         rounds: u64,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
+        let stream = match socket {
+            Socket::Plain(stream) => stream,
+            Socket::Tls(stream) => return self.poll_seal(stream, context, rounds, written),
+        };
         let mut turn = TURN_BYTES;
         loop {
             let sent = match self.pieces.front() {
@@ -299,6 +311,15 @@ fn takes_more(socket: &OwnedFd, patience: Timespec) -> io::Result<bool> {
     }
 }
 
+/// Tells the system how much of a file to read ahead. If it refuses this advice, only speed suffers.
+fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: Ahead) {
+    let position = range.start;
+    _ = file.advise(range, if ahead == Ahead::System { Advice::Normal } else { Advice::Random });
+    if ahead == Ahead::Stopped {
+        _ = file.advise(position..position + READ_AHEAD_BYTES, Advice::DontNeed);
+    }
+}
+
 /// Sends a range of a file until all of it is sent or the socket is full; in small pieces unless the system may read ahead.
 fn send_file(
     socket: &OwnedFd,
@@ -311,11 +332,7 @@ fn send_file(
     let mut offset = position;
     let end = position + len as u64;
     let whole = ahead == Ahead::System;
-    // If the system refuses this advice, only speed suffers.
-    _ = file.advise(position..end, if whole { Advice::Normal } else { Advice::Random });
-    if ahead == Ahead::Stopped {
-        _ = file.advise(position..position + READ_AHEAD_BYTES, Advice::DontNeed);
-    }
+    prepare(file, position..end, ahead);
     let mut asked = if whole { end } else { position };
     while offset < end {
         if offset == asked {

@@ -41,6 +41,7 @@ use crate::{
     limits::{Limits, Seldom},
     metrics::{self, Metrics},
     stopping::Stopping,
+    tls::Tls,
     topics, transactions,
 };
 
@@ -177,6 +178,7 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
     let limits = Limits::raise();
+    let tls = config.tls.clone().map(Tls::load).transpose().map_err(anyhow::Error::msg)?.map(Arc::new);
     let sockets = bind_listeners(&config)?;
     let cluster = config.peers.as_ref();
     let topics_grow = config.default_replication_factor.is_none();
@@ -213,7 +215,12 @@ async fn serve(
     let by_address = ByAddress::default();
     for (index, (socket, _)) in sockets.into_iter().enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
-        accepting.push(tokio::spawn(accept(Arc::clone(&broker), listener, index, Arc::clone(&by_address))));
+        let tls = tls.clone().filter(|_| broker.config.listeners[index].is_tls);
+        let by_address = Arc::clone(&by_address);
+        accepting.push(tokio::spawn(accept(Arc::clone(&broker), listener, index, tls, by_address)));
+    }
+    if let Some(tls) = &tls {
+        admin_thread.runtime.spawn(Tls::watch(Arc::downgrade(tls)));
     }
     admin_thread.runtime.spawn(async move {
         loop {
@@ -373,7 +380,13 @@ fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Re
 type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
 /// Accepts the clients of one listener, within the limits that [`Place::take`] checks.
-async fn accept(broker: Arc<Broker>, listener: TcpListener, index: usize, by_address: ByAddress) {
+async fn accept(
+    broker: Arc<Broker>,
+    listener: TcpListener,
+    index: usize,
+    tls: Option<Arc<Tls>>,
+    by_address: ByAddress,
+) {
     let begun = broker.clock.instant();
     let (failures, refusals) = (Seldom::default(), Seldom::default());
     loop {
@@ -402,10 +415,10 @@ async fn accept(broker: Arc<Broker>, listener: TcpListener, index: usize, by_add
         };
         // A small answer must not wait for the acknowledgement of the one before.
         let _ = stream.set_nodelay(true);
-        let broker = Arc::clone(&broker);
+        let (broker, tls) = (Arc::clone(&broker), tls.clone());
         tokio::spawn(async move {
             let _place = place;
-            connection::serve(broker, stream, peer, index).await;
+            connection::serve(broker, stream, peer, index, tls).await;
         });
     }
 }

@@ -55,6 +55,34 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     Ok(Bytes::from_owner(MappedRange(map)))
 }
 
+/// Appends bytes that may be mapped to others. Where a byte is no longer in its file this fails; to read it would end the process.
+///
+/// # Errors
+/// A byte cannot be read.
+pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
+    to.reserve(from.len());
+    let room = libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
+    let bytes = libc::iovec { iov_base: from.as_ptr().cast_mut().cast(), iov_len: from.len() };
+    // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into reserved room that nobody else refers to.
+    let copied = unsafe { libc::process_vm_readv(libc::getpid(), &room, 1, &bytes, 1, 0) };
+    match usize::try_from(copied) {
+        Ok(copied) if copied == from.len() => {
+            // SAFETY: the kernel has written this many bytes behind the old length.
+            unsafe { to.set_len(to.len() + copied) };
+            Ok(())
+        }
+        Ok(_) => Err(rustix::io::Errno::FAULT.into()),
+        Err(_) => match io::Error::last_os_error() {
+            // some sandboxes refuse this call
+            error if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
+                to.extend_from_slice(from);
+                Ok(())
+            }
+            error => Err(error),
+        },
+    }
+}
+
 /// The usual size of a huge page.
 pub(crate) const HUGE_PAGE: usize = 2 << 20;
 
@@ -165,6 +193,19 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn a_byte_that_is_no_longer_in_its_file_is_an_error_to_copy() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&[7; 10_000]).unwrap();
+        let bytes = map(&file, 0..10_000).unwrap();
+        let mut copy = vec![1];
+        copy_mapped(&bytes, &mut copy).unwrap();
+        assert_eq!((copy.len(), copy[0], copy[10_000]), (10_001, 1, 7));
+        file.set_len(10).unwrap();
+        let error = copy_mapped(&bytes[5_000..], &mut copy).unwrap_err();
+        assert_eq!((error.raw_os_error(), copy.len()), (Some(libc::EFAULT), 10_001));
+    }
 
     #[test]
     fn a_map_shows_what_is_written_later_and_outlives_the_name() {

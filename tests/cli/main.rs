@@ -17,6 +17,7 @@ mod offsets;
 mod outputs;
 mod produce;
 mod readme;
+mod tls;
 mod topics;
 
 use std::{

@@ -18,5 +18,6 @@ mod python;
 mod streams;
 mod target;
 mod through_faults;
+mod tls;
 mod transactions;
 mod working;

@@ -142,7 +142,7 @@ pub(super) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, 
                 _ => return Err(Failure::usage(broker, format!("'{broker}' is not HOST:PORT")).into()),
             };
             let timeout = Duration::from_millis(context.settings.timeout_ms);
-            Connection::open(&address, &context.settings.client_id, timeout)
+            Connection::open(&address, &context.settings, timeout)
                 .await
                 .map_err(ConnectionError::into_failure)?
                 .offered()

@@ -111,8 +111,7 @@ impl Client {
         if let Some(open) = lock(&self.connections).get(address).filter(|connection| connection.is_open()) {
             return Ok(Arc::clone(open));
         }
-        let mut connection =
-            Connection::open(address, &self.settings.client_id, limit.min(self.timeout())).await?;
+        let mut connection = Connection::open(address, &self.settings, limit.min(self.timeout())).await?;
         connection.set_timeout(self.timeout());
         let connection = Arc::new(connection);
         lock(&self.connections).insert(address.to_owned(), Arc::clone(&connection));
@@ -124,7 +123,7 @@ impl Client {
     /// # Errors
     /// It does not answer.
     pub(super) async fn open_another(&self, address: &str) -> Result<Arc<Connection>, Failure> {
-        let connection = Connection::open(address, &self.settings.client_id, self.timeout()).await;
+        let connection = Connection::open(address, &self.settings, self.timeout()).await;
         connection.map(Arc::new).map_err(|error| self.unreachable(address, error))
     }
 

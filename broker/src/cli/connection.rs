@@ -16,19 +16,22 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
     sync::{mpsc, oneshot},
     task::JoinHandle,
 };
 
-use super::failure::{Exit, Failure};
-use crate::protocol::{
-    ErrorCode, Request, Str, decode_response, encode_request,
-    messages::api_versions::{ApiVersion, ApiVersionsRequest},
+use super::{
+    failure::{Exit, Failure},
+    settings::Settings,
+};
+use crate::{
+    protocol::{
+        ErrorCode, Request, Str, decode_response, encode_request,
+        messages::api_versions::{ApiVersion, ApiVersionsRequest},
+    },
+    tls,
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
@@ -225,7 +228,7 @@ impl Connection {
     /// Nothing listens there, or it is not a broker.
     pub(super) async fn open(
         address: &str,
-        client_id: &str,
+        settings: &Settings,
         timeout: Duration,
     ) -> Result<Self, ConnectionError> {
         let unreachable =
@@ -237,15 +240,27 @@ impl Connection {
         };
         // without it small requests wait for the acknowledgement of the one before
         stream.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
-        let (read, write) = stream.into_split();
         let (outgoing, queue) = mpsc::unbounded_channel();
         let waiting = Waiting::default();
         let closed = Arc::new(AtomicBool::new(false));
-        let reader = tokio::spawn(read_answers(read, Arc::clone(&waiting), Arc::clone(&closed)));
-        let writer = tokio::spawn(write_requests(write, queue, Arc::clone(&waiting), Arc::clone(&closed)));
+        let ends = (Arc::clone(&waiting), Arc::clone(&closed));
+        let tasks = match &settings.tls {
+            None => {
+                let (read, write) = stream.into_split();
+                serve(read, write, queue, ends)
+            }
+            Some(tls) => {
+                let stream = match tokio::time::timeout(timeout, tls::connect(stream, address, tls)).await {
+                    Ok(stream) => stream.map_err(unreachable)?,
+                    Err(_) => return Err(unreachable("it does not answer in TLS".to_owned())),
+                };
+                let (read, write) = tokio::io::split(stream);
+                serve(read, write, queue, ends)
+            }
+        };
         let mut connection = Self {
             address: address.to_owned(),
-            client_id: Str::from(client_id),
+            client_id: Str::from(&*settings.client_id),
             timeout,
             versions: HashMap::new(),
             offered: Vec::new(),
@@ -253,7 +268,7 @@ impl Connection {
             outgoing,
             waiting,
             closed,
-            tasks: [reader, writer],
+            tasks,
         };
         connection.ask_versions().await?;
         Ok(connection)
@@ -382,8 +397,19 @@ fn close(waiting: &Waiting, closed: &AtomicBool) {
     lock(waiting).clear();
 }
 
+/// Starts the two tasks of a connection.
+fn serve(
+    read: impl AsyncRead + Unpin + Send + 'static,
+    write: impl AsyncWrite + Unpin + Send + 'static,
+    queue: mpsc::UnboundedReceiver<Outgoing>,
+    (waiting, closed): (Waiting, Arc<AtomicBool>),
+) -> [JoinHandle<()>; 2] {
+    let reader = read_answers(read, Arc::clone(&waiting), Arc::clone(&closed));
+    [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed))]
+}
+
 async fn write_requests(
-    mut stream: OwnedWriteHalf,
+    mut stream: impl AsyncWrite + Unpin,
     mut queue: mpsc::UnboundedReceiver<Outgoing>,
     waiting: Waiting,
     closed: Arc<AtomicBool>,
@@ -398,7 +424,7 @@ async fn write_requests(
                 stream.write_all(&joined).await
             }
         };
-        if written.is_err() {
+        if written.is_err() || stream.flush().await.is_err() {
             break;
         }
         for told in requests.drain(..).filter_map(|request| request.written) {
@@ -409,13 +435,13 @@ async fn write_requests(
     close(&waiting, &closed);
 }
 
-async fn read_answers(mut stream: OwnedReadHalf, waiting: Waiting, closed: Arc<AtomicBool>) {
+async fn read_answers(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
     // to the waiting callers an error and an orderly end mean the same
     let _ = read_frames(&mut stream, &waiting).await;
     close(&waiting, &closed);
 }
 
-async fn read_frames(stream: &mut OwnedReadHalf, waiting: &Waiting) -> io::Result<()> {
+async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -> io::Result<()> {
     let mut buffer = BytesMut::with_capacity(64 << 10);
     loop {
         while let Some(frame) = take_frame(&mut buffer)? {

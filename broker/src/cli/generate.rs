@@ -1,4 +1,4 @@
-//! `alluvium generate`: completions and man pages, made from the command line as it is.
+//! `alluvium generate`: completions and man pages, made from the command line as it is, and certificates to try TLS with.
 
 use std::{
     io::{self, Write},
@@ -11,7 +11,9 @@ use clap_mangen::Man;
 use serde_json::json;
 
 use super::{
-    Context, command_line,
+    Context,
+    certificates::{self, CertsArgs},
+    command_line,
     failure::{CommandError, Exit, Failure},
     output::{Column, OutputMode, Report},
 };
@@ -22,6 +24,8 @@ pub(super) enum GenerateCommand {
     Completions(CompletionsArgs),
     /// Print the manual page, or write one for each command into a folder
     Man(ManArgs),
+    /// Write certificates to try TLS with: of an issuer, a broker and a client
+    Certs(CertsArgs),
 }
 
 impl GenerateCommand {
@@ -30,6 +34,7 @@ impl GenerateCommand {
         match self {
             Self::Completions(_) => "generate completions",
             Self::Man(_) => "generate man",
+            Self::Certs(_) => "generate certs",
         }
     }
 }
@@ -63,6 +68,7 @@ pub(super) fn run(context: &Context, command: GenerateCommand) -> Result<Exit, C
             print_text(context, "generate man", "page", &String::from_utf8_lossy(&page))
         }
         GenerateCommand::Man(ManArgs { folder: Some(folder) }) => man_pages(context, &folder),
+        GenerateCommand::Certs(arguments) => certificates::generate(context, &arguments),
     }
 }
 

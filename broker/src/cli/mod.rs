@@ -13,6 +13,7 @@ mod api;
 mod ask;
 mod bench;
 mod bundle;
+mod certificates;
 mod client;
 mod cluster;
 mod complete;

@@ -15,8 +15,12 @@ use super::{
     output::{ColorChoice, OutputMode},
     time::parse_duration,
 };
-use crate::config::{
-    BROKERS, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, TIMEOUT, client_text,
+use crate::{
+    config::{
+        BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, SECURITY,
+        TIMEOUT, client_text,
+    },
+    tls::ClientTls,
 };
 
 /// Global flags, as given.
@@ -38,7 +42,8 @@ pub(crate) struct GlobalArgs {
     /// When to use colour [default: auto]
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub(crate) color: Option<ColorChoice>,
-    /// A client setting: brokers, output, color, timeout, client-id (or Kafka's name for it)
+    /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate (or Kafka's
+    /// name for it)
     #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]
     pub(crate) setting: Vec<String>,
 }
@@ -56,6 +61,8 @@ pub(crate) struct Settings {
     pub(crate) timeout_ms: u64,
     /// The client id that brokers see.
     pub(crate) client_id: String,
+    /// What TLS needs; none: plain text.
+    pub(crate) tls: Option<ClientTls>,
 }
 
 impl Default for Settings {
@@ -66,6 +73,7 @@ impl Default for Settings {
             color: ColorChoice::Auto,
             timeout_ms: 4_000,
             client_id: "alluvium-cli".to_owned(),
+            tls: None,
         }
     }
 }
@@ -133,8 +141,27 @@ impl Settings {
         if let Some((_, value)) = find(&CLIENT_ID, flags.client_id.clone()) {
             settings.client_id = value;
         }
+        let files = |key| find(key, None).map_or(Vec::new(), |(_, value)| paths(&value));
+        let own = ClientTls { trusted: files(&CA), own: files(&CERTIFICATE) };
+        settings.tls = match find(&SECURITY, None) {
+            Some((origin, value)) => match value.to_ascii_uppercase().as_str() {
+                "SSL" => Some(own),
+                "PLAINTEXT" => None,
+                _ => {
+                    let why = format!("{origin}: '{value}' is neither PLAINTEXT nor SSL");
+                    return Err(Failure::usage(&origin, why));
+                }
+            },
+            // who names certificates wants them used
+            None => (own != ClientTls::default()).then_some(own),
+        };
         Ok(settings)
     }
+}
+
+/// Files separated by commas.
+fn paths(text: &str) -> Vec<PathBuf> {
+    text.split(',').map(str::trim).filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
 
 fn value_name<T: clap::ValueEnum>(value: T) -> String {

@@ -171,8 +171,29 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "listener.security.protocol.map",
         Kind::List,
-        "PLAINTEXT:PLAINTEXT",
-        "Security protocol of each listener name but PLAINTEXT, NAME:PROTOCOL; PLAINTEXT is the one there is.",
+        "PLAINTEXT:PLAINTEXT,SSL:SSL",
+        "Security protocol of each listener whose name does not say it, NAME:PROTOCOL; PLAINTEXT or SSL.",
+    ),
+    setting(
+        "ssl.keystore.location",
+        Kind::List,
+        "",
+        "PEM files with this broker's private key and its certificates, its own first, for listeners that speak SSL. They are read again when \
+         they change.",
+    ),
+    setting("ssl.keystore.type", Kind::OneOf(&["PEM"]), "PEM", "What ssl.keystore.location is."),
+    setting(
+        "ssl.truststore.location",
+        Kind::List,
+        "",
+        "PEM files with the certificates of those who may issue certificates of clients. They are read again when they change.",
+    ),
+    setting("ssl.truststore.type", Kind::OneOf(&["PEM"]), "PEM", "What ssl.truststore.location is."),
+    setting(
+        "ssl.client.auth",
+        Kind::OneOf(&["none", "requested", "required"]),
+        "none",
+        "Whether clients of listeners that speak SSL show a certificate: never, if they have one, or else they are not served.",
     ),
     setting(
         "peer.listen",
@@ -474,5 +495,33 @@ pub(crate) const CLIENT_ID: ClientSetting = ClientSetting {
     variable: "ALLUVIUM_CLIENT_ID",
     variable_alias: None,
 };
+/// `security`.
+pub(crate) const SECURITY: ClientSetting = ClientSetting {
+    name: "security",
+    alias: "security.protocol",
+    default: "PLAINTEXT",
+    meaning: "How to speak to brokers: PLAINTEXT or SSL.",
+    variable: "ALLUVIUM_SECURITY",
+    variable_alias: None,
+};
+/// `ca`.
+pub(crate) const CA: ClientSetting = ClientSetting {
+    name: "ca",
+    alias: "ssl.truststore.location",
+    default: "",
+    meaning: "PEM files with the certificates of those who may issue a broker's certificate; empty: those that this machine trusts.",
+    variable: "ALLUVIUM_CA",
+    variable_alias: None,
+};
+/// `certificate`.
+pub(crate) const CERTIFICATE: ClientSetting = ClientSetting {
+    name: "certificate",
+    alias: "ssl.keystore.location",
+    default: "",
+    meaning: "PEM files with a private key and its certificate, for brokers that want to see one.",
+    variable: "ALLUVIUM_CERTIFICATE",
+    variable_alias: None,
+};
 /// All of them.
-pub(crate) const CLIENT_SETTINGS: [&ClientSetting; 5] = [&BROKERS, &OUTPUT, &COLOR, &TIMEOUT, &CLIENT_ID];
+pub(crate) const CLIENT_SETTINGS: [&ClientSetting; 8] =
+    [&BROKERS, &OUTPUT, &COLOR, &TIMEOUT, &CLIENT_ID, &SECURITY, &CA, &CERTIFICATE];

@@ -1,0 +1,44 @@
+//! A client's socket, in plain text or in TLS.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWriteExt, ReadBuf},
+    net::TcpStream,
+};
+use tokio_rustls::server::TlsStream;
+
+/// A client's socket.
+pub enum Socket {
+    /// Bytes go as they are.
+    Plain(TcpStream),
+    /// Bytes are sealed.
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Socket {
+    /// Tells a client in TLS that nothing follows, so that it can tell the end from a cut.
+    pub async fn end(self) {
+        if let Self::Tls(mut stream) = self {
+            // the client may be gone already
+            _ = stream.shutdown().await;
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+        }
+    }
+}
