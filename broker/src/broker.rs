@@ -3,7 +3,7 @@
 //! The handlers in `api` import this file. It imports from there only the state that handlers keep between requests: fetch sessions and
 //! encoded metadata.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use replication::{Node, metadata::BrokerInfo};
 
@@ -17,6 +17,7 @@ use crate::{
     metrics::Metrics,
     partitions::Partitions,
     protocol::Str,
+    security::{Principal, quotas::Quotas},
     stopping::Stopping,
     transactions::Transactions,
 };
@@ -50,6 +51,8 @@ pub struct Broker {
     pub transactions: Transactions,
     /// The runtime of handlers and coordinators.
     pub runtime: tokio::runtime::Handle,
+    /// How much of their quotas clients have used.
+    pub(crate) quotas: Quotas,
     /// Incremental fetch sessions.
     pub fetch_sessions: Sessions,
     /// Answers about all topics, encoded.
@@ -79,6 +82,7 @@ impl Broker {
             transactions: Transactions::new(&config),
             runtime: tokio::runtime::Handle::current(),
             fetch_sessions: Sessions::new(config.fetch_session_slots),
+            quotas: Quotas::new(config.security.quota_burst),
             ready_metadata: ReadyMetadata::default(),
             config,
             clock,
@@ -115,6 +119,10 @@ pub struct Endpoint {
 /// What a handler knows of the request besides its body.
 #[derive(Clone, Debug)]
 pub struct Context {
+    /// Who the client is.
+    pub principal: Principal,
+    /// Name of the API.
+    pub api: &'static str,
     /// Version of the API that the client used.
     pub version: i16,
     /// The client's own name; empty if it gave none.
@@ -129,12 +137,28 @@ pub struct Context {
     pub frame_bytes: usize,
     /// Whether another broker passed the request on.
     pub is_passed_on: bool,
+    /// How long the broker has worked for the connection since the last request; measured only under a quota `request_percentage`.
+    pub worked: Option<Duration>,
+    /// How long the client has to wait after this request because of that quota.
+    pub delay: Duration,
 }
 
 impl Context {
     /// The context of a connection that has sent nothing yet.
     pub fn new(peer: SocketAddr, listener: usize) -> Self {
         let (client_id, software) = (Str::default(), Str::default());
-        Self { version: 0, client_id, software, listener, peer, frame_bytes: 0, is_passed_on: false }
+        Self {
+            principal: Principal::anonymous(),
+            api: "",
+            version: 0,
+            client_id,
+            software,
+            listener,
+            peer,
+            frame_bytes: 0,
+            is_passed_on: false,
+            worked: None,
+            delay: Duration::ZERO,
+        }
     }
 }

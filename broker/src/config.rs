@@ -13,6 +13,8 @@
 //! Everything that is wrong is reported at once: a person who corrects a file wants one list, not one message a start.
 
 mod file;
+mod listeners;
+mod security;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,6 @@ use std::{
     collections::BTreeMap,
     ffi::OsString,
     fmt::{self, Write as _},
-    net::{SocketAddr, ToSocketAddrs},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -33,11 +34,17 @@ use log_store::{
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing_subscriber::EnvFilter;
 
-use crate::tls::{ClientCertificates, TlsSettings};
+use self::{
+    listeners::listeners,
+    security::{OfListeners, of_listener},
+};
 
-pub(crate) use file::client_text;
+pub(crate) use file::{client_text, decode_text, toml_error};
+pub use listeners::Listener;
+pub use security::{ListenerSecurity, Security};
 pub(crate) use settings::{
-    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, SECURITY, TIMEOUT,
+    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
+    SECURITY, TIMEOUT, TOKEN, USER,
 };
 pub use settings::{Kind, SETTINGS, Setting};
 
@@ -187,23 +194,6 @@ pub(crate) fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf>
         .collect()
 }
 
-/// A listener: its name, the address that it is bound to, and the address that it advertises to clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listener {
-    /// Its name, upper case.
-    pub name: String,
-    /// Host to bind.
-    pub host: String,
-    /// Port to bind; 0 takes a free one.
-    pub port: u16,
-    /// Host advertised to clients.
-    pub advertised_host: String,
-    /// Port advertised to clients; 0 stands for the port that was bound.
-    pub advertised_port: u16,
-    /// Whether its clients speak TLS.
-    pub is_tls: bool,
-}
-
 /// The settings, checked and typed. The fields are those that the broker itself reads; all values by name are in
 /// [`Config::values`].
 #[derive(Clone, Debug)]
@@ -220,8 +210,8 @@ pub struct Config {
     pub wal_file_bytes: u64,
     /// `listeners` joined with `advertised.listeners`.
     pub listeners: Vec<Listener>,
-    /// `ssl.*`, if a listener needs it.
-    pub tls: Option<TlsSettings>,
+    /// ACLs, quotas, and TLS of the other ports.
+    pub security: Security,
     /// `peer.listen` with `peer.advertise` and `peer.seeds`.
     pub peers: Option<Peers>,
     /// `admin.listen`.
@@ -288,6 +278,7 @@ pub struct Config {
     pub log_defaults: LogConfig,
     /// Every setting's value as text, and where it came from.
     pub values: Values,
+    of_listeners: OfListeners,
     /// Warnings for the person who wrote the settings, although they are valid.
     pub warnings: Vec<String>,
 }
@@ -319,6 +310,16 @@ pub enum PartitionLevel {
 /// The setting of this name.
 pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
+}
+
+/// Whether a setting's value must not be shown.
+pub(crate) fn is_secret(name: &str) -> bool {
+    name == "sasl.jaas.config"
+}
+
+/// A setting's value as output and errors have it.
+fn shown<'a>(name: &str, value: &'a str) -> &'a str {
+    if is_secret(name) && !value.is_empty() { "[hidden]" } else { value }
 }
 
 /// Names under which Kafka has a setting of ours as well, and what it is called here.
@@ -391,11 +392,16 @@ impl Config {
         let flags = sources.flags.iter();
         given
             .extend(flags.map(|(flag, name, value)| ((*name).to_owned(), value.clone(), Origin::Flag(flag))));
+        let mut of_listeners = OfListeners::new();
         for (name, value, origin) in given {
-            errors.extend(put(&mut values, &name, &value, origin).err());
+            let (values, name) = match of_listener(&name) {
+                Some((listener, setting)) => (of_listeners.entry(listener).or_default(), setting),
+                None => (&mut values, name.as_str()),
+            };
+            errors.extend(put(values, name, &value, origin).err());
         }
         warnings.extend(unknown_variables(sources));
-        match Self::from_values(values) {
+        match Self::from_values(values, of_listeners) {
             Ok(config) => ConfigError::join(errors)
                 .map(|()| Self { warnings: [warnings, config.warnings].concat(), ..config }),
             Err(ConfigError::Several(others)) => {
@@ -429,10 +435,23 @@ impl Config {
         for (name, value) in changes {
             put(&mut values, name, value, origin.clone())?;
         }
-        Self::from_values(values).map(|config| Self { warnings: self.warnings, ..config })
+        Self::from_values(values, self.of_listeners).map(|config| Self { warnings: self.warnings, ..config })
     }
 
-    fn from_values(values: Values) -> Result<Self, ConfigError> {
+    /// Every setting with its value and origin, those of single listeners too, without secrets.
+    pub fn shown(&self) -> impl Iterator<Item = (String, &str, &Origin)> {
+        let own = self
+            .of_listeners
+            .iter()
+            .map(|(name, values)| (format!("listener.name.{}.", name.to_ascii_lowercase()), values));
+        [(String::new(), &self.values)].into_iter().chain(own).flat_map(|(prefix, values)| {
+            values
+                .iter()
+                .map(move |(name, (value, origin))| (format!("{prefix}{name}"), shown(name, value), origin))
+        })
+    }
+
+    fn from_values(values: Values, of_listeners: OfListeners) -> Result<Self, ConfigError> {
         let text = |name: &str| values[name].0.clone();
         let optional = |name: &str| Some(values[name].0.clone()).filter(|value| !value.is_empty());
         let number = |name: &str| -> i64 {
@@ -444,41 +463,23 @@ impl Config {
         let int = |name: &str| i32::try_from(number(name)).unwrap_or(i32::MAX);
         let short = |name: &str| i16::try_from(number(name)).unwrap_or(i16::MAX);
         let mut errors = check_rest(&values);
-        let listeners = listeners(&values).unwrap_or_else(|error| {
+        let listeners = listeners(&values, &of_listeners).unwrap_or_else(|error| {
             errors.push(error);
             Vec::new()
         });
-        let tls = listeners.iter().find(|listener| listener.is_tls).map(|listener| {
-            let files = |name: &'static str| {
-                let named = values[name].0.split(',').map(str::trim).filter(|path| !path.is_empty());
-                named.map(PathBuf::from).collect::<Vec<_>>()
-            };
-            let settings = TlsSettings {
-                keystore: files("ssl.keystore.location"),
-                truststore: files("ssl.truststore.location"),
-                clients: match text("ssl.client.auth").as_str() {
-                    "required" => ClientCertificates::Required,
-                    "requested" => ClientCertificates::Requested,
-                    _ => ClientCertificates::None,
-                },
-            };
-            let mut lacks = |name: &str, what: &str| {
-                let listener = &listener.name;
-                errors.push(ConfigError::Contradiction(format!("{listener} speaks SSL, and {name} {what}")));
-            };
-            if settings.keystore.is_empty() {
-                lacks("ssl.keystore.location", "names no certificate for it");
-            }
-            if settings.clients != ClientCertificates::None && settings.truststore.is_empty() {
-                lacks("ssl.truststore.location", "does not say who may issue certificates of clients");
-            }
-            settings
+        let security = Security::new(&values).unwrap_or_else(|error| {
+            errors.push(error);
+            Security::default()
         });
         let log_defaults = LogConfig::from_broker_settings(|name| Some(values.get(name)?.0.clone()))
             .unwrap_or_else(|error| {
                 errors.push(ConfigError::Contradiction(error.to_string()));
                 LogConfig::default()
             });
+        let unknown =
+            of_listeners.keys().filter(|name| listeners.iter().all(|listener| listener.name != **name));
+        let warnings =
+            unknown.map(|name| format!("there is no listener {name}: its settings are ignored")).collect();
         let config = Self {
             node_id: int("node.id"),
             rack: optional("broker.rack"),
@@ -486,7 +487,8 @@ impl Config {
             wal_dir: optional("wal.dir").map(PathBuf::from),
             wal_file_bytes: number("wal.file.bytes").unsigned_abs(),
             listeners,
-            tls,
+            security,
+            of_listeners,
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),
@@ -526,7 +528,7 @@ impl Config {
             log_level: text("log.level"),
             log_json: text("log.format") == "json",
             log_defaults,
-            warnings: Vec::new(),
+            warnings,
             values,
         };
         for (contradiction, reason) in [
@@ -799,7 +801,7 @@ fn parse_file(
     environment: &BTreeMap<String, String>,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
-    let mut document: toml::Table = text.parse().map_err(|error: toml::de::Error| fail(error.to_string()))?;
+    let mut document: toml::Table = text.parse().map_err(|error| fail(toml_error(text, &error)))?;
     // The table `[client]` is for the commands that talk to brokers.
     document.remove("client");
     let mut flat = Vec::new();
@@ -853,7 +855,7 @@ fn expand(text: &str, environment: &BTreeMap<String, String>) -> Result<String, 
     while let Some(start) = rest.find("${") {
         out.push_str(&rest[..start]);
         let inner = &rest[start + 2..];
-        let end = inner.find('}').ok_or_else(|| format!("'${{' without '}}' in '{text}'"))?;
+        let end = inner.find('}').ok_or_else(|| "'${' without '}'".to_owned())?;
         let (name, default) = match inner[..end].split_once(':') {
             Some((name, default)) => (name, Some(default)),
             None => (&inner[..end], None),
@@ -871,120 +873,12 @@ fn expand(text: &str, environment: &BTreeMap<String, String>) -> Result<String, 
     Ok(out)
 }
 
-fn listeners(values: &Values) -> Result<Vec<Listener>, ConfigError> {
-    let parse = |setting: &'static str| -> Result<Vec<(String, String, u16)>, ConfigError> {
-        let mut parsed: Vec<(String, String, u16)> = Vec::new();
-        for item in values[setting].0.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-            let fail = |reason: &str| invalid(values, setting, item, reason.to_owned());
-            let (name, host, port) = parse_endpoint(item).map_err(fail)?;
-            if parsed.iter().any(|(other, ..)| *other == name) {
-                return Err(fail("this listener name stands there twice"));
-            }
-            parsed.push((name, host, port));
-        }
-        Ok(parsed)
-    };
-    let bound = parse("listeners")?;
-    let mut advertised = parse("advertised.listeners")?;
-    if bound.is_empty() {
-        return Err(ConfigError::Contradiction("listeners is empty: no client could connect".to_owned()));
-    }
-    let protocols = protocols(values)?;
-    for (at, (name, host, port)) in bound.iter().enumerate() {
-        let reason = match protocols.get(name).map(String::as_str) {
-            Some("PLAINTEXT" | "SSL") => None,
-            Some(other) => Some(format!("only PLAINTEXT and SSL are spoken here, not {other}")),
-            None => Some(format!(
-                "listener.security.protocol.map does not say what {name} speaks; {name}:PLAINTEXT there serves it unencrypted, {name}:SSL \
-                 in TLS"
-            )),
-        };
-        if let Some(reason) = reason {
-            return Err(invalid(values, "listeners", name, reason));
-        }
-        if *port != 0 && bound[..at].iter().any(|(_, other, taken)| (other, taken) == (host, port)) {
-            return Err(invalid(values, "listeners", name, format!("{host}:{port} is another listener's")));
-        }
-    }
-    let mut joined = Vec::new();
-    for (name, host, port) in bound {
-        let told = advertised.iter().position(|(other, ..)| *other == name).map(|at| advertised.remove(at));
-        let (advertised_host, advertised_port) = match told {
-            Some((_, host, port)) => (host, port),
-            None => (host.clone(), 0),
-        };
-        let advertised_host = match advertised_host.as_str() {
-            // A client cannot connect to a wildcard address, so advertise the host's own name, as Kafka does.
-            "" | "0.0.0.0" | "::" => host_name().unwrap_or_else(|| "127.0.0.1".to_owned()),
-            _ => advertised_host,
-        };
-        let is_tls = protocols.get(&name).is_some_and(|protocol| protocol == "SSL");
-        joined.push(Listener { name, host, port, advertised_host, advertised_port, is_tls });
-    }
-    if let Some((name, ..)) = advertised.first() {
-        return Err(ConfigError::Contradiction(format!(
-            "advertised.listeners names {name}, which is not among the listeners"
-        )));
-    }
-    Ok(joined)
-}
-
-/// The protocol of each listener name.
-fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
-    const MAP: &str = "listener.security.protocol.map";
-    const ALL: [&str; 4] = ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"];
-    let mut protocols: BTreeMap<String, String> = ALL.map(|name| (name.to_owned(), name.to_owned())).into();
-    for item in values[MAP].0.split(',').map(str::trim).filter(|item| !item.is_empty()) {
-        match item.split_once(':') {
-            Some((name, protocol)) if !name.is_empty() && ALL.contains(&protocol) => {
-                protocols.insert(name.to_ascii_uppercase(), protocol.to_owned());
-            }
-            _ => return Err(invalid(values, MAP, item, "it takes NAME:PLAINTEXT or NAME:SSL".to_owned())),
-        }
-    }
-    Ok(protocols)
-}
-
 /// The error for a value, or a part of one, that turned out to be wrong.
 fn invalid(values: &Values, name: &'static str, value: &str, reason: String) -> ConfigError {
     ConfigError::Invalid {
         origin: values[name].1.clone(),
         name: name.to_owned(),
-        value: value.to_owned(),
+        value: shown(name, value).to_owned(),
         reason,
-    }
-}
-
-/// Splits `NAME://HOST:PORT`; without `NAME://` the name is PLAINTEXT.
-fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
-    let (name, address) = text.split_once("://").unwrap_or(("PLAINTEXT", text));
-    if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-') {
-        return Err("a listener's name has letters, digits, _ and -");
-    }
-    let (host, port) = address.rsplit_once(':').ok_or("it takes NAME://HOST:PORT")?;
-    let port = port.parse().map_err(|_| "the port is not a number from 0 to 65535")?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    Ok((name.to_ascii_uppercase(), host.to_owned(), port))
-}
-
-fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned();
-    // A name that this host itself cannot resolve would help no client.
-    (!name.is_empty() && (name.as_str(), 0).to_socket_addrs().is_ok()).then_some(name)
-}
-
-impl Listener {
-    /// Addresses to bind.
-    ///
-    /// # Errors
-    /// The host does not resolve.
-    pub fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
-        // As in Kafka, no host means every address. A socket on :: takes IPv4 as well, but a system without IPv6 has no ::.
-        let every = || match std::fs::read("/proc/net/if_inet6") {
-            Ok(addresses) if !addresses.is_empty() => "::",
-            _ => "0.0.0.0",
-        };
-        let host = if self.host.is_empty() { every() } else { &self.host };
-        Ok((host, self.port).to_socket_addrs()?.collect())
     }
 }

@@ -14,7 +14,12 @@
 //! - no more than `MAX_PIPELINED` requests and `MAX_PIPELINED_BYTES` of them are in flight;
 //! - while answers of more than `MAX_UNSENT` bytes wait for the client, nothing new starts and nothing is read;
 //! - the rest of a frame is read only after its length was taken from the node's byte budget;
+//! - no request starts before the client has passed `entrance.rs`, after its session has ended, or while a quota delays it;
 //! - no error on one connection is seen by another.
+
+mod close;
+mod entrance;
+mod sign_in;
 
 use std::{
     collections::VecDeque,
@@ -22,10 +27,7 @@ use std::{
     io,
     net::SocketAddr,
     pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -38,13 +40,20 @@ use tokio::{
     time::{Instant, Sleep, timeout},
 };
 
+pub use self::close::Close;
+pub(crate) use self::entrance::Entrance;
+use self::{
+    entrance::Admitted,
+    sign_in::{Session, SignIn},
+};
 use crate::{
     api::{self, Handled, Started, produce::PendingProduce},
     broker::{Broker, Context as RequestContext},
     budget::Share,
+    limits::LineLimit,
     output::Output,
+    security::{quotas, sasl::Sasl},
     socket::Socket,
-    tls::{self, Tls},
 };
 
 /// Most requests in flight on one connection.
@@ -69,100 +78,10 @@ const LARGE_FRAME: usize = 1 << 20;
 const MAX_NOT_DURABLE: u64 = 64 << 20;
 /// How soon a connection that stopped reading for that reason looks again, if no produce of its own will wake it.
 const BRAKE_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a client may take until its connection in TLS is there.
-const HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long a client in TLS may take to hear that its connection ends.
 const END: Duration = Duration::from_secs(1);
 /// How long a connection may take after the stop signal to finish its running requests.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-
-/// Why a connection ended.
-#[derive(Debug, thiserror::Error)]
-pub enum Close {
-    /// The client closed it.
-    #[error("closed by the client")]
-    Client,
-    /// The system reported an error on the socket.
-    #[error("socket: {0}")]
-    Socket(#[from] io::Error),
-    /// A segment was cut short while its bytes were being sent. The length of the answer was sent already, and no other bytes can take
-    /// their place.
-    #[error(
-        "a segment was cut short while it was sent: {0}. The next fetch of these records is answered with an error and \
-         names the file"
-    )]
-    CutSegment(io::Error),
-    /// A frame length that is not positive, or above the limit.
-    #[error("a frame of {length} bytes; the limit is {limit}")]
-    FrameLength {
-        /// What the client announced.
-        length: i32,
-        /// `socket.request.max.bytes`.
-        limit: usize,
-    },
-    /// The client speaks another protocol.
-    #[error(
-        "this looks like {0}, not like Kafka's protocol; this port speaks Kafka's protocol in plain text"
-    )]
-    OtherProtocol(&'static str),
-    /// No such API, or not in this version.
-    #[error("unsupported: {api} (key {key}) version {version}, client '{client_id}'")]
-    Unsupported {
-        /// Name, where the key is known.
-        api: &'static str,
-        /// API key.
-        key: i16,
-        /// API version.
-        version: i16,
-        /// The client's name for itself, as far as it could be read, with its software name if it gave one.
-        client_id: String,
-    },
-    /// The request does not follow the schema of its version.
-    #[error("malformed {api} version {version}: {reason}")]
-    Malformed {
-        /// API name.
-        api: &'static str,
-        /// API version.
-        version: i16,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// A produce with `acks=0` failed: as it gets no answer, closing the connection is the only way to report that.
-    #[error("produce with acks=0 failed: {0}")]
-    Unanswered(String),
-    /// Nothing came for `connections.max.idle.ms`.
-    #[error("idle")]
-    Idle,
-    /// A frame came too slowly.
-    #[error("a frame was begun and not continued")]
-    Slow,
-    /// No connection in TLS came about.
-    #[error("no connection in TLS: {0}")]
-    Handshake(String),
-    /// The server stops.
-    #[error("the server stops")]
-    Stopping,
-}
-
-impl Close {
-    /// The label under which metrics count it, and whether it gets a log line.
-    fn kind(&self) -> (&'static str, bool) {
-        match self {
-            Self::Client => ("client", false),
-            Self::Socket(_) => ("socket", false),
-            Self::CutSegment(_) => ("cut_segment", true),
-            Self::FrameLength { .. } => ("frame_length", true),
-            Self::OtherProtocol(_) => ("other_protocol", true),
-            Self::Unsupported { .. } => ("unsupported", true),
-            Self::Malformed { .. } => ("malformed", true),
-            Self::Unanswered(_) => ("unanswered", true),
-            Self::Idle => ("idle", false),
-            Self::Slow => ("slow", true),
-            Self::Handshake(_) => ("handshake", true),
-            Self::Stopping => ("stopping", false),
-        }
-    }
-}
 
 /// Serves one client until it leaves, is closed for what it sent, or the server stops.
 pub(crate) async fn serve(
@@ -170,13 +89,17 @@ pub(crate) async fn serve(
     stream: TcpStream,
     peer: SocketAddr,
     listener: usize,
-    tls: Option<Arc<Tls>>,
+    entrance: Option<Arc<Entrance>>,
 ) {
-    let close = match greet(stream, tls, &broker).await {
-        Ok(mut socket) => {
-            let close = serve_requests(&broker, &mut socket, peer, listener).await;
-            _ = timeout(END, socket.end()).await;
-            close
+    let context = RequestContext::new(peer, listener);
+    let admitted = match &entrance {
+        _ if !quotas::admit(&broker, peer.ip()).await => Err(Close::Rate),
+        Some(entrance) => entrance.admit(&broker, stream, context).await,
+        None => Ok(Admitted::new(Socket::Plain(stream), context)),
+    };
+    let close = match admitted {
+        Ok(admitted) => {
+            serve_requests(&broker, admitted, entrance.as_ref().and_then(|it| it.sasl.as_ref())).await
         }
         Err(close) => close,
     };
@@ -187,60 +110,34 @@ pub(crate) async fn serve(
     }
 }
 
-/// The socket of a client, in TLS where its listener says so.
-async fn greet(stream: TcpStream, tls: Option<Arc<Tls>>, broker: &Broker) -> Result<Socket, Close> {
-    let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
-    tokio::select! {
-        greeted = timeout(HANDSHAKE, tls.accept(stream)) => match greeted {
-            Ok(Ok(stream)) => Ok(Socket::Tls(Box::new(stream))),
-            Ok(Err(error)) => Err(Close::Handshake(tls::reason(&error))),
-            Err(_) => Err(Close::Handshake(format!("it took longer than {} s", HANDSHAKE.as_secs()))),
-        },
-        () = broker.stopping.wait() => Err(Close::Stopping),
-    }
-}
-
-async fn serve_requests(
-    broker: &Arc<Broker>,
-    socket: &mut Socket,
-    peer: SocketAddr,
-    listener: usize,
-) -> Close {
-    let mut connection = Connection::new(Arc::clone(broker), peer, listener);
+async fn serve_requests(broker: &Arc<Broker>, admitted: Admitted, sasl: Option<&Sasl>) -> Close {
+    let Admitted { mut socket, context, incoming, session } = admitted;
+    let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let stopping = broker.stopping.register();
-    std::future::poll_fn(|context| {
-        stopping.register(context.waker());
-        connection.poll(socket, context)
-    })
-    .await
+    let close = loop {
+        let paused = std::future::poll_fn(|context| {
+            stopping.register(context.waker());
+            connection.poll(&mut socket, context)
+        });
+        let handshake = match paused.await {
+            Ok(handshake) => handshake,
+            Err(close) => break close,
+        };
+        let Connection { context, incoming, session, .. } = &mut connection;
+        let sasl = sasl.expect("only a listener with SASL has sessions");
+        let sign_in = SignIn { broker, sasl, socket: &mut socket, context, incoming };
+        match Box::pin(sign_in.again(handshake, session.as_ref())).await {
+            Ok(renewed) => *session = Some(renewed),
+            Err(close) => break close,
+        }
+    };
+    drop(connection);
+    _ = timeout(END, socket.end()).await;
+    close
 }
 
 /// Limits the log lines about clients' mistakes to a few a second, whatever the clients do.
-static LINES: LineLimit =
-    LineLimit { second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) };
-const LINES_A_SECOND: u64 = 5;
-
-struct LineLimit {
-    second: AtomicI64,
-    lines: AtomicU64,
-    suppressed: AtomicU64,
-}
-
-impl LineLimit {
-    /// Whether a line may be written now; if so, how many were suppressed since the last one.
-    fn allow(&self, now_ms: i64) -> Option<u64> {
-        let second = now_ms / 1_000;
-        if self.second.swap(second, Ordering::Relaxed) != second {
-            self.lines.store(0, Ordering::Relaxed);
-        }
-        if self.lines.fetch_add(1, Ordering::Relaxed) < LINES_A_SECOND {
-            Some(self.suppressed.swap(0, Ordering::Relaxed))
-        } else {
-            self.suppressed.fetch_add(1, Ordering::Relaxed);
-            None
-        }
-    }
-}
+static LINES: LineLimit = LineLimit::new(5);
 
 /// A request other than Produce, started and not finished.
 struct Running {
@@ -260,6 +157,11 @@ struct Frame {
 struct Connection {
     broker: Arc<Broker>,
     context: RequestContext,
+    session: Option<Session>,
+    /// The frame with which the client signs in again, once all answers before it are sent.
+    renewal: Option<Bytes>,
+    /// Until when a quota delays the client.
+    delayed: Option<Pin<Box<Sleep>>>,
     incoming: BytesMut,
     read_bytes: usize,
     /// The frame whose bytes are coming in, once its length is known and taken from the budget.
@@ -313,12 +215,15 @@ impl Progress {
 }
 
 impl Connection {
-    fn new(broker: Arc<Broker>, peer: SocketAddr, listener: usize) -> Self {
+    fn new(broker: Arc<Broker>, context: RequestContext) -> Self {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + broker.config.connections_max_idle));
         Self {
             broker,
-            context: RequestContext::new(peer, listener),
+            context,
+            session: None,
+            renewal: None,
+            delayed: None,
             incoming: BytesMut::new(),
             read_bytes: *READ_BYTES.start(),
             frame: None,
@@ -342,21 +247,33 @@ impl Connection {
         }
     }
 
-    /// Takes one turn; pending until there is reason for another.
-    fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Close> {
-        match self.turn(stream, context) {
+    /// Takes one turn; pending until there is reason for another. Ready with a frame where the client signs in again.
+    fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Result<Bytes, Close>> {
+        let begun = self.context.worked.map(|_| Instant::now());
+        let turned = self.turn(stream, context);
+        if let (Some(worked), Some(begun)) = (&mut self.context.worked, begun) {
+            *worked += begun.elapsed();
+        }
+        match turned {
+            Ok(_)
+                if self.output.is_empty()
+                    && let Some(handshake) = self.renewal.take() =>
+            {
+                Poll::Ready(Ok(handshake))
+            }
             Ok(true) => {
                 // Let other connections run first: one that always has something to read must not starve them.
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
             Ok(false) => Poll::Pending,
-            Err(close) => Poll::Ready(close),
+            Err(close) => Poll::Ready(Err(close)),
         }
     }
 
     /// Does what can be done now. True: there may be more to do at once.
     fn turn(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
+        self.delayed.take_if(|delay| delay.as_mut().poll(context).is_ready());
         let mut more = false;
         let could_read = self.may_read();
         if could_read {
@@ -426,10 +343,22 @@ impl Connection {
     }
 
     fn may_take_more(&self) -> bool {
-        self.produces.len() < MAX_PIPELINED
+        self.delayed.is_none()
+            && self.renewal.is_none()
+            && self.produces.len() < MAX_PIPELINED
             && self.produce_bytes < MAX_PIPELINED_BYTES
             && self.output.bytes() < MAX_UNSENT
             && !self.produces.back().is_some_and(PendingProduce::is_checking)
+    }
+
+    /// Takes no request for this time, because the client is over a quota (KIP-219).
+    fn delay(&mut self, delay: Duration, context: &Context<'_>) {
+        if !delay.is_zero() {
+            self.broker.metrics.throttled.with_label_values(&[self.context.api]).inc_by(delay.as_secs_f64());
+            self.delayed = Some(Box::pin(tokio::time::sleep(delay)));
+            // The next turn registers the timer.
+            context.waker().wake_by_ref();
+        }
     }
 
     /// Reads what has arrived, up to a full buffer. True: the buffer was filled, and there may be more.
@@ -564,6 +493,13 @@ impl Connection {
     }
 
     fn start(&mut self, frame: Frame, context: &mut Context<'_>) -> Result<(), Close> {
+        if let Some(session) = &self.session {
+            if session.is_renewed_by(&frame.body) {
+                self.renewal = Some(frame.body);
+                return Ok(());
+            }
+            session.check(&self.broker)?;
+        }
         let number = self.first_produce + self.produces.len() as u64;
         let started = api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
         match started {
@@ -579,6 +515,10 @@ impl Connection {
                 }
                 // Registers this connection to be woken when the check of the batches ends.
                 produce.poll_checks(context);
+                self.delay(
+                    Duration::from_millis(produce.response.throttle_time_ms.unsigned_abs().into()),
+                    context,
+                );
                 self.produces.push_back(produce);
                 self.answer_produces()
             }
@@ -605,10 +545,11 @@ impl Connection {
             return Ok(());
         };
         if let Some(Running { api, started, share, .. }) = self.running.take() {
-            let now = Instant::now();
+            let (answer, now) = (handled?, Instant::now());
+            self.delay(answer.delay, context);
             let phases = self.broker.metrics.phases(api);
             phases.local.observe((now - started).as_secs_f64());
-            self.output.push(handled?, share, now, &phases.send);
+            self.output.push(answer, share, now, &phases.send);
             self.last_active = now;
         }
         Ok(())
@@ -672,7 +613,10 @@ impl Connection {
 
     /// Whether nothing is left to do on this connection.
     fn is_over(&self) -> bool {
-        (self.ended || self.closing.is_some() || self.stop_deadline.is_some())
+        // A client with `acks=0` may have left while a quota delays its last batches.
+        let has_left =
+            self.ended && (self.delayed.is_none() || (self.incoming.is_empty() && self.held.is_none()));
+        (has_left || self.closing.is_some() || self.stop_deadline.is_some())
             && self.produces.is_empty()
             && self.running.is_none()
             && (self.held.is_none() || !self.may_take_more())

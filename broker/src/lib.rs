@@ -25,7 +25,7 @@
 //! sent; a client's mistake ends at most its own connection.
 //!
 //! Reading order: [`server`], [`connection`], [`broker`], [`api`], [`output`], [`partitions`], [`coordinators`], [`groups`],
-//! [`transactions`], [`config`], [`protocol`].
+//! [`transactions`], [`security`], [`config`], [`protocol`].
 
 pub mod api;
 pub mod broker;
@@ -44,11 +44,11 @@ pub mod metrics;
 pub mod output;
 pub mod partitions;
 pub mod protocol;
+pub mod security;
 pub mod server;
 pub mod socket;
 pub mod stopping;
 mod text_input;
-pub mod tls;
 mod topics;
 pub mod transactions;
 

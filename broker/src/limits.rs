@@ -2,7 +2,7 @@
 //! creating a topic fails with a clear message, and nothing fails for a limit at run time.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -110,6 +110,34 @@ impl Seldom {
             return None;
         }
         Some(self.passed_over.swap(0, Ordering::Relaxed))
+    }
+}
+
+/// Lets so many log lines a second pass.
+pub(crate) struct LineLimit {
+    most: u64,
+    second: AtomicI64,
+    lines: AtomicU64,
+    suppressed: AtomicU64,
+}
+
+impl LineLimit {
+    pub(crate) const fn new(most: u64) -> Self {
+        Self { most, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
+    }
+
+    /// Whether a line may be written now; if so, how many were suppressed since the last one.
+    pub(crate) fn allow(&self, now_ms: i64) -> Option<u64> {
+        let second = now_ms / 1_000;
+        if self.second.swap(second, Ordering::Relaxed) != second {
+            self.lines.store(0, Ordering::Relaxed);
+        }
+        if self.lines.fetch_add(1, Ordering::Relaxed) < self.most {
+            Some(self.suppressed.swap(0, Ordering::Relaxed))
+        } else {
+            self.suppressed.fetch_add(1, Ordering::Relaxed);
+            None
+        }
     }
 }
 

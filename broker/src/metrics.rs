@@ -13,7 +13,8 @@ use std::{
 };
 
 use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder,
+    CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    Opts, Registry, TextEncoder,
 };
 
 use replication::Offsets;
@@ -48,6 +49,14 @@ pub struct Metrics {
     pub connections_accepted: IntCounter,
     /// Connections closed by us, by reason.
     pub connections_closed: IntCounterVec,
+    /// Sign-ins, by mechanism and result.
+    pub sign_ins: IntCounterVec,
+    /// Operations that the ACLs denied, by the kind of resource.
+    pub denied: IntCounterVec,
+    /// Seconds for which quotas delayed clients, by API.
+    pub throttled: CounterVec,
+    /// When the certificate of each port expires.
+    pub certificate_expiry: IntGaugeVec,
     /// Bytes read from clients.
     pub bytes_received: IntCounter,
     /// Bytes written to clients.
@@ -110,11 +119,21 @@ impl Metrics {
             registry.register(Box::new(counter.clone()))?;
             Ok(counter)
         };
-        let connections_closed = IntCounterVec::new(
-            Opts::new("alluvium_connections_closed_total", "Connections closed by the broker"),
-            &["reason"],
+        let counters = |name: &str, help: &str, labels: &[&str]| -> prometheus::Result<IntCounterVec> {
+            let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
+            registry.register(Box::new(counters.clone()))?;
+            Ok(counters)
+        };
+        let throttled = CounterVec::new(
+            Opts::new("alluvium_quota_throttle_seconds_total", "Time for which quotas delayed clients"),
+            &["api"],
         )?;
-        registry.register(Box::new(connections_closed.clone()))?;
+        registry.register(Box::new(throttled.clone()))?;
+        let certificate_expiry = IntGaugeVec::new(
+            Opts::new("alluvium_certificate_expiry_timestamp_seconds", "When a port's certificate expires"),
+            &["port"],
+        )?;
+        registry.register(Box::new(certificate_expiry.clone()))?;
         registry.register(Box::new(fsync_seconds))?;
         let build_info = IntGauge::with_opts(
             Opts::new("alluvium_build_info", "Always 1; the labels tell the build")
@@ -132,7 +151,15 @@ impl Metrics {
                 "alluvium_connections_accepted_total",
                 "Connections accepted from clients",
             )?,
-            connections_closed,
+            connections_closed: counters(
+                "alluvium_connections_closed_total",
+                "Connections closed by the broker",
+                &["reason"],
+            )?,
+            sign_ins: counters("alluvium_sign_ins_total", "Sign-ins of clients", &["mechanism", "result"])?,
+            denied: counters("alluvium_denied_total", "Operations that the ACLs denied", &["resource"])?,
+            throttled,
+            certificate_expiry,
             bytes_received: counter("alluvium_received_bytes_total", "Bytes read from clients")?,
             bytes_sent: counter("alluvium_sent_bytes_total", "Bytes written to clients")?,
             budget_bytes: gauge(

@@ -50,6 +50,14 @@ fn len(piece: &Piece) -> usize {
 pub struct Answer {
     /// Its bytes, frame length first.
     pub pieces: Vec<Piece>,
+    /// For how long the connection takes no request after it, because of a quota.
+    pub delay: std::time::Duration,
+}
+
+impl From<Vec<Piece>> for Answer {
+    fn from(pieces: Vec<Piece>) -> Self {
+        Self { pieces, delay: std::time::Duration::ZERO }
+    }
 }
 
 /// What to settle when the last byte of an answer was handed to the kernel: its share of the budget, and its metric.

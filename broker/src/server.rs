@@ -3,11 +3,14 @@
 //! ```text
 //! thread "main"    one runtime: sockets of clients, Raft cores, request handlers
 //! thread "admin"   one runtime: HTTP, signals, the clock's correction, housekeeping
+//! thread "sign-in" one runtime: handshakes of TLS and SASL, if a listener has them
 //! threads of `replication`: the flusher's        threads of tokio: reads that wait for the disk
 //! ```
 //! Order of a start: raise the limits, bind the listeners (so that a taken port is reported before a long recovery), serve
 //! the admin port, recover the node, accept clients, print the ready line. Order of a stop: connections finish their
 //! running requests, then the node writes a checkpoint.
+
+mod guards;
 
 use std::{
     collections::HashMap,
@@ -21,7 +24,7 @@ use std::{
 use anyhow::Context as _;
 use log_store::disk::Disk;
 use prometheus::Histogram;
-use replication::{ClusterOptions, Node, NodeOptions, metadata::BrokerInfo};
+use replication::{ClusterOptions, Node, NodeOptions, Sealing, metadata::BrokerInfo};
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpSocket},
@@ -29,19 +32,20 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
+use self::guards::{Guards, say_who_gets_in};
 use crate::{
     api,
     broker::{Broker, Endpoint},
     clock::{CORRECTION_INTERVAL, Clock, entropy},
     config::{Config, Origin, Peers, log_filter},
-    connection,
+    connection::{self, Entrance},
     ephemeral::Ephemeral,
     groups,
     http::{self, Admin},
     limits::{Limits, Seldom},
     metrics::{self, Metrics},
+    security::tls::{Tls, http::TlsListener},
     stopping::Stopping,
-    tls::Tls,
     topics, transactions,
 };
 
@@ -115,7 +119,12 @@ pub fn run_until(
         .on_thread_start(yield_to_commits)
         .build()
         .context("could not start the runtime")?;
-    let admin = AdminThread::start().context("could not start the admin thread")?;
+    let admin = SideThread::start("admin").context("could not start the admin thread")?;
+    let is_guarded = config.listeners.iter().any(|listener| !listener.security.is_open());
+    let sign_in = is_guarded
+        .then(|| SideThread::start("sign-in"))
+        .transpose()
+        .context("could not start the sign-in thread")?;
     let stopping = Arc::new(Stopping::default());
     match stop {
         None => {
@@ -131,7 +140,7 @@ pub fn run_until(
             });
         }
     }
-    let result = main.block_on(serve(config, disk, stopping, &admin, |addresses| {
+    let result = main.block_on(serve(config, disk, stopping, &admin, sign_in.as_ref(), |addresses| {
         if print_ready {
             let line = json!({
                 "bootstrap": addresses.bootstrap,
@@ -145,7 +154,7 @@ pub fn run_until(
         }
         ready(addresses);
     }));
-    admin.stop();
+    sign_in.into_iter().chain([admin]).for_each(SideThread::stop);
     // Do not wait longer for threads that read from a slow disk.
     main.shutdown_timeout(Duration::from_secs(1));
     drop(ephemeral);
@@ -173,25 +182,27 @@ async fn serve(
     config: Config,
     disk: Arc<dyn Disk>,
     stopping: Arc<Stopping>,
-    admin_thread: &AdminThread,
+    admin_thread: &SideThread,
+    sign_in: Option<&SideThread>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
     let limits = Limits::raise();
-    let tls = config.tls.clone().map(Tls::load).transpose().map_err(anyhow::Error::msg)?.map(Arc::new);
+    let fsync_seconds = metrics::fsync_seconds()?;
+    let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
+    let Guards { entrances, peers: sealing, admin: admin_tls } =
+        Guards::start(&config, &metrics, admin_thread, sign_in).map_err(anyhow::Error::msg)?;
     let sockets = bind_listeners(&config)?;
     let cluster = config.peers.as_ref();
     let topics_grow = config.default_replication_factor.is_none();
-    let cluster = cluster.map(|peers| bind_peers(peers, topics_grow)).transpose()?;
+    let cluster = cluster.map(|peers| bind_peers(peers, topics_grow, sealing)).transpose()?;
     let endpoints = endpoints(&config, &sockets)?;
     let admin = Admin::new(clock.clone());
     let admin_address = match &config.admin_listen {
-        Some(address) => Some(admin_thread.serve(address, admin.clone()).await?),
+        Some(address) => Some(admin_thread.serve(address, admin.clone(), admin_tls).await?),
         None => None,
     };
-    let fsync_seconds = metrics::fsync_seconds()?;
-    let options =
-        node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds.clone());
+    let options = node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let node = Node::start(options)
         .await
@@ -201,7 +212,6 @@ async fn serve(
         admin: admin_address.map(|address| address.to_string()),
         node_id: config.node_id,
     };
-    let metrics = Metrics::new(&api::names(), fsync_seconds)?;
     let broker = Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, stopping, metrics);
     let broker = Arc::new(broker);
     broker.groups.load(&broker);
@@ -213,14 +223,11 @@ async fn serve(
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
-    for (index, (socket, _)) in sockets.into_iter().enumerate() {
+    say_who_gets_in(&broker.config, &sockets);
+    for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
-        let tls = tls.clone().filter(|_| broker.config.listeners[index].is_tls);
         let by_address = Arc::clone(&by_address);
-        accepting.push(tokio::spawn(accept(Arc::clone(&broker), listener, index, tls, by_address)));
-    }
-    if let Some(tls) = &tls {
-        admin_thread.runtime.spawn(Tls::watch(Arc::downgrade(tls)));
+        accepting.push(tokio::spawn(accept(Arc::clone(&broker), listener, index, entrance, by_address)));
     }
     admin_thread.runtime.spawn(async move {
         loop {
@@ -269,10 +276,10 @@ async fn serve(
     }
 }
 
-/// Niceness of the blocking threads, which read from the disk for consumers.
+/// Niceness of the blocking threads, which read from the disk for consumers and check passwords.
 const READER_NICE: i32 = 10;
 
-/// Lowers the priority of a thread that reads old records, so that commits of new ones get the processor first.
+/// Lowers the priority of such a thread, so that commits get the processor first.
 fn yield_to_commits() {
     // On Linux this sets the niceness of the calling thread alone. If it is refused, producers only see more latency.
     _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), READER_NICE);
@@ -330,14 +337,18 @@ pub(crate) fn node_options(
 }
 
 /// Binds the address where the other nodes connect.
-fn bind_peers(peers: &Peers, topics_grow: bool) -> anyhow::Result<ClusterOptions> {
+fn bind_peers(
+    peers: &Peers,
+    topics_grow: bool,
+    sealing: Option<Arc<dyn Sealing>>,
+) -> anyhow::Result<ClusterOptions> {
     let what = || format!("could not listen for other nodes on {}", peers.listen);
     let listener = std::net::TcpListener::bind(&peers.listen).with_context(what)?;
     let address = match peers.advertise.strip_suffix(":0") {
         Some(host) => format!("{host}:{}", listener.local_addr()?.port()),
         None => peers.advertise.clone(),
     };
-    Ok(ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow))
+    Ok(ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing))
 }
 
 fn bind_listeners(config: &Config) -> anyhow::Result<Vec<(TcpSocket, SocketAddr)>> {
@@ -384,7 +395,7 @@ async fn accept(
     broker: Arc<Broker>,
     listener: TcpListener,
     index: usize,
-    tls: Option<Arc<Tls>>,
+    entrance: Option<Arc<Entrance>>,
     by_address: ByAddress,
 ) {
     let begun = broker.clock.instant();
@@ -415,10 +426,10 @@ async fn accept(
         };
         // A small answer must not wait for the acknowledgement of the one before.
         let _ = stream.set_nodelay(true);
-        let (broker, tls) = (Arc::clone(&broker), tls.clone());
+        let (broker, entrance) = (Arc::clone(&broker), entrance.clone());
         tokio::spawn(async move {
             let _place = place;
-            connection::serve(broker, stream, peer, index, tls).await;
+            connection::serve(broker, stream, peer, index, entrance).await;
         });
     }
 }
@@ -521,19 +532,23 @@ fn is_ignored(signal: SignalKind) -> bool {
     ignored >> (signal.as_raw_value() - 1) & 1 == 1
 }
 
-/// A thread with a small runtime of its own, so that a scrape of the metrics never delays clients.
-struct AdminThread {
+/// A thread with a small runtime of its own, so that a scrape of the metrics or a sign-in never delays clients.
+struct SideThread {
     runtime: runtime::Handle,
     stop: tokio::sync::oneshot::Sender<()>,
     thread: std::thread::JoinHandle<()>,
 }
 
-impl AdminThread {
-    fn start() -> std::io::Result<Self> {
+impl SideThread {
+    fn start(name: &str) -> std::io::Result<Self> {
         let (told, handle) = mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
-            match runtime::Builder::new_current_thread().enable_all().build() {
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            match runtime::Builder::new_current_thread()
+                .enable_all()
+                .on_thread_start(yield_to_commits)
+                .build()
+            {
                 Ok(runtime) => {
                     let _ = told.send(Ok(runtime.handle().clone()));
                     // A dropped sender means the same as a message: stop.
@@ -549,7 +564,7 @@ impl AdminThread {
         Ok(Self { runtime, stop, thread })
     }
 
-    async fn serve(&self, address: &str, admin: Admin) -> anyhow::Result<SocketAddr> {
+    async fn serve(&self, address: &str, admin: Admin, tls: Option<Arc<Tls>>) -> anyhow::Result<SocketAddr> {
         let what = format!("could not serve the admin port on {address}");
         let listener = std::net::TcpListener::bind(address).with_context(|| what.clone())?;
         listener.set_nonblocking(true)?;
@@ -557,7 +572,11 @@ impl AdminThread {
         let _guard = self.runtime.enter();
         let listener = TcpListener::from_std(listener).with_context(|| what)?;
         self.runtime.spawn(async move {
-            if let Err(error) = axum::serve(listener, http::router(admin)).await {
+            let served = match tls {
+                Some(tls) => axum::serve(TlsListener::new(listener, tls), http::router(admin)).await,
+                None => axum::serve(listener, http::router(admin)).await,
+            };
+            if let Err(error) = served {
                 tracing::error!("admin port: {error}");
             }
         });

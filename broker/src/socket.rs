@@ -21,6 +21,20 @@ pub enum Socket {
 }
 
 impl Socket {
+    /// Sends all these bytes.
+    ///
+    /// # Errors
+    /// Those of the socket.
+    pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Plain(stream) => stream.write_all(bytes).await,
+            Self::Tls(stream) => {
+                stream.write_all(bytes).await?;
+                stream.flush().await
+            }
+        }
+    }
+
     /// Tells a client in TLS that nothing follows, so that it can tell the end from a cut.
     pub async fn end(self) {
         if let Self::Tls(mut stream) = self {
@@ -38,7 +52,11 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+            // Many clients close without saying so in TLS. Frames have lengths, so a cut cannot pass for a request.
+            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer).map(|read| match read {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+                read => read,
+            }),
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::{
     metadata::{METADATA_TOPIC_ID, MetadataRecord, PRODUCER_ID_BLOCK, TopicInfo},
     peers::{
         Failure, Question, Wire,
-        net::{Net, Tcp},
+        net::{Net, Sealing, Tcp},
     },
     transport::Target,
 };
@@ -70,8 +70,14 @@ impl ClusterOptions {
     /// A node that listens for the others with `listener`, which they reach at `address` (`host:port`). Together with the nodes at
     /// the addresses of `seeds`, where its own may be, too, it founds a cluster if there is none yet.
     /// With `topics_grow`, topics with fewer than three replicas get more when nodes join; the broker's own always do.
-    pub fn new(listener: TcpListener, address: String, seeds: Vec<String>, topics_grow: bool) -> Self {
-        Self { net: Arc::new(Tcp::new(listener)), address, seeds, topics_grow }
+    pub fn new(
+        listener: TcpListener,
+        address: String,
+        seeds: Vec<String>,
+        topics_grow: bool,
+        sealing: Option<Arc<dyn Sealing>>,
+    ) -> Self {
+        Self { net: Arc::new(Tcp::new(listener, sealing)), address, seeds, topics_grow }
     }
 
     /// The founders' addresses, sorted.

@@ -40,6 +40,11 @@ pub const FEATURES: &[Feature] = &[
         newest: 2,
         meaning: "2: transactions, each under a new epoch of its producer; set when the first program asks for one",
     },
+    Feature {
+        name: crate::access::FEATURE,
+        newest: 1,
+        meaning: "1: users, ACLs and quotas; set when the first of them is stored",
+    },
 ];
 
 /// The levels that a cluster has.
@@ -128,25 +133,31 @@ impl Node {
         let node = Arc::clone(self);
         self.see_through(async move {
             let turn = node.turn().await?;
-            let image = node.metadata();
-            let nodes = node.known_levels(&image);
-            let mut after = (*image.features).clone();
-            for change in &changes {
-                after.levels = after.changed(change, &nodes).map_err(|reason| {
-                    let FeatureChange { name, level, .. } = change;
-                    MetadataError::Feature(format!("feature '{name}' cannot have level {level}: {reason}"))
-                })?;
-            }
-            if validate_only || after == *image.features {
-                return Ok(());
-            }
-            // offsets of the metadata only rise
-            after.epoch = image.next_offset;
+            let planned = node.plan_features(&node.metadata(), &changes)?;
+            let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
             tracing::info!(levels = ?after.levels, "feature levels changed");
             node.make_so(&turn, &[MetadataRecord::Features(after)]).await?;
             Ok(())
         })
         .await
+    }
+
+    /// The levels after these changes; `None` if they stay as they are.
+    pub(crate) fn plan_features(
+        &self,
+        image: &MetadataImage,
+        changes: &[FeatureChange],
+    ) -> Result<Option<FeatureLevels>, MetadataError> {
+        let nodes = self.known_levels(image);
+        let mut after = (*image.features).clone();
+        for change in changes {
+            after.levels = after.changed(change, &nodes).map_err(|reason| {
+                let FeatureChange { name, level, .. } = change;
+                MetadataError::Feature(format!("feature '{name}' cannot have level {level}: {reason}"))
+            })?;
+        }
+        // offsets of the metadata only rise
+        Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
     }
 
     /// The levels that each node of the cluster knows; nothing for those that were not met or do not answer.

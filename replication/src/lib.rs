@@ -17,9 +17,10 @@
 //! [`completion`]).
 //!
 //! Reading order: [`partition`], [`completion`], `entry`, `runtime`, `raft_log`, `state_machine`, `lane`, [`flusher`], `files`,
-//! [`node`], `replicas`, [`metadata`], `controller`, `transport`, `peers`, `cluster`,
+//! [`node`], `replicas`, [`metadata`], [`access`], `controller`, `transport`, `peers`, `cluster`,
 //! `elections`, `placement`, `members`.
 
+pub mod access;
 mod cleaner;
 mod cluster;
 pub mod completion;
@@ -68,6 +69,7 @@ pub use log_store::{log::Waiting, recovery::Progress};
 pub use members::{Quorum, QuorumReplica};
 pub use node::{Node, NodeOptions};
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
+pub use peers::net::{Sealing, Stream};
 pub use producers::Question;
 pub use space::DiskSpace;
 

@@ -32,7 +32,7 @@ use log_store::{
 use uuid::Uuid;
 
 pub(crate) use self::record::MetadataRecord;
-use crate::{Partition, ReplicationError, Waiting, features::FeatureLevels};
+use crate::{Partition, ReplicationError, Waiting, access::Access, features::FeatureLevels};
 
 /// Name of the group's topic, and thus of its directory in the data directory.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -298,6 +298,8 @@ pub struct MetadataImage {
     pub(crate) gone: OrdMap<Uuid, Gone>,
     /// What the cluster does because all its nodes know it.
     pub features: Arc<FeatureLevels>,
+    /// Users, ACLs and quotas.
+    pub access: Arc<Access>,
     /// Offset of the next record of the log that is to be applied.
     pub(crate) next_offset: i64,
 }
@@ -389,6 +391,7 @@ impl MetadataImage {
                 }
                 self.gone.insert(directory, gone);
             }
+            MetadataRecord::Access(change) => Arc::make_mut(&mut self.access).apply(change),
             MetadataRecord::Features(features) => self.features = Arc::new(features),
             MetadataRecord::BrokerConfigs { broker, configs } => match configs.is_empty() {
                 true => _ = self.broker_configs.remove(&broker),
@@ -462,7 +465,11 @@ impl MetadataImage {
 
     /// Number of records that the whole image needs.
     fn live_records(&self) -> usize {
-        4 + self.gone.len() + self.brokers.len() + self.broker_configs.len() + self.topics.len()
+        4 + self.gone.len()
+            + self.brokers.len()
+            + self.broker_configs.len()
+            + self.topics.len()
+            + self.access.count()
     }
 
     /// Whether the log, which begins at `log_start`, should be rewritten.
@@ -481,6 +488,8 @@ impl MetadataImage {
         if *self.features != FeatureLevels::default() {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
+        // before the topics, so that no node knows a topic without its ACLs
+        records.extend(self.access.to_changes().into_iter().map(MetadataRecord::Access));
         let gone = self.gone.iter().map(|(directory, gone)| (*directory, *gone));
         records.extend(gone.map(|(directory, gone)| MetadataRecord::BrokerGone { directory, gone }));
         records.extend(self.brokers.values().cloned().map(MetadataRecord::Broker));

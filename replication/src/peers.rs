@@ -9,7 +9,7 @@
 //! side that asks.
 //!
 //! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
-//! a program that can connect to this port and knows the cluster's id can change the cluster's data.
+//! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
 
 mod codec;
 pub(crate) mod frame;
@@ -455,6 +455,9 @@ impl Wire {
     }
 
     async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>) -> io::Result<()> {
+        if let Some(sealing) = self.net.sealing() {
+            stream = timeout(GREETING, sealing.answer(stream)).await??;
+        }
         let greeting = async {
             let other = hear_hello(&mut stream).await?;
             let lost = self.book.promises.lost(&other).unwrap_or(0);
@@ -504,6 +507,7 @@ impl Wire {
                     outgoing.extend(body);
                 }
                 to.write_all_buf(&mut outgoing).await?;
+                to.flush().await?;
             }
             Ok(())
         };

@@ -17,7 +17,6 @@ mod offsets;
 mod outputs;
 mod produce;
 mod readme;
-mod tls;
 mod topics;
 
 use std::{
@@ -221,8 +220,19 @@ const PRINT_ROWS: [(&str, &str); 27] = [
     ("bench produce --duration 1s --rate 200", "P99-MS"),
 ];
 
-/// Commands whose output is a text or a stream, or needs files; each has tests of its own.
-const PRINT_OTHERWISE: [&str; 16] = [
+/// Commands whose output is a text or a stream, or that need files or a broker with ACLs; each has tests of its own.
+const PRINT_OTHERWISE: [&str; 27] = [
+    "generate certs",
+    "user create",
+    "user list",
+    "user delete",
+    "acl create",
+    "acl list",
+    "acl delete",
+    "acl check",
+    "quota set",
+    "quota unset",
+    "quota list",
     "cluster decommission",
     "cluster moves",
     "server",

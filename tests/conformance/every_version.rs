@@ -143,7 +143,13 @@ const CALLS: &[Calls] = &[
 #[test]
 fn whatever_is_advertised_is_served() {
     let mut wire = Wire::open(groups());
-    for api in APIS {
+    // `tests/security` calls these in every version, at a broker with sign-in and ACLs.
+    let is_of_security = |name: &str| {
+        name.starts_with("Sasl")
+            || name.ends_with("Acls")
+            || ["AlterClientQuotas", "AlterUserScramCredentials"].contains(&name)
+    };
+    for api in APIS.iter().filter(|api| !is_of_security(api.name)) {
         let calls = CALLS.iter().find(|(key, ..)| *key == api.key);
         let (_, known, call) = calls.unwrap_or_else(|| panic!("{} is never called", api.name));
         for version in api.served_from..=api.max {

@@ -5,5 +5,6 @@ pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod gate;
 pub(crate) mod peer;
+pub(crate) mod tokens;
 pub(crate) mod toolchain;
 pub(crate) mod wire;

@@ -179,12 +179,18 @@ pub(crate) fn kafka() -> Option<Kafka> {
     if let Ok(bootstrap) = std::env::var("ALLUVIUM_PEER") {
         return Some(Kafka { bootstrap, data: None });
     }
+    kafka_with(|_| Vec::new())
+}
+
+/// Starts a Kafka of one node with more settings. They may depend on its port; that of its controller is the next one.
+pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Option<Kafka> {
     let jars = kafka_jars()?;
     let data = tempfile::tempdir().expect("a folder for Kafka");
     let port = two_free_ports();
     let start = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers/kafka-start");
     let mut command = Command::new(start);
     command.args(["--port", &port.to_string(), "--data"]).arg(data.path());
+    command.args(settings(port).iter().flat_map(|setting| ["--set", setting]));
     command.env("PEERS_HOME", jars.ancestors().nth(2).expect("the clients' folder"));
     command.env("KAFKA_VERSION", version("kafka"));
     // Made before the start, so that whatever was started is stopped even if the start fails.
@@ -253,6 +259,7 @@ pub(crate) struct Printed {
     pub(crate) stdout: String,
     pub(crate) stderr: String,
     pub(crate) success: bool,
+    pub(crate) code: Option<i32>,
     pub(crate) took: Duration,
 }
 
@@ -282,6 +289,7 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Printed {
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         success: output.status.success(),
+        code: output.status.code(),
         took: started.elapsed(),
     }
 }

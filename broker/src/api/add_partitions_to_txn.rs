@@ -13,6 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use consumer_groups::transactions::Partitions;
 
+use super::permissions::Asker;
 use crate::{
     broker::{Broker, Context},
     partitions::Lookup,
@@ -42,8 +43,13 @@ pub(crate) async fn handle(
         return AddPartitionsToTxnResponse { results_by_transaction: results, ..Default::default() };
     }
     let topics = request.v3_and_below_topics;
+    let asker = Asker::new(broker, context);
+    let denied: BTreeSet<&Str> =
+        topics.iter().map(|topic| &topic.name).filter(|name| asker.writes(name).is_err()).collect();
     let unfit = |topic: &AddPartitionsToTxnTopic, index: i32| match broker.partitions.topic(&topic.name) {
-        _ if topics::is_internal(&topic.name) => Some(ErrorCode::TopicAuthorizationFailed),
+        _ if topics::is_internal(&topic.name) || denied.contains(&topic.name) => {
+            Some(ErrorCode::TopicAuthorizationFailed)
+        }
         Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => None,
         _ => Some(ErrorCode::UnknownTopicOrPartition),
     };

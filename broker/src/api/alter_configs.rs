@@ -68,7 +68,7 @@ async fn replace(
 }
 
 /// Why the configurations of a resource are not changed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Refused {
     error: ErrorCode,
     reason: String,

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Kafka's limit for one request.
-const MOST_PARTITIONS: i64 = 10_000;
+pub(super) const MOST_PARTITIONS: i64 = 10_000;
 
 /// Why a topic is not created: a code and what to tell the user.
 type Refusal = (ErrorCode, String);
@@ -73,7 +73,7 @@ pub(crate) async fn handle(
     CreateTopicsResponse { throttle_time_ms: 0, topics: results }
 }
 
-fn asked_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
+pub(super) fn asked_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
     if !topic.assignments.is_empty() {
         return topic.assignments.len() as i64;
     }

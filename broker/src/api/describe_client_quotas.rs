@@ -1,23 +1,25 @@
 //! DescribeClientQuotas (48), versions 0 and 1: quotas of users, clients and addresses (KIP-546).
 //!
-//! There are no quotas, so no entity has any: a filter that Kafka takes finds nothing, and one that it refuses is refused.
-//! `kafka-configs --describe` asks for those of users and clients at each run.
+//! An entity is found if it has each part that the filter names; with `strict`, if it has no other.
 
 use std::{collections::HashSet, sync::Arc};
+
+use replication::access::{Access, Entity, Part};
 
 use crate::{
     broker::{Broker, Context},
     protocol::{
         ErrorCode, Str,
         messages::describe_client_quotas::{
-            ComponentData, DescribeClientQuotasRequest, DescribeClientQuotasResponse,
+            ComponentData, DescribeClientQuotasRequest, DescribeClientQuotasResponse, EntityData, EntryData,
+            ValueData,
         },
     },
 };
 
-const USER: &str = "user";
-const CLIENT_ID: &str = "client-id";
-const IP: &str = "ip";
+pub(super) const USER: &str = "user";
+pub(super) const CLIENT_ID: &str = "client-id";
+pub(super) const IP: &str = "ip";
 
 /// Match types: the entity of this name, the default entity, any entity of the type.
 const EXACT: i8 = 0;
@@ -26,7 +28,7 @@ const ANY: i8 = 2;
 
 /// Answers a request.
 pub(crate) async fn handle(
-    _: &Arc<Broker>,
+    broker: &Arc<Broker>,
     _: &Context,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
@@ -34,7 +36,7 @@ pub(crate) async fn handle(
         None => DescribeClientQuotasResponse {
             // Kafka's message is empty here, not null.
             error_message: Some(Str::default()),
-            entries: Some(Vec::new()),
+            entries: Some(entries(&broker.node.metadata().access, &request)),
             ..DescribeClientQuotasResponse::default()
         },
         Some((error, reason)) => DescribeClientQuotasResponse {
@@ -43,6 +45,40 @@ pub(crate) async fn handle(
             ..DescribeClientQuotasResponse::default()
         },
     }
+}
+
+fn entries(access: &Access, filter: &DescribeClientQuotasRequest) -> Vec<EntryData> {
+    let mut entries: Vec<EntryData> = Vec::new();
+    for ((entity, quota), rate) in &access.quotas {
+        let entity = parts(entity);
+        let has = |wanted: &ComponentData| {
+            entity.iter().any(|part| {
+                part.entity_type == wanted.entity_type
+                    && (wanted.match_type == ANY || part.entity_name == wanted.matched)
+            })
+        };
+        if !filter.components.iter().all(has) || (filter.strict && entity.len() > filter.components.len()) {
+            continue;
+        }
+        let value = ValueData { key: Str::from_static(quota.name()), value: rate.value() };
+        match entries.last_mut().filter(|last| last.entity == entity) {
+            Some(last) => last.values.push(value),
+            None => entries.push(EntryData { entity, values: vec![value] }),
+        }
+    }
+    entries
+}
+
+fn parts(Entity { user, client, ip }: &Entity) -> Vec<EntityData> {
+    let parts = [(CLIENT_ID, client), (IP, ip), (USER, user)].into_iter().filter_map(|(kind, part)| {
+        let entity_name = match part {
+            Part::Absent => return None,
+            Part::Default => None,
+            Part::Named(name) => Some(Str::from(&**name)),
+        };
+        Some(EntityData { entity_type: Str::from_static(kind), entity_name })
+    });
+    parts.collect()
 }
 
 /// Why a filter is refused.

@@ -90,14 +90,15 @@ pub(crate) async fn handle(
 }
 
 fn on_the_wire(entry: ConfigEntry, request: &DescribeConfigsRequest) -> DescribeConfigsResourceResult {
-    let synonyms = if request.include_synonyms { entry.synonyms } else { Vec::new() };
+    let is_sensitive = config::is_secret(&entry.name);
+    let synonyms = if request.include_synonyms && !is_sensitive { entry.synonyms } else { Vec::new() };
     DescribeConfigsResourceResult {
         name: entry.name,
-        value: entry.value,
+        value: entry.value.filter(|_| !is_sensitive),
         read_only: entry.read_only,
         is_default: entry.source == Source::Default,
         config_source: entry.source as i8,
-        is_sensitive: false,
+        is_sensitive,
         synonyms: synonyms
             .into_iter()
             .map(|(name, value, source)| DescribeConfigsSynonym {
@@ -317,6 +318,7 @@ fn broker_type(name: &str, setting: &config::Setting) -> i8 {
     match (name, setting.topic, setting.kind) {
         ("listener.security.protocol.map", ..) => 2,
         ("offsets.topic.replication.factor", ..) => 4,
+        _ if config::is_secret(name) => 9,
         ("log.dir" | "log.dirs", ..) => 7,
         (_, Some(topic), _) => topic_type(topic.kind),
         (_, None, Kind::Bool) => 1,

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::metadata;
+use super::{metadata, permissions::Asker};
 use crate::{
     broker::{Broker, Context},
     protocol::{
@@ -29,9 +29,10 @@ const MOST_PARTITIONS: i32 = 2_000;
 /// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
+    let asker = Asker::new(broker, context);
     let image = broker.node.metadata();
     let is_first_page = request.cursor.is_none();
     let cursor = request.cursor.unwrap_or_default();
@@ -39,7 +40,7 @@ pub(crate) async fn handle(
     let all = request.topics.is_empty();
     let names: BTreeSet<Str> = match all {
         true => {
-            let rest = image.topics.keys().filter(|name| ***name >= *first);
+            let rest = image.topics.keys().filter(|name| ***name >= *first && asker.sees(name));
             // Every topic has a partition, so a page has no more topics than this, and the next one begins with one more.
             rest.take(MOST_PARTITIONS as usize + 1).map(|name| Str::from(&**name)).collect()
         }
@@ -58,6 +59,10 @@ pub(crate) async fn handle(
         if room == 0 {
             response.next_cursor = Some(Cursor { topic_name: name, partition_index: 0 });
             break;
+        }
+        if let Err(code) = asker.describes(&name) {
+            response.topics.push(refused(name, code));
+            continue;
         }
         let Some(info) = image.topics.get(name.as_str()) else {
             let error = match topics::name_error(&name) {

@@ -16,14 +16,16 @@
 //! them, and on one timer. Reads take what is in memory; a read that would wait for the disk is repeated on a thread that may.
 //!
 //! A client that names its rack is sent to a replica in sync in that rack, if there is one and the leader is elsewhere (KIP-392). That replica
-//! serves what it knows to be committed. Not here: quotas.
+//! serves what it knows to be committed.
+//!
+//! Records count against `consumer_byte_rate`. A client whose quota has no room for them gets an empty answer with the time to wait.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use log_store::log::Waiting;
-use replication::{FetchWaiter, Isolation, Partition, ReplicationError};
+use replication::{FetchWaiter, Isolation, Partition, ReplicationError, access::Quota};
 
-use super::produce::node_endpoints;
+use super::{permissions::Asker, produce::node_endpoints};
 use crate::{
     broker::{Broker, Context},
     partitions::{Lookup, Topic, TopicCounters},
@@ -38,6 +40,7 @@ use crate::{
         },
         primitive::Records,
     },
+    security::quotas::{Account, throttle_time_ms},
 };
 
 pub mod session;
@@ -53,14 +56,33 @@ const LARGE_FRAME: usize = 64 << 10;
 const LARGE_FRAME_WAIT: Duration = Duration::from_secs(1);
 
 /// Answers a fetch.
-pub async fn handle(broker: &Arc<Broker>, context: &Context, request: FetchRequest) -> FetchResponse {
+pub async fn handle(broker: &Arc<Broker>, context: &Context, mut request: FetchRequest) -> FetchResponse {
     let begun =
         match broker.fetch_sessions.begin(&request, context.version >= TOPIC_IDS, broker.clock.now_ms()) {
             Ok(begun) => begun,
             Err(code) => return FetchResponse { error_code: code.number(), ..FetchResponse::default() },
         };
-    let reads = Arc::new(Reads::new(broker, context, &request, &begun.targets));
-    let pass = reads.read_and_wait(broker, &request, context.frame_bytes).await;
+    let account = Account::of(broker, context, Quota::Fetch);
+    if let Some(account) = &account {
+        request.max_bytes = request.max_bytes.min(account.capacity() as i32);
+    }
+    let (reads, pass) = loop {
+        let asker = Asker::new(broker, context);
+        let reads = Arc::new(Reads::new(broker, context, &asker, &request, &begun.targets));
+        let pass = reads.read_and_wait(broker, &request, context.frame_bytes).await;
+        if !asker.is_outdated() {
+            break (reads, pass);
+        }
+        // The client may have lost its permission while it waited.
+        request.max_wait_ms = 0;
+    };
+    if let Some(Err(delay)) = account.map(|account| account.take_within(pass.bytes as f64, Duration::ZERO)) {
+        return FetchResponse {
+            throttle_time_ms: throttle_time_ms(delay),
+            session_id: begun.session_id(),
+            ..FetchResponse::default()
+        };
+    }
     let (send, session_id) = broker.fetch_sessions.finish(begun, &pass.answers, broker.clock.now_ms());
     let mut response = FetchResponse { session_id, ..FetchResponse::default() };
     let mut leaders = BTreeSet::new();
@@ -123,15 +145,27 @@ struct Pass {
 }
 
 impl Reads {
-    fn new(broker: &Broker, context: &Context, request: &FetchRequest, targets: &[Target]) -> Self {
+    fn new(
+        broker: &Broker,
+        context: &Context,
+        asker: &Asker<'_>,
+        request: &FetchRequest,
+        targets: &[Target],
+    ) -> Self {
         let mut list: Vec<Read> = Vec::with_capacity(targets.len());
-        for target in targets {
-            let topic = match list.last() {
-                Some(last) if last.target.topic == target.topic => last.topic.clone(),
-                _ if context.version >= TOPIC_IDS => broker.partitions.topic_by_id(target.topic.topic_id),
-                _ => broker.partitions.topic(&target.topic.name),
+        for targets in targets.chunk_by(|left, right| left.topic == right.topic) {
+            let Named { name, topic_id } = &*targets[0].topic;
+            let topic = if context.version >= TOPIC_IDS {
+                let topic = broker.partitions.topic_by_id(*topic_id).ok_or(ErrorCode::UnknownTopicId);
+                topic.and_then(|topic| asker.reads(request, &topic.info.name).map(|()| topic))
+            } else {
+                asker
+                    .reads(request, name)
+                    .and_then(|()| broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition))
             };
-            list.push(Read::new(broker, context.version, target, topic, &request.rack_id));
+            list.extend(
+                targets.iter().map(|target| Read::new(broker, target, topic.clone(), &request.rack_id)),
+            );
         }
         let wanted = usize::try_from(request.max_bytes).unwrap_or(0);
         Self {
@@ -220,16 +254,16 @@ impl Reads {
 }
 
 impl Read {
-    fn new(broker: &Broker, version: i16, target: &Target, topic: Option<Arc<Topic>>, rack: &str) -> Self {
+    fn new(broker: &Broker, target: &Target, topic: Result<Arc<Topic>, ErrorCode>, rack: &str) -> Self {
         let partition = match &topic {
-            None if version >= TOPIC_IDS => Err(ErrorCode::UnknownTopicId),
-            None => Err(ErrorCode::UnknownTopicOrPartition),
-            Some(topic) => match broker.partitions.partition(topic, target.wanted.partition) {
+            Err(code) => Err(*code),
+            Ok(topic) => match broker.partitions.partition(topic, target.wanted.partition) {
                 Lookup::Here(partition) => Ok(partition),
                 Lookup::Elsewhere => Err(ErrorCode::NotLeaderOrFollower),
                 Lookup::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
             },
         };
+        let topic = topic.ok();
         let nearer = topic.as_ref().and_then(|topic| nearer(broker, topic, target.wanted.partition, rack));
         Self { target: target.clone(), topic, partition, nearer }
     }

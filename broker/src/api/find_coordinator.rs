@@ -19,9 +19,9 @@ use crate::{
 };
 
 /// Key type of groups.
-const GROUP: i8 = 0;
+pub(super) const GROUP: i8 = 0;
 /// Key type of transactions.
-const TRANSACTION: i8 = 1;
+pub(super) const TRANSACTION: i8 = 1;
 
 /// Answers a request.
 pub async fn handle(
@@ -29,6 +29,10 @@ pub async fn handle(
     context: &Context,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
+    if context.version >= 4 && request.coordinator_keys.is_empty() {
+        // All keys may have been denied, and then no topic is made for them.
+        return FindCoordinatorResponse::default();
+    }
     let (topic, found) = match request.key_type {
         GROUP => (CONSUMER_OFFSETS, make_topic(broker).await),
         TRANSACTION => (TRANSACTION_STATE, broker.transactions.begin(broker).await),

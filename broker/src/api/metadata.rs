@@ -7,7 +7,7 @@
 //! - Only brokers that answer are named. A leader that has died is named until another one leads: clients try again until then.
 //! - All topics: the answer is encoded once and sent to every client that asks, until the metadata or the state of a partition changes.
 //!   With ten thousand partitions it takes milliseconds to make, on a thread of its own, and clients like to refresh all at once.
-//! - Authorized operations: there is no authorizer, so all are allowed where they are asked for.
+//! - With ACLs each client gets an answer of its own. This file names all operations as authorized; `permissions` clears the denied ones.
 
 pub(crate) mod ready;
 
@@ -19,16 +19,15 @@ use tokio::time::Instant;
 
 use ready::ReadyAnswer;
 
-use super::Respond;
+use super::{Reply, permissions::Asker};
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode, Piece, Str, encode_response, encode_response_once,
+        ErrorCode, Str, encode_response_once,
         messages::metadata::{
             MetadataBroker, MetadataPartition, MetadataRequest, MetadataResponse, MetadataTopic,
             OPERATIONS_NOT_ASKED,
         },
-        repeat_response,
     },
     topics,
 };
@@ -45,33 +44,23 @@ pub(crate) const CLUSTER_OPERATIONS: i32 = 1 << 5 | 1 << 7 | 1 << 8 | 1 << 9 | 1
 /// Partitions that are described before other tasks have their turn.
 const AT_A_TIME: usize = 200;
 
-/// An answer: typed, or already encoded for all clients that ask the same.
-pub(crate) enum Metadata {
-    Typed(MetadataResponse),
-    Encoded(Bytes),
-}
-
-impl Respond<MetadataRequest> for Metadata {
-    fn pieces(&self, version: i16, correlation_id: i32) -> Vec<Piece> {
-        match self {
-            Self::Typed(response) => encode_response::<MetadataRequest>(response, version, correlation_id),
-            Self::Encoded(frame) => repeat_response(frame, correlation_id),
-        }
-    }
-}
-
 /// Answers a request.
-pub(crate) async fn handle(broker: &Arc<Broker>, context: &Context, request: MetadataRequest) -> Metadata {
+pub(crate) async fn handle(
+    broker: &Arc<Broker>,
+    context: &Context,
+    request: MetadataRequest,
+) -> Reply<MetadataResponse> {
     let all = match &request.topics {
         Some(named) => context.version == 0 && named.is_empty(),
         None => true,
     };
     let plain =
         !request.include_cluster_authorized_operations && !request.include_topic_authorized_operations;
-    if all && plain {
-        return Metadata::Encoded(all_topics(broker, context).await);
+    let asker = Asker::new(broker, context);
+    if all && plain && !asker.is_checked() && context.delay.is_zero() {
+        return Reply::Encoded(all_topics(broker, context).await);
     }
-    Metadata::Typed(respond(broker, context, request).await)
+    Reply::Typed(respond(broker, context, &asker, request).await)
 }
 
 /// The encoded answer about all topics. If several clients ask at the same time, one request makes it and the others wait for that.
@@ -128,9 +117,14 @@ fn response(
     }
 }
 
-async fn respond(broker: &Arc<Broker>, context: &Context, request: MetadataRequest) -> MetadataResponse {
+async fn respond(
+    broker: &Arc<Broker>,
+    context: &Context,
+    asker: &Asker<'_>,
+    request: MetadataRequest,
+) -> MetadataResponse {
     let version = context.version;
-    let mut described = 0;
+    let (mut described, mut throttle_time_ms) = (0, 0);
     let deadline = Instant::now() + CREATION_WAIT;
     let mut answered = Vec::new();
     match &request.topics {
@@ -155,17 +149,20 @@ async fn respond(broker: &Arc<Broker>, context: &Context, request: MetadataReque
                     });
                 } else if by_id {
                     let image = broker.node.metadata();
-                    answered.push(match image.topics_by_id.get(&topic.topic_id) {
-                        Some(info) => describe(broker, info, request.include_topic_authorized_operations),
-                        None => MetadataTopic {
-                            error_code: ErrorCode::UnknownTopicId.number(),
+                    let info = image.topics_by_id.get(&topic.topic_id).ok_or(ErrorCode::UnknownTopicId);
+                    answered.push(match info.and_then(|info| asker.describes(&info.name).map(|()| info)) {
+                        Ok(info) => describe(broker, info, request.include_topic_authorized_operations),
+                        Err(code) => MetadataTopic {
+                            error_code: code.number(),
                             topic_id: topic.topic_id,
                             ..MetadataTopic::default()
                         },
                     });
                 } else {
                     let name = topic.name.clone().unwrap_or_default();
-                    answered.push(named_topic(broker, name, &request, deadline).await);
+                    answered.push(
+                        named_topic(broker, asker, name, &request, deadline, &mut throttle_time_ms).await,
+                    );
                 }
                 described += answered.last().map_or(0, |topic| 1 + topic.partitions.len());
             }
@@ -173,7 +170,7 @@ async fn respond(broker: &Arc<Broker>, context: &Context, request: MetadataReque
         _ => {
             let image = broker.node.metadata();
             let include = request.include_topic_authorized_operations;
-            for info in image.topics.values() {
+            for info in image.topics.values().filter(|info| asker.sees(&info.name)) {
                 answered.push(describe(broker, info, include));
                 described += 1 + info.partitions.len();
                 if described >= AT_A_TIME {
@@ -186,7 +183,7 @@ async fn respond(broker: &Arc<Broker>, context: &Context, request: MetadataReque
     let cluster_authorized_operations =
         if request.include_cluster_authorized_operations { CLUSTER_OPERATIONS } else { OPERATIONS_NOT_ASKED };
     let response = response(broker, context, &broker.node.metadata(), answered);
-    MetadataResponse { cluster_authorized_operations, ..response }
+    MetadataResponse { throttle_time_ms, cluster_authorized_operations, ..response }
 }
 
 /// The brokers that answer; all where this one is cut off: its clients would ask nobody else any more, and the others may go on.
@@ -217,9 +214,11 @@ pub(crate) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
 /// A topic asked for by name; created if that is allowed.
 async fn named_topic(
     broker: &Arc<Broker>,
+    asker: &Asker<'_>,
     name: Str,
     request: &MetadataRequest,
     deadline: Instant,
+    throttle_time_ms: &mut i32,
 ) -> MetadataTopic {
     let include = request.include_topic_authorized_operations;
     let refused = |error: ErrorCode, name: Str| MetadataTopic {
@@ -229,6 +228,14 @@ async fn named_topic(
         topic_authorized_operations: if include { TOPIC_OPERATIONS } else { OPERATIONS_NOT_ASKED },
         ..MetadataTopic::default()
     };
+    let denied = |code: ErrorCode, name| MetadataTopic {
+        error_code: code.number(),
+        name: Some(name),
+        ..MetadataTopic::default()
+    };
+    if let Err(code) = asker.describes(&name) {
+        return denied(code, name);
+    }
     if let Some(info) = broker.node.metadata().topics.get(name.as_str()) {
         return describe(broker, info, include);
     }
@@ -244,6 +251,13 @@ async fn named_topic(
     if Instant::now() >= deadline {
         return refused(ErrorCode::UnknownTopicOrPartition, name);
     }
+    // A quota only delays this client, in any version.
+    if let Err(code) =
+        asker.creates(&name).and_then(|()| asker.mutates(Some(broker.config.num_partitions.into()), i16::MAX))
+    {
+        return denied(code, name);
+    }
+    *throttle_time_ms = asker.mutation_debt();
     // In a task of its own, so that no topic is left half made when the client leaves or the wait ends.
     let creation = tokio::spawn({
         let (broker, name) = (Arc::clone(broker), name.clone());

@@ -5,7 +5,7 @@
 //! (`produce/pending.rs`), so that a batch costs no task.
 //!
 //! ```text
-//! frame -> key, version -> [`APIS`] -> header -> body -> handler -> response -> pieces
+//! frame -> key, version -> [`APIS`] -> header -> body -> permissions -> handler -> response -> pieces
 //! ```
 
 use std::{future::Future, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
@@ -16,17 +16,20 @@ use replication::{ClientHandler, CompletionQueue};
 use crate::{
     broker::{Broker, Context},
     connection::Close,
+    elsewhere::ask_decider,
     output::Answer,
     protocol::{
-        DecodeError, Piece, Request, RequestHeader, Str, decode_request, encode_response,
+        DecodeError, ErrorCode, Piece, Request, RequestHeader, Str, decode_request, encode_response,
         header::key_and_version,
         messages::{
             add_offsets_to_txn::AddOffsetsToTxnRequest, add_partitions_to_txn::AddPartitionsToTxnRequest,
-            alter_configs::AlterConfigsRequest,
+            alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
             alter_partition_reassignments::AlterPartitionReassignmentsRequest,
-            api_versions::ApiVersionsRequest, create_partitions::CreatePartitionsRequest,
-            create_topics::CreateTopicsRequest, delete_groups::DeleteGroupsRequest,
-            delete_records::DeleteRecordsRequest, delete_topics::DeleteTopicsRequest,
+            alter_user_scram_credentials::AlterUserScramCredentialsRequest, api_versions::ApiVersionsRequest,
+            create_acls::CreateAclsRequest, create_partitions::CreatePartitionsRequest,
+            create_topics::CreateTopicsRequest, delete_acls::DeleteAclsRequest,
+            delete_groups::DeleteGroupsRequest, delete_records::DeleteRecordsRequest,
+            delete_topics::DeleteTopicsRequest, describe_acls::DescribeAclsRequest,
             describe_client_quotas::DescribeClientQuotasRequest, describe_cluster::DescribeClusterRequest,
             describe_configs::DescribeConfigsRequest, describe_groups::DescribeGroupsRequest,
             describe_log_dirs::DescribeLogDirsRequest, describe_producers::DescribeProducersRequest,
@@ -44,17 +47,24 @@ use crate::{
             list_transactions::ListTransactionsRequest, metadata::MetadataRequest,
             offset_commit::OffsetCommitRequest, offset_delete::OffsetDeleteRequest,
             offset_fetch::OffsetFetchRequest, offset_for_leader_epoch::OffsetForLeaderEpochRequest,
-            produce::ProduceRequest, sync_group::SyncGroupRequest, txn_offset_commit::TxnOffsetCommitRequest,
-            unregister_broker::UnregisterBrokerRequest, update_features::UpdateFeaturesRequest,
-            write_txn_markers::WriteTxnMarkersRequest,
+            produce::ProduceRequest, sasl_authenticate::SaslAuthenticateRequest,
+            sasl_handshake::SaslHandshakeRequest, sync_group::SyncGroupRequest,
+            txn_offset_commit::TxnOffsetCommitRequest, unregister_broker::UnregisterBrokerRequest,
+            update_features::UpdateFeaturesRequest, write_txn_markers::WriteTxnMarkersRequest,
         },
+        primitive::Field,
+        repeat_response,
     },
+    security::quotas::{self, throttle_time_ms},
 };
 
+pub(crate) mod acls;
 mod add_offsets_to_txn;
 mod add_partitions_to_txn;
+mod alter_client_quotas;
 mod alter_configs;
 mod alter_partition_reassignments;
+mod alter_user_scram_credentials;
 pub mod api_versions;
 mod create_partitions;
 mod create_topics;
@@ -90,13 +100,16 @@ pub mod offset_commit;
 pub mod offset_delete;
 pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
+mod permissions;
 pub mod produce;
+mod sasl;
 pub mod sync_group;
 mod txn_offset_commit;
 mod unregister_broker;
 mod update_features;
 mod write_txn_markers;
 
+use permissions::{Asker, Guarded};
 use produce::PendingProduce;
 
 /// An API that is served.
@@ -146,12 +159,19 @@ macro_rules! apis {
                     let request: $request = decode_request(body)?;
                     let (broker, context) = (Arc::clone(broker), context.clone());
                     Ok(Box::pin(async move {
-                        let response = $handler(&broker, &context, request).await;
-                        let pieces = Respond::<$request>::pieces(&response, header.api_version, header.correlation_id);
-                        Ok(Answer { pieces })
+                        let handler = |request| $handler(&broker, &context, request);
+                        Ok(answer(&broker, &context, header.correlation_id, request, handler).await)
                     }))
                 })*
                 _ => Err(DecodeError::Malformed("an API without a handler")),
+            }
+        }
+
+        /// The answer in which every part of a request has this error; none if the request cannot be read.
+        pub(crate) fn refusal(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+            match served(&frame)?.key {
+                $(<$request as Request>::KEY => refusal_of::<$request>(frame, code),)*
+                _ => refusal_of::<ProduceRequest>(frame, code),
             }
         }
 
@@ -177,6 +197,7 @@ apis! {
     "SyncGroup" SyncGroupRequest, 0..=5, sync_group::handle;
     "DescribeGroups" DescribeGroupsRequest, 0..=6, describe_groups::handle;
     "ListGroups" ListGroupsRequest, 0..=5, list_groups::handle;
+    "SaslHandshake" SaslHandshakeRequest, 0..=1, sasl::handshake;
     "ApiVersions" ApiVersionsRequest, 0..=4, api_versions::handle;
     "CreateTopics" CreateTopicsRequest, 0..=7, create_topics::handle;
     "DeleteTopics" DeleteTopicsRequest, 0..=6, delete_topics::handle;
@@ -188,9 +209,13 @@ apis! {
     "EndTxn" EndTxnRequest, 0..=5, end_txn::handle;
     "WriteTxnMarkers" WriteTxnMarkersRequest, 1..=2, write_txn_markers::handle;
     "TxnOffsetCommit" TxnOffsetCommitRequest, 0..=5, txn_offset_commit::handle;
+    "DescribeAcls" DescribeAclsRequest, 1..=3, acls::describe;
+    "CreateAcls" CreateAclsRequest, 1..=3, acls::create;
+    "DeleteAcls" DeleteAclsRequest, 1..=3, acls::delete;
     "DescribeConfigs" DescribeConfigsRequest, 0..=4, describe_configs::handle;
     "AlterConfigs" AlterConfigsRequest, 0..=2, alter_configs::handle;
     "DescribeLogDirs" DescribeLogDirsRequest, 1..=4, describe_log_dirs::handle;
+    "SaslAuthenticate" SaslAuthenticateRequest, 0..=2, sasl::authenticate;
     "CreatePartitions" CreatePartitionsRequest, 0..=3, create_partitions::handle;
     "DeleteGroups" DeleteGroupsRequest, 0..=2, delete_groups::handle;
     "ElectLeaders" ElectLeadersRequest, 0..=2, elect_leaders::handle;
@@ -199,7 +224,9 @@ apis! {
     "ListPartitionReassignments" ListPartitionReassignmentsRequest, 0..=0, list_partition_reassignments::handle;
     "OffsetDelete" OffsetDeleteRequest, 0..=0, offset_delete::handle;
     "DescribeClientQuotas" DescribeClientQuotasRequest, 0..=1, describe_client_quotas::handle;
+    "AlterClientQuotas" AlterClientQuotasRequest, 0..=1, alter_client_quotas::handle;
     "DescribeUserScramCredentials" DescribeUserScramCredentialsRequest, 0..=0, describe_user_scram_credentials::handle;
+    "AlterUserScramCredentials" AlterUserScramCredentialsRequest, 0..=0, alter_user_scram_credentials::handle;
     "DescribeQuorum" DescribeQuorumRequest, 0..=2, describe_quorum::handle;
     "UpdateFeatures" UpdateFeaturesRequest, 0..=2, update_features::handle;
     "DescribeCluster" DescribeClusterRequest, 0..=2, describe_cluster::handle;
@@ -211,16 +238,78 @@ apis! {
     "DescribeTopicPartitions" DescribeTopicPartitionsRequest, 0..=0, describe_topic_partitions::handle;
 }
 
-/// What a handler returns: the typed response, or one that was encoded before.
-trait Respond<R> {
-    /// The whole frame.
-    fn pieces(&self, version: i16, correlation_id: i32) -> Vec<Piece>;
+/// What a handler returns.
+pub(crate) enum Reply<T> {
+    Typed(T),
+    /// A frame that was encoded before, for a client without ACLs or delay.
+    Encoded(Bytes),
 }
 
-impl<R: Request> Respond<R> for R::Response {
-    fn pieces(&self, version: i16, correlation_id: i32) -> Vec<Piece> {
-        encode_response::<R>(self, version, correlation_id)
+impl<T> From<T> for Reply<T> {
+    fn from(response: T) -> Self {
+        Self::Typed(response)
     }
+}
+
+/// Answers a request: checks its permissions, has it handled here or by the broker that decides, and adds the client's delay.
+async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
+    broker: &Broker,
+    context: &Context,
+    correlation_id: i32,
+    mut request: R,
+    handler: impl FnOnce(R) -> F,
+) -> Answer {
+    let asker = Asker::new(broker, context);
+    let amend = match request.screen(&asker) {
+        Ok(amend) => amend,
+        Err(code) => return finish::<R>(context, correlation_id, request.refusal(code.number())),
+    };
+    let mut response = if const { is_decided_by_one(R::KEY) }
+        && !context.is_passed_on
+        && !broker.node.decides()
+        && let Ok(decided) = ask_decider(broker, &request, context.version, DECISION_WAIT).await
+    {
+        decided
+    } else {
+        // A request that could not be passed on fails here, with the error that makes clients try again.
+        match handler(request).await.into() {
+            Reply::Typed(response) => response,
+            Reply::Encoded(frame) => return repeat_response(&frame, correlation_id).into(),
+        }
+    };
+    amend(&mut response);
+    finish::<R>(context, correlation_id, response)
+}
+
+fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> Answer {
+    let mut delay_ms = throttle_time_ms(context.delay);
+    if let Some(field) = response.throttle_time_ms() {
+        delay_ms = delay_ms.max(*field);
+        *field = delay_ms;
+    }
+    let pieces = encode_response::<R>(&response, context.version, correlation_id);
+    Answer { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
+}
+
+fn refusal_of<R: Guarded>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+    let (header, body) = RequestHeader::decode(frame, R::FLEXIBLE).ok()?;
+    let response = decode_request::<R>(body).ok()?.refusal(code.number());
+    Some(encode_response::<R>(&response, header.api_version, header.correlation_id))
+}
+
+/// The API of a frame, if it is served in that version.
+pub(crate) fn served(frame: &[u8]) -> Option<Api> {
+    let (key, version) = key_and_version(frame)?;
+    Some(APIS[position(key)?]).filter(|api| (api.served_from..=api.max).contains(&version))
+}
+
+/// The bytes of an answer without records.
+pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
+    let encoded = pieces.into_iter().filter_map(|piece| match piece {
+        Piece::Encoded(bytes) => Some(bytes),
+        Piece::Slice(_) => None,
+    });
+    Bytes::from(encoded.collect::<Vec<_>>().concat())
 }
 
 /// The result of a request: an answer, or the reason to close the connection.
@@ -265,17 +354,25 @@ pub fn names() -> Vec<&'static str> {
 }
 
 /// Requests that change the cluster's metadata, or ask about its leader: one broker handles them, and every other one passes them on.
-const DECIDED_BY_ONE: [i16; 9] = [
-    AlterPartitionReassignmentsRequest::KEY,
-    DescribeQuorumRequest::KEY,
-    UnregisterBrokerRequest::KEY,
-    UpdateFeaturesRequest::KEY,
-    CreateTopicsRequest::KEY,
-    DeleteTopicsRequest::KEY,
-    CreatePartitionsRequest::KEY,
-    AlterConfigsRequest::KEY,
-    IncrementalAlterConfigsRequest::KEY,
-];
+const fn is_decided_by_one(key: i16) -> bool {
+    matches!(
+        key,
+        AlterClientQuotasRequest::KEY
+            | AlterConfigsRequest::KEY
+            | AlterPartitionReassignmentsRequest::KEY
+            | AlterUserScramCredentialsRequest::KEY
+            | CreateAclsRequest::KEY
+            | CreatePartitionsRequest::KEY
+            | CreateTopicsRequest::KEY
+            | DeleteAclsRequest::KEY
+            | DeleteTopicsRequest::KEY
+            | DescribeQuorumRequest::KEY
+            | IncrementalAlterConfigsRequest::KEY
+            | UnregisterBrokerRequest::KEY
+            | UpdateFeaturesRequest::KEY
+    )
+}
+
 /// How long a broker looks for the one that decides.
 const DECISION_WAIT: Duration = Duration::from_secs(30);
 
@@ -290,13 +387,7 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
             context.is_passed_on = true;
             let started = start(&broker, &mut context, frame, 0, &Arc::default());
             let Ok(Started::Task { future, .. }) = started else { return Bytes::new() };
-            let Ok(Answer { pieces }) = future.await else { return Bytes::new() };
-            let encoded = pieces.into_iter().filter_map(|piece| match piece {
-                Piece::Encoded(bytes) => Some(bytes),
-                // Only fetches have these.
-                Piece::Slice(_) => None,
-            });
-            Bytes::from(encoded.collect::<Vec<_>>().concat())
+            future.await.map(|answer| joined(answer.pieces)).unwrap_or_default()
         })
     })
 }
@@ -333,17 +424,16 @@ pub fn start(
         && let Some(correlation_id) = correlation_id
     {
         let pieces = encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
-        return Ok(Started::Task { api, future: Box::pin(std::future::ready(Ok(Answer { pieces }))) });
+        return Ok(Started::Task { api, future: Box::pin(std::future::ready(Ok(pieces.into()))) });
     }
     if version < row.served_from || version > row.max {
         return Err(unsupported(row.name, client_of(&frame, context)));
     }
     let malformed =
         |error: DecodeError| Close::Malformed { api: row.name, version, reason: error.to_string() };
+    context.api = row.name;
     context.version = version;
     context.frame_bytes = frame.len();
-    let passes_on = DECIDED_BY_ONE.contains(&key) && !context.is_passed_on && !broker.node.decides();
-    let passed = passes_on.then(|| frame.clone());
     let (header, body) = RequestHeader::decode(frame, flexible_from(key)).map_err(malformed)?;
     if context.client_id != header.client_id {
         // A copy: the connection keeps it, and a slice would keep the whole buffer that the frame came in.
@@ -351,6 +441,7 @@ pub fn start(
     }
     #[cfg(debug_assertions)]
     assert!(&*context.client_id != PANIC_CLIENT_ID, "a client asked for it");
+    quotas::charge_time(broker, context);
     if key == ProduceRequest::KEY {
         let request: ProduceRequest = decode_request(body).map_err(malformed)?;
         let produce = produce::start(broker, context, header.correlation_id, request, number, completions)?;
@@ -358,18 +449,6 @@ pub fn start(
     }
     if key == ApiVersionsRequest::KEY {
         context.software = software(&body);
-    }
-    if let Some(passed) = passed {
-        let (broker, here) =
-            (Arc::clone(broker), start_task(broker, context, header, body).map_err(malformed)?);
-        let future = Box::pin(async move {
-            match broker.node.pass_on(passed, DECISION_WAIT).await {
-                Ok(answer) if !answer.is_empty() => Ok(Answer { pieces: vec![Piece::Encoded(answer)] }),
-                // Handled here, the request fails with the error that makes clients try again.
-                _ => here.await,
-            }
-        });
-        return Ok(Started::Task { api, future });
     }
     let future = start_task(broker, context, header, body).map_err(malformed)?;
     Ok(Started::Task { api, future })

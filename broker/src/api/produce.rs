@@ -14,7 +14,7 @@
 //!
 //! Every batch is checked, submitted in the order of the request, and answered by itself. A batch with very many records is checked on
 //! another thread (`produce/checks.rs`). Before the first batch of a transaction the partition's leader asks its coordinator
-//! (`produce/transactions.rs`). Not here: quotas.
+//! (`produce/transactions.rs`). The whole frame counts against `producer_byte_rate`.
 //!
 //! With acks=all a batch is refused at once (error 19) while fewer replicas are in sync than `min.insync.replicas`, or than a majority, without
 //! which nothing can be committed. As in Kafka the setting counts for no more replicas than there are.
@@ -22,9 +22,10 @@
 use std::{sync::Arc, time::Duration};
 
 use log_store::batch::{self, BatchError, ProduceRules, Validated};
-use replication::{Acks, Completion, CompletionQueue, Partition};
+use replication::{Acks, Completion, CompletionQueue, Partition, access::Quota};
 use tokio::{sync::oneshot, time::Instant};
 
+use super::permissions::{Asker, Guarded};
 use crate::{
     broker::{Broker, Context},
     connection::Close,
@@ -36,6 +37,7 @@ use crate::{
             ProduceResponse, RecordError, TopicData, TopicResponse,
         },
     },
+    security::quotas::{Account, throttle_time_ms},
 };
 
 mod checks;
@@ -61,7 +63,7 @@ pub fn start(
     broker: &Arc<Broker>,
     context: &Context,
     correlation_id: i32,
-    request: ProduceRequest,
+    mut request: ProduceRequest,
     number: u64,
     completions: &Arc<CompletionQueue>,
 ) -> Result<PendingProduce, Close> {
@@ -71,6 +73,11 @@ pub fn start(
         1 => Some(Acks::Leader),
         _ => None,
     };
+    let account = Account::of(broker, context, Quota::Produce);
+    let delay = account
+        .map(|account| account.take(context.frame_bytes as f64))
+        .unwrap_or_default()
+        .max(context.delay);
     let now = Instant::now();
     let mut produce = PendingProduce {
         api: 0,
@@ -85,7 +92,7 @@ pub fn start(
         listener: context.listener,
         correlation_id,
         answered: request.acks != 0,
-        response: ProduceResponse::default(),
+        response: ProduceResponse { throttle_time_ms: throttle_time_ms(delay), ..ProduceResponse::default() },
         places: Vec::new(),
         unfinished: 0,
         checks: Vec::new(),
@@ -95,7 +102,10 @@ pub fn start(
         let reason = format!("acks = {} is none of -1, 0 and 1", request.acks);
         (ErrorCode::InvalidRequiredAcks, Str::from(reason))
     });
+    let asker = Asker::new(broker, context);
+    let refused = request.screen(&asker).err().map(denied).or(refused);
     let submission = Submission {
+        asker,
         broker,
         context,
         acks: acks.unwrap_or(Acks::All),
@@ -117,6 +127,7 @@ pub fn start(
 
 /// What all batches of a request have in common.
 struct Submission<'a> {
+    asker: Asker<'a>,
     broker: &'a Arc<Broker>,
     context: &'a Context,
     acks: Acks,
@@ -137,7 +148,9 @@ impl Submission<'_> {
                 .broker
                 .partitions
                 .topic_by_id(data.topic_id)
-                .ok_or((ErrorCode::UnknownTopicId, Str::from_static("there is no topic of this id"))),
+                .ok_or((ErrorCode::UnknownTopicId, Str::from_static("there is no topic of this id")))
+                .and_then(|topic| self.asker.writes(&topic.info.name).map(|()| topic).map_err(denied)),
+            None if let Err(code) = self.asker.writes(&data.name) => Err(denied(code)),
             None => self.broker.partitions.topic(&data.name).ok_or((
                 ErrorCode::UnknownTopicOrPartition,
                 Str::from_static("there is no topic of this name"),
@@ -271,6 +284,10 @@ impl Submission<'_> {
         }
         answer
     }
+}
+
+fn denied(code: ErrorCode) -> (ErrorCode, Str) {
+    (code, Str::from_static("no ACL allows this client to write here"))
 }
 
 /// Why a batch that all replicas in sync should have is not taken, if too few are in sync.

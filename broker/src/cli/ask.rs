@@ -2,7 +2,40 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use super::failure::{Exit, Failure};
+use clap::Args;
+
+use super::{
+    failure::{Exit, Failure},
+    output::count_of,
+};
+
+// The flags of a command that deletes.
+#[derive(Args)]
+pub(super) struct Consent {
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would be deleted and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Consent {
+    /// Whether to delete these things. Asks unless a flag says.
+    pub(super) async fn deletes(&self, doomed: Vec<String>, noun: &str) -> Result<bool, Failure> {
+        let is_real = !self.dry_run && !doomed.is_empty();
+        if is_real && !self.yes {
+            let question = format!("Delete {}?", count_of(doomed.len(), noun));
+            ask(doomed, question, noun).await?;
+        }
+        Ok(is_real)
+    }
+
+    /// What a row says of each.
+    pub(super) fn result(&self) -> &'static str {
+        if self.dry_run { "would be deleted" } else { "deleted" }
+    }
+}
 
 /// Asks before something is lost: lists it on stderr, then the question. An interrupt still ends the command meanwhile.
 ///

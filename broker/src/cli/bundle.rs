@@ -4,23 +4,31 @@
 //! the rest is still written: a cluster that is asked about is seldom well.
 
 use std::{
+    ffi::OsStr,
     fs::File,
-    io::{self, Read as _, Write as _},
-    net::{TcpStream, ToSocketAddrs as _},
+    io,
+    os::unix::ffi::OsStrExt,
     path::PathBuf,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use clap::Args;
+use replication::Stream;
 use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 use super::{
     Context,
     client::Client,
     failure::{CommandError, Exit, Failure},
     output::{Column, Report},
+    settings::Settings,
 };
+use crate::security::tls;
 
 /// The commands whose output is collected, each with its file's name.
 const COMMANDS: [(&str, &str); 11] = [
@@ -40,6 +48,8 @@ const COMMANDS: [(&str, &str); 11] = [
 /// What is asked of the HTTP side of each broker.
 const PATHS: [&str; 4] = ["healthz", "readyz", "metrics", "events"];
 
+const HTTPS: &str = "https://";
+
 /// Lines of the system's log that are taken.
 const LOG_LINES: &str = "20000";
 
@@ -55,7 +65,7 @@ pub(super) struct BundleArgs {
     /// The file to write [default: alluvium-bundle-ID.tar.zst, with the cluster's id]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The HTTP addresses of brokers, HOST:PORT separated by commas
+    /// The HTTP addresses of brokers, HOST:PORT or https://HOST:PORT, separated by commas
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:9644")]
     admin: Vec<String>,
     /// The systemd unit whose log is added
@@ -89,16 +99,17 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
             parts.push(Part { name: "settings-of-brokers".to_owned(), content: Err(failure.message) })
         }
     }
-    let brokers = context.settings.brokers.join(",");
     for (name, line) in COMMANDS {
-        parts.push(Part { name: name.to_owned(), content: output_of(line, &brokers) });
+        parts.push(Part { name: name.to_owned(), content: output_of(line, &context.settings) });
     }
     for address in &arguments.admin {
         for path in PATHS {
-            let name = format!("{}-{path}.txt", address.replace(':', "-"));
+            let name = format!("{}-{path}.txt", address.trim_start_matches(HTTPS).replace(':', "-"));
             parts.push(Part {
                 name,
-                content: get(address, path).map_err(|error| format!("{address}: {error}")),
+                content: get(address, path, &context.settings)
+                    .await
+                    .map_err(|error| format!("{address}: {error}")),
             });
         }
     }
@@ -145,12 +156,15 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
 }
 
 /// What a command of this program prints.
-fn output_of(line: &str, brokers: &str) -> Result<Vec<u8>, String> {
+fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
     command.args(line.split(' '));
     if !line.starts_with('-') {
-        command.args(["--output", "json", "--brokers", brokers]);
+        command.args(["--output", "json", "--brokers", &settings.brokers.join(",")]);
+        command.envs(
+            settings.security_variables.iter().map(|(name, value)| (name, OsStr::from_bytes(&value.0))),
+        );
     }
     let ran = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     match ran.stdout.is_empty() {
@@ -164,16 +178,21 @@ fn output_of(line: &str, brokers: &str) -> Result<Vec<u8>, String> {
 }
 
 /// The answer of a broker's HTTP side, with its headers.
-fn get(address: &str, path: &str) -> io::Result<Vec<u8>> {
-    let limit = Duration::from_secs(10);
-    let unknown = || io::Error::other("it has no address");
-    let target = address.to_socket_addrs()?.next().ok_or_else(unknown)?;
-    let mut stream = TcpStream::connect_timeout(&target, limit)?;
-    stream.set_read_timeout(Some(limit))?;
-    stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(LARGEST).read_to_end(&mut answer)?;
-    Ok(answer)
+async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> {
+    let address = url.trim_start_matches(HTTPS);
+    let asked = async {
+        let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(address).await?);
+        if address != url {
+            let config = settings.tls.clone().unwrap_or_default().load().map_err(io::Error::other)?;
+            stream = Box::new(tls::call(config, stream, address).await.map_err(io::Error::other)?);
+        }
+        stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
+        stream.flush().await?;
+        let mut answer = Vec::new();
+        stream.take(LARGEST).read_to_end(&mut answer).await?;
+        Ok(answer)
+    };
+    tokio::time::timeout(Duration::from_secs(20), asked).await?
 }
 
 fn write(target: File, folder: &str, parts: &[Part], seconds: i64) -> io::Result<()> {

@@ -9,8 +9,9 @@ use std::{
 
 use clap::Args;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DnType,
+    ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth},
+    IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use serde_json::json;
 
@@ -29,44 +30,72 @@ pub(super) struct CertsArgs {
     /// The folder; it is made where it does not exist
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// A name or address at which clients reach the broker; may be repeated
+    /// A name or address at which clients and other nodes reach a broker; may be repeated
     #[arg(long, value_name = "HOST", default_values_t = ["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()])]
     host: Vec<String>,
 }
 
 /// Name, contents and purpose of each file.
-fn make(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 3], rcgen::Error> {
-    let named = |hosts: &[String], name: &str| {
-        let mut params = CertificateParams::new(hosts)?;
-        params.distinguished_name.push(DnType::CommonName, name);
-        Ok::<_, rcgen::Error>(params)
-    };
-    let mut issuer = named(&[], "Alluvium test issuer")?;
-    issuer.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    issuer.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
-    let own = issuer.self_signed(&key)?.pem();
-    let issuer = Issuer::new(issuer, key);
-    let signed = |mut params: CertificateParams, purpose| {
-        params.extended_key_usages = vec![purpose];
-        let key = KeyPair::generate()?;
-        Ok::<_, rcgen::Error>(key.serialize_pem() + &params.signed_by(&key, &issuer)?.pem())
-    };
-    let broker = signed(named(hosts, "broker")?, ExtendedKeyUsagePurpose::ServerAuth)?;
-    let client = signed(named(&[], "client")?, ExtendedKeyUsagePurpose::ClientAuth)?;
+fn make(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 5], rcgen::Error> {
+    let ((ca, issuer), (node_ca, node_issuer)) =
+        (issuer("Alluvium test issuer")?, issuer("Alluvium test issuer of nodes")?);
     Ok([
-        ("ca.pem", own, "who issued the others: ssl.truststore.location"),
-        ("broker.pem", broker, "key and certificate of a broker: ssl.keystore.location"),
-        ("client.pem", client, "key and certificate of a client: ssl.keystore.location there"),
+        ("ca.pem", ca, "who issued the next two: ssl.truststore.location"),
+        (
+            "broker.pem",
+            issue(&issuer, "broker", hosts, vec![ServerAuth])?,
+            "key and certificate of a broker: ssl.keystore.location",
+        ),
+        (
+            "client.pem",
+            issue(&issuer, "client", &[], vec![ClientAuth])?,
+            "those of the client User:CN=client: ssl.keystore.location there",
+        ),
+        ("node-ca.pem", node_ca, "who issued the next one: peer.ssl.truststore.location"),
+        (
+            "node.pem",
+            issue(&node_issuer, "node", hosts, vec![ServerAuth, ClientAuth])?,
+            "key and certificate of nodes among each other: peer.ssl.keystore.location",
+        ),
     ])
 }
 
-/// Writes the files. Those that are there already stay, for somebody may use them.
+/// A new issuer, with its certificate.
+fn issuer(name: &str) -> Result<(String, Issuer<'static, KeyPair>), rcgen::Error> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = KeyPair::generate()?;
+    Ok((params.self_signed(&key)?.pem(), Issuer::new(params, key)))
+}
+
+/// A new key and its certificate.
+fn issue(
+    issuer: &Issuer<'_, KeyPair>,
+    name: &str,
+    hosts: &[String],
+    purposes: Vec<ExtendedKeyUsagePurpose>,
+) -> Result<String, rcgen::Error> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.extended_key_usages = purposes;
+    // Python 3.13 and later refuse a certificate without it.
+    params.use_authority_key_identifier_extension = true;
+    let key = KeyPair::generate()?;
+    Ok(key.serialize_pem() + &params.signed_by(&key, issuer)?.pem())
+}
+
+/// Writes the files. If one is there already, none is written, for somebody may use it.
 pub(super) fn generate(context: &Context, arguments: &CertsArgs) -> Result<Exit, CommandError> {
     let files =
         make(&arguments.host).map_err(|error| Failure::usage("--host", format!("--host: {error}")))?;
     let mut report =
         Report::new("generate certs", &[Column::left("FILE", "file"), Column::left("WHAT", "what")]);
+    if let Some(taken) = files.iter().map(|(name, ..)| arguments.folder.join(name)).find(|path| path.exists())
+    {
+        return Err(failed(&taken, &io::Error::other("it exists; nothing was written")).into());
+    }
     fs::create_dir_all(&arguments.folder).map_err(|error| failed(&arguments.folder, &error))?;
     for (name, contents, what) in files {
         let path = arguments.folder.join(name);

@@ -93,6 +93,7 @@ impl Client {
         for address in &candidates {
             match self.open(address, share).await {
                 Ok(connection) => return Ok(connection),
+                Err(ConnectionError::Refused(failure)) => return Err(*failure),
                 Err(error) => last = Some(error),
             }
         }
@@ -199,7 +200,7 @@ impl Client {
     }
 
     /// Asks any broker for a change of the cluster, which may take it [`ADMIN_TIMEOUT`].
-    async fn ask_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
+    pub(super) async fn ask_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         let connection = self.any().await?;
         connection.ask_held(request, ADMIN_TIMEOUT).await.map_err(ConnectionError::into_failure)
     }

@@ -20,22 +20,24 @@ use tokio::{
     net::TcpStream,
     sync::{mpsc, oneshot},
     task::JoinHandle,
+    time::Instant,
 };
 
 use super::{
     failure::{Exit, Failure},
     settings::Settings,
+    sign_in::Credentials,
 };
 use crate::{
     protocol::{
         ErrorCode, Request, Str, decode_response, encode_request,
         messages::api_versions::{ApiVersion, ApiVersionsRequest},
     },
-    tls,
+    security::tls,
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 29] = [
+const SPOKEN: [(i16, &str, i16, i16); 38] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -49,20 +51,29 @@ const SPOKEN: [(i16, &str, i16, i16); 29] = [
     (14, "SyncGroup", 3, 5),
     (15, "DescribeGroups", 0, 6),
     (16, "ListGroups", 0, 5),
+    (17, "SaslHandshake", 1, 1),
     (18, "ApiVersions", 0, 4),
     (19, "CreateTopics", 2, 7),
     (20, "DeleteTopics", 1, 5),
     (21, "DeleteRecords", 0, 2),
     (22, "InitProducerId", 0, 4),
     (26, "EndTxn", 0, 5),
+    (29, "DescribeAcls", 1, 3),
+    (30, "CreateAcls", 1, 3),
+    (31, "DeleteAcls", 1, 3),
     (32, "DescribeConfigs", 1, 4),
     (35, "DescribeLogDirs", 1, 4),
+    (36, "SaslAuthenticate", 0, 2),
     (37, "CreatePartitions", 0, 3),
     (42, "DeleteGroups", 0, 2),
     (44, "IncrementalAlterConfigs", 0, 1),
     (45, "AlterPartitionReassignments", 0, 1),
     (46, "ListPartitionReassignments", 0, 0),
     (47, "OffsetDelete", 0, 0),
+    (48, "DescribeClientQuotas", 0, 1),
+    (49, "AlterClientQuotas", 0, 1),
+    (50, "DescribeUserScramCredentials", 0, 0),
+    (51, "AlterUserScramCredentials", 0, 0),
     (55, "DescribeQuorum", 0, 2),
     (57, "UpdateFeatures", 1, 2),
 ];
@@ -81,6 +92,9 @@ pub(super) enum ConnectionError {
         /// The system's error.
         reason: String,
     },
+    /// The sign-in failed, or its files cannot be read: another broker would not help.
+    #[error("{0}")]
+    Refused(Box<Failure>),
     /// The connection ended.
     #[error("{address} closed the connection")]
     Closed {
@@ -126,9 +140,10 @@ impl ConnectionError {
                 Failure::local(Exit::Unreachable, "BROKER_UNREACHABLE", address, message)
                     .hint("is the broker running there? name another with -B HOST:PORT")
             }
-            Self::Closed { address } => {
+Self::Refused(failure) => *failure,
+Self::Closed { address } => {
                 Failure::local(Exit::Unreachable, "CONNECTION_CLOSED", address, message)
-                    .hint("is this a Kafka port? its log tells why it closed the connection")
+                    .hint("is this a Kafka port? does it need -X ca=FILE or -X user=NAME? its log tells why it closed the connection")
             }
             Self::TimedOut { address, .. } => {
                 Failure::local(Exit::Unreachable, "TIMED_OUT", address, message)
@@ -163,11 +178,11 @@ pub(super) struct Connection {
     timeout: Duration,
     versions: HashMap<i16, (i16, i16)>,
     offered: Vec<ApiVersion>,
-    next: AtomicI32,
+    next: Arc<AtomicI32>,
     outgoing: mpsc::UnboundedSender<Outgoing>,
     waiting: Waiting,
     closed: Arc<AtomicBool>,
-    tasks: [JoinHandle<()>; 2],
+    tasks: Vec<JoinHandle<()>>,
 }
 
 impl Drop for Connection {
@@ -250,7 +265,10 @@ impl Connection {
                 serve(read, write, queue, ends)
             }
             Some(tls) => {
-                let stream = match tokio::time::timeout(timeout, tls::connect(stream, address, tls)).await {
+                let tls = tls
+                    .load()
+                    .map_err(|why| ConnectionError::Refused(Box::new(Failure::usage("-X", why))))?;
+                let stream = match tokio::time::timeout(timeout, tls::call(tls, stream, address)).await {
                     Ok(stream) => stream.map_err(unreachable)?,
                     Err(_) => return Err(unreachable("it does not answer in TLS".to_owned())),
                 };
@@ -264,14 +282,51 @@ impl Connection {
             timeout,
             versions: HashMap::new(),
             offered: Vec::new(),
-            next: AtomicI32::new(0),
+            next: Arc::default(),
             outgoing,
             waiting,
             closed,
-            tasks,
+            tasks: tasks.into(),
         };
         connection.ask_versions().await?;
-        Ok(connection)
+        let Some(credentials) = &settings.credentials else { return Ok(connection) };
+        Ok(match credentials.sign_in(&connection).await? {
+            Some(due) => connection.renewing(credentials.clone(), due),
+            None => connection,
+        })
+    }
+
+    /// The same connection behind a task that signs in again when that is due, before it lets the next request through (KIP-368).
+    fn renewing(mut self, credentials: Credentials, due: Instant) -> Self {
+        let (outgoing, mut queue) = mpsc::unbounded_channel();
+        let mut outer = Self {
+            address: self.address.clone(),
+            client_id: self.client_id.clone(),
+            timeout: self.timeout,
+            versions: self.versions.clone(),
+            offered: self.offered.clone(),
+            next: Arc::clone(&self.next),
+            outgoing,
+            waiting: Arc::clone(&self.waiting),
+            closed: Arc::clone(&self.closed),
+            tasks: Vec::new(),
+        };
+        // The sign-in waits behind requests that the broker may delay; the callers have time limits of their own.
+        self.timeout = Duration::from_secs(600);
+        outer.tasks.push(tokio::spawn(async move {
+            let mut due = Some(due);
+            while let Some(request) = queue.recv().await {
+                if due.is_some_and(|due| Instant::now() >= due) {
+                    let Ok(next) = credentials.sign_in(&self).await else { break };
+                    due = next;
+                }
+                if self.outgoing.send(request).is_err() {
+                    break;
+                }
+            }
+            close(&self.waiting, &self.closed);
+        }));
+        outer
     }
 
     async fn ask_versions(&mut self) -> Result<(), ConnectionError> {
@@ -388,6 +443,11 @@ impl Connection {
     }
 }
 
+/// Fails with an error code of a broker, unless it is 0.
+pub(super) fn succeeded(code: i16, item: &str, message: Option<&str>) -> Result<(), Failure> {
+    if code == 0 { Ok(()) } else { Err(answered(code, item, item, message)) }
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -495,6 +555,10 @@ pub(super) fn answered(code: i16, item: &str, what: &str, message: Option<&str>)
         3 | 100 => failure.hint("alluvium topic list"),
         17 => failure.hint("letters, digits, '.', '_' and '-', at most 249"),
         25 | 68 => failure.hint(format!("stop its members: alluvium group describe {item}")),
+        29 | 30 | 31 | 53 => {
+            failure.hint("alluvium acl check USER OPERATION RESOURCE says which rule decides")
+        }
+        54 => failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer"),
         69 => failure.hint("alluvium group list"),
         40 => failure.hint("alluvium topic describe --configs TOPIC shows the settings there are"),
         _ => failure,

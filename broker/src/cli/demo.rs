@@ -157,6 +157,8 @@ async fn play(
     let settings = Settings {
         brokers: addresses.iter().map(|broker| broker.bootstrap.clone()).collect(),
         client_id: "demo".to_owned(),
+        tls: None,
+        credentials: None,
         ..context.settings.clone()
     };
     let client = Client::connect(&settings).await?;

@@ -24,7 +24,7 @@ pub(super) enum GenerateCommand {
     Completions(CompletionsArgs),
     /// Print the manual page, or write one for each command into a folder
     Man(ManArgs),
-    /// Write certificates to try TLS with: of an issuer, a broker and a client
+    /// Write certificates to try TLS with: of a broker, a client, nodes and their issuers
     Certs(CertsArgs),
 }
 

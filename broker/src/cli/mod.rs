@@ -9,6 +9,7 @@
 //!
 //! Reading order: [`failure`], [`output`], [`settings`], [`client`], then any command.
 
+mod acl;
 mod api;
 mod ask;
 mod bench;
@@ -33,13 +34,16 @@ mod offset_spec;
 mod output;
 mod produce;
 mod producer;
+mod quota;
 mod record_format;
 mod seek;
 mod server;
 mod settings;
+mod sign_in;
 pub(crate) mod time;
 mod topic;
 mod transaction;
+mod user;
 
 use std::{ffi::OsString, future::Future, process::ExitCode};
 
@@ -92,6 +96,15 @@ enum Command {
     /// Describe the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Create, list and delete users who sign in with a password
+    #[command(subcommand)]
+    User(user::UserCommand),
+    /// Say who may do what
+    #[command(subcommand)]
+    Acl(acl::AclCommand),
+    /// Limit the rates of users, clients and addresses
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
     /// Measure a broker, any that speaks Kafka's protocol
     #[command(subcommand)]
     Bench(bench::BenchCommand),
@@ -105,7 +118,7 @@ enum Command {
     /// What a broker speaks
     #[command(subcommand)]
     Api(api::ApiCommand),
-    /// Print completions for a shell, and manual pages
+    /// Print completions for a shell and manual pages, and make certificates
     #[command(subcommand)]
     Generate(generate::GenerateCommand),
     /// Move a group (the same as `group seek`)
@@ -238,6 +251,9 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
             ("group seek", group::run(context, group::GroupCommand::Seek(arguments)).await)
         }
         Command::Cluster(command) => (command.name(), interruptible(cluster::run(context, command)).await),
+        Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
+        Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
+        Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
         Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),

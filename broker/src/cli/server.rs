@@ -113,13 +113,13 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
             Column::left("FROM", "origin"),
         ];
         let mut report = Report::new("server", &columns);
-        for (name, (value, origin)) in &config.values {
+        for (name, value, origin) in config.shown() {
             report.row(json!({ "setting": name, "value": value, "origin": origin.to_string() }));
         }
         return report.print(terminal);
     }
     let mut out = io::stdout().lock();
-    for (name, (value, origin)) in &config.values {
+    for (name, value, origin) in config.shown() {
         // quoted, as a file has it: dots in a bare name would open tables
         writeln!(out, "\"{name}\" = {value:?}  # {origin}")?;
     }

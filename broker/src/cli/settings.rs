@@ -8,19 +8,21 @@
 use std::path::{Path, PathBuf};
 
 use log_store::config::closest;
+use replication::access::{Scram, Secret};
 
 use super::{
     failure::Failure,
     notice::warn,
     output::{ColorChoice, OutputMode},
+    sign_in::Credentials,
     time::parse_duration,
 };
 use crate::{
     config::{
-        BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, OUTPUT, SECURITY,
-        TIMEOUT, client_text,
+        BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT,
+        PASSWORD, SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
     },
-    tls::ClientTls,
+    security::{sasl::Mechanism, tls::ClientTls},
 };
 
 /// Global flags, as given.
@@ -42,8 +44,8 @@ pub(crate) struct GlobalArgs {
     /// When to use colour [default: auto]
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub(crate) color: Option<ColorChoice>,
-    /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate (or Kafka's
-    /// name for it)
+    /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate, user, password,
+    /// token, mechanism (or Kafka's name for it)
     #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]
     pub(crate) setting: Vec<String>,
 }
@@ -63,6 +65,10 @@ pub(crate) struct Settings {
     pub(crate) client_id: String,
     /// What TLS needs; none: plain text.
     pub(crate) tls: Option<ClientTls>,
+    /// What to sign in with.
+    pub(crate) credentials: Option<Credentials>,
+    /// The settings of these two as variables, for commands that this one runs.
+    pub(crate) security_variables: Vec<(&'static str, Secret)>,
 }
 
 impl Default for Settings {
@@ -74,6 +80,8 @@ impl Default for Settings {
             timeout_ms: 4_000,
             client_id: "alluvium-cli".to_owned(),
             tls: None,
+            credentials: None,
+            security_variables: Vec::new(),
         }
     }
 }
@@ -93,7 +101,8 @@ impl Settings {
             let (key, value) = setting
                 .split_once('=')
                 .ok_or_else(|| Failure::usage("-X", format!("-X {setting}: not KEY=VALUE")))?;
-            given.push((known(key, &format!("-X {setting}"))?.name, value.to_owned()));
+            // The value of a misspelt key may be a password.
+            given.push((known(key, &format!("-X {key}"))?.name, value.to_owned()));
         }
         let tables = files.iter().map(|file| read_client_table(file)).collect::<Result<Vec<_>, _>>()?;
         let find = |key: &ClientSetting, flag: Option<String>| -> Option<(String, String)> {
@@ -141,22 +150,48 @@ impl Settings {
         if let Some((_, value)) = find(&CLIENT_ID, flags.client_id.clone()) {
             settings.client_id = value;
         }
-        let files = |key| find(key, None).map_or(Vec::new(), |(_, value)| paths(&value));
-        let own = ClientTls { trusted: files(&CA), own: files(&CERTIFICATE) };
-        settings.tls = match find(&SECURITY, None) {
-            Some((origin, value)) => match value.to_ascii_uppercase().as_str() {
-                "SSL" => Some(own),
-                "PLAINTEXT" => None,
-                _ => {
-                    let why = format!("{origin}: '{value}' is neither PLAINTEXT nor SSL");
-                    return Err(Failure::usage(&origin, why));
-                }
-            },
-            // who names certificates wants them used
-            None => (own != ClientTls::default()).then_some(own),
-        };
+        for key in [&SECURITY, &CA, &CERTIFICATE, &USER, &PASSWORD, &TOKEN, &MECHANISM] {
+            let given = find(key, None).filter(|(_, value)| !value.is_empty());
+            settings.security_variables.extend(given.map(|(_, value)| (key.variable, Secret(value.into()))));
+        }
+        (settings.tls, settings.credentials) =
+            security(|key| find(key, None).filter(|(_, value)| !value.is_empty()))?;
         Ok(settings)
     }
+}
+
+/// TLS and sign-in. Without `security`, certificates imply the first, and a user or a token the second.
+fn security(
+    find: impl Fn(&ClientSetting) -> Option<(String, String)>,
+) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
+    let value = |key| find(key).map(|(_, value)| value);
+    let wrong = |origin: &str, why: &str| Failure::usage(origin, format!("{origin}: {why}"));
+    let [trusted, own] = [&CA, &CERTIFICATE].map(|key| paths(&value(key).unwrap_or_default()));
+    let tls = ClientTls { trusted, own };
+    let (has_tls, has_sasl) = match find(&SECURITY) {
+        None => (tls != ClientTls::default(), value(&USER).or(value(&TOKEN)).is_some()),
+        Some((origin, protocol)) => match protocol.to_ascii_uppercase().as_str() {
+            known @ ("PLAINTEXT" | "SSL" | "SASL_PLAINTEXT" | "SASL_SSL") => {
+                (known.ends_with("SSL"), known.starts_with("SASL"))
+            }
+            _ => return Err(wrong(&origin, "it takes PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
+        },
+    };
+    let mechanism = match find(&MECHANISM) {
+        Some((origin, name)) => Mechanism::parse(&name).map_err(|why| wrong(&origin, &why))?,
+        None if value(&TOKEN).is_some() => Mechanism::OauthBearer,
+        None => Mechanism::Scram(Scram::Sha256),
+    };
+    let needed = |key: &'static ClientSetting| {
+        value(key)
+            .ok_or_else(|| wrong(mechanism.name(), &format!("it needs {} or -X {}", key.variable, key.name)))
+    };
+    let (user, secret) = match mechanism {
+        _ if !has_sasl => return Ok((has_tls.then_some(tls), None)),
+        Mechanism::OauthBearer => (String::new(), needed(&TOKEN)?),
+        Mechanism::Plain | Mechanism::Scram(_) => (needed(&USER)?, needed(&PASSWORD)?),
+    };
+    Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()) })))
 }
 
 /// Files separated by commas.
@@ -235,8 +270,9 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
             return Ok(Vec::new());
         }
     };
-    let document: toml::Table =
-        text.parse().map_err(|error| Failure::usage(&name, format!("{name}: {error}")))?;
+    let document: toml::Table = text
+        .parse()
+        .map_err(|error| Failure::usage(&name, format!("{name}: {}", toml_error(&text, &error))))?;
     let Some(table) = document.get("client") else { return Ok(Vec::new()) };
     let table =
         table.as_table().ok_or_else(|| Failure::usage(&name, format!("{name}: 'client' is not a table")))?;
@@ -332,7 +368,7 @@ mod tests {
     #[test]
     fn errors_name_the_source() {
         for (flags, env, file, what) in [
-            (&["-X", "brokesr=x"][..], &[][..], None, "-X brokesr=x"),
+            (&["-X", "brokesr=x"][..], &[][..], None, "-X brokesr: unknown"),
             (&["-X", "brokers"], &[], None, "KEY=VALUE"),
             (&[], &[("ALLUVIUM_OUTPUT", "yaml")], None, "ALLUVIUM_OUTPUT"),
             (&[], &[], Some("[client]\nbroker = 'x'"), "alluvium.toml: unknown setting 'broker'"),

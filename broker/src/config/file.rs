@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | a name of [`SETTINGS`](super::SETTINGS) | set |
 //! | another name of Kafka's | ignored, with a warning |
-//! | a setting that Kafka would enforce and this server would not (ACLs, policies) | refused |
+//! | a setting that Kafka would enforce and this server would not (policies, Java classes) | refused |
 //! | the quorum of controllers, `controller.quorum.*` | ignored, with a warning that names peer.seeds |
 //! | a listener of `controller.listener.names` | left out: there is no controller process |
 //! | a name that is nearly one of ours | refused: it is misspelt |
@@ -15,7 +15,7 @@ use std::{
     path::Path,
 };
 
-use super::{ConfigError, Origin, SETTINGS, canonical, suggestion};
+use super::{ConfigError, Origin, SETTINGS, canonical, of_listener, suggestion};
 use crate::text_input::TextInput;
 
 /// Names of the settings of Kafka's brokers in version 4.3.1, one a line.
@@ -39,7 +39,7 @@ pub(super) struct Contents {
 pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Result<Contents, ConfigError> {
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let bytes = std::fs::read(path).map_err(|error| fail(error.to_string()))?;
-    let text = decode(&bytes).map_err(fail)?;
+    let text = decode_text(&bytes).map_err(fail)?;
     if path.extension().is_some_and(|extension| extension == "properties") || is_properties(&text) {
         return Ok(from_kafka(path, properties(&text)));
     }
@@ -48,7 +48,7 @@ pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Resul
 }
 
 /// The text of a file in UTF-8 or UTF-16. Editors on Windows write both, with a byte-order mark in front.
-fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let mut text = Vec::new();
     let mut input = TextInput::new(String::new(), Box::new(Cursor::new(bytes.to_vec())));
     input.read_to_end(&mut text).map_err(|error| error.to_string())?;
@@ -60,8 +60,18 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 /// # Errors
 /// It is no text.
 pub(crate) fn client_text(bytes: &[u8]) -> Result<String, String> {
-    let text = decode(bytes)?;
+    let text = decode_text(bytes)?;
     Ok(if is_properties(&text) { String::new() } else { text })
+}
+
+/// What is wrong with a TOML file. The parser quotes the line, which is left out if the file may have a secret.
+pub(crate) fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    if !["password", "token", "jaas"].iter().any(|word| text.contains(word)) {
+        return error.to_string();
+    }
+    let before = error.span().map_or(0, |span| span.start);
+    let line = 1 + text.bytes().take(before).filter(|byte| *byte == b'\n').count();
+    format!("TOML parse error at line {line}: {}", error.message())
 }
 
 /// Whether a file is not TOML but a properties file: each line a bare name, a sign and a bare value.
@@ -127,16 +137,15 @@ fn unescape(text: &str) -> String {
 
 /// Settings that Kafka enforces and this server would not: (name, whether the value asks for it, what is missing).
 type Enforced = (&'static str, fn(&str) -> bool, &'static str);
-const ENFORCED: [Enforced; 6] = [
+const ENFORCED: [Enforced; 5] = [
     (
         "process.roles",
         |roles| !roles.split(',').any(|role| role.trim() == "broker"),
         "this program is a broker",
     ),
-    ("authorizer.class.name", is_set, "there are no ACLs yet: every client may do everything"),
     ("create.topic.policy.class.name", is_set, "there are no policies: topics would be created without it"),
     ("alter.config.policy.class.name", is_set, "there are no policies: settings would be altered without it"),
-    ("client.quota.callback.class", is_set, "there are no quotas yet"),
+    ("client.quota.callback.class", is_set, "quotas are set by user, client id and address, not by a class"),
     (
         "remote.log.storage.system.enable",
         |value| value.eq_ignore_ascii_case("true"),
@@ -176,7 +185,9 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
                 "{}: {name} is ignored: nodes of a cluster find each other by peer.seeds (--seeds)",
                 path.display()
             ));
-        } else if SETTINGS.iter().any(|setting| setting.name == canonical(&name)) {
+        } else if SETTINGS.iter().any(|setting| setting.name == canonical(&name))
+            || of_listener(&name).is_some()
+        {
             contents.values.push((name, value));
         } else if !KAFKAS.lines().any(|kafkas| kafkas == name)
             && let Some(suggestion) = suggestion(&name)

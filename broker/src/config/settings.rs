@@ -171,29 +171,168 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "listener.security.protocol.map",
         Kind::List,
-        "PLAINTEXT:PLAINTEXT,SSL:SSL",
-        "Security protocol of each listener whose name does not say it, NAME:PROTOCOL; PLAINTEXT or SSL.",
+        "PLAINTEXT:PLAINTEXT",
+        "Security protocol of each listener whose name does not say it, NAME:PROTOCOL; PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL.",
     ),
     setting(
         "ssl.keystore.location",
-        Kind::List,
+        Kind::Text,
         "",
         "PEM files with this broker's private key and its certificates, its own first, for listeners that speak SSL. They are read again when \
          they change.",
     ),
-    setting("ssl.keystore.type", Kind::OneOf(&["PEM"]), "PEM", "What ssl.keystore.location is."),
+    shown("ssl.keystore.type", Kind::Text, "PEM", "Only PEM is read."),
     setting(
         "ssl.truststore.location",
-        Kind::List,
+        Kind::Text,
         "",
         "PEM files with the certificates of those who may issue certificates of clients. They are read again when they change.",
     ),
-    setting("ssl.truststore.type", Kind::OneOf(&["PEM"]), "PEM", "What ssl.truststore.location is."),
+    shown("ssl.truststore.type", Kind::Text, "PEM", "Only PEM is read."),
     setting(
         "ssl.client.auth",
         Kind::OneOf(&["none", "requested", "required"]),
         "none",
         "Whether clients of listeners that speak SSL show a certificate: never, if they have one, or else they are not served.",
+    ),
+    setting(
+        "ssl.enabled.protocols",
+        Kind::List,
+        "TLSv1.2,TLSv1.3",
+        "The versions of TLS that callers may speak; older ones never.",
+    ),
+    setting(
+        "ssl.principal.mapping.rules",
+        Kind::Text,
+        "DEFAULT",
+        "Turns the subject of a client's certificate into a user: RULE:pattern/replacement/[LU] or DEFAULT, separated by commas.",
+    ),
+    setting(
+        "sasl.enabled.mechanisms",
+        Kind::List,
+        "SCRAM-SHA-256,SCRAM-SHA-512",
+        "How clients of listeners with SASL sign in: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN, OAUTHBEARER.",
+    ),
+    setting(
+        "sasl.jaas.config",
+        Kind::Text,
+        "",
+        "Users who sign in by PLAIN beside those of the cluster, each as user_NAME='PASSWORD'. The value is never shown.",
+    ),
+    setting(
+        "sasl.server.max.receive.size",
+        integer(0, I32_MAX),
+        "524288",
+        "Bytes of the largest frame before a client has signed in.",
+    ),
+    setting(
+        "sasl.oauthbearer.jwks.endpoint.url",
+        Kind::Text,
+        "",
+        "Where the public keys of the issuer of tokens are: file:PATH, or a URL.",
+    ),
+    setting(
+        "sasl.oauthbearer.jwks.endpoint.refresh.ms",
+        integer(0, i64::MAX),
+        "3600000",
+        "Milliseconds after which these keys are read again.",
+    ),
+    setting(
+        "sasl.oauthbearer.expected.audience",
+        Kind::List,
+        "",
+        "A token has to name one of these audiences; empty: it must name none.",
+    ),
+    setting(
+        "sasl.oauthbearer.expected.issuer",
+        Kind::Text,
+        "",
+        "The issuer that a token has to name; empty: any.",
+    ),
+    setting(
+        "sasl.oauthbearer.sub.claim.name",
+        Kind::Text,
+        "sub",
+        "The claim of a token that names the user.",
+    ),
+    setting(
+        "sasl.oauthbearer.clock.skew.seconds",
+        integer(0, 1_000_000_000),
+        "30",
+        "Seconds by which the issuer's clock may differ from this one.",
+    ),
+    setting(
+        "connections.max.reauth.ms",
+        integer(0, i64::MAX),
+        "0",
+        "Milliseconds after which a client has to sign in again, or sooner if its token expires; 0: never.",
+    ),
+    setting(
+        "connection.failed.authentication.delay.ms",
+        integer(0, I32_MAX),
+        "100",
+        "Milliseconds until a failed sign-in is answered.",
+    ),
+    setting(
+        "authorizer.class.name",
+        Kind::Text,
+        "",
+        "StandardAuthorizer, with or without Kafka's package name: clients may do only what ACLs allow. Empty: they may do everything.",
+    ),
+    setting(
+        "super.users",
+        Kind::Text,
+        "",
+        "Principals who may do everything, separated by semicolons: User:admin;User:ops.",
+    ),
+    setting(
+        "allow.everyone.if.no.acl.found",
+        Kind::Bool,
+        "false",
+        "Whether a resource without any ACL is open to all.",
+    ),
+    setting(
+        "quota.window.num",
+        integer(1, I32_MAX),
+        "11",
+        "A client can save up its quota for this many windows, less one.",
+    ),
+    setting("quota.window.size.seconds", integer(1, I32_MAX), "1", "Seconds of such a window."),
+    setting(
+        "max.connection.creation.rate",
+        integer(0, I32_MAX),
+        "2147483647",
+        "New connections a second. One that would have to wait longer than a second is closed.",
+    ),
+    setting(
+        "admin.ssl.keystore.location",
+        Kind::Text,
+        "",
+        "PEM files with a private key and its certificates: the admin port speaks HTTPS.",
+    ),
+    setting(
+        "admin.ssl.truststore.location",
+        Kind::Text,
+        "",
+        "PEM files with issuers: callers of the admin port have to show a certificate from one of them.",
+    ),
+    setting(
+        "peer.ssl.keystore.location",
+        Kind::Text,
+        "",
+        "PEM files with this node's private key and a certificate for the host of peer.advertise: nodes speak TLS with each other.",
+    ),
+    setting(
+        "peer.ssl.truststore.location",
+        Kind::Text,
+        "",
+        "PEM files with the issuer of the nodes' certificates. Each of its certificates makes a node, so it must issue none to clients.",
+    ),
+    setting(
+        "peer.ssl.required",
+        Kind::Bool,
+        "true",
+        "False while a running cluster changes over to TLS: a node with a certificate still talks to those without.",
     ),
     setting(
         "peer.listen",
@@ -499,8 +638,8 @@ pub(crate) const CLIENT_ID: ClientSetting = ClientSetting {
 pub(crate) const SECURITY: ClientSetting = ClientSetting {
     name: "security",
     alias: "security.protocol",
-    default: "PLAINTEXT",
-    meaning: "How to speak to brokers: PLAINTEXT or SSL.",
+    default: "",
+    meaning: "How to speak to brokers: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; empty: as the settings below imply.",
     variable: "ALLUVIUM_SECURITY",
     variable_alias: None,
 };
@@ -522,6 +661,54 @@ pub(crate) const CERTIFICATE: ClientSetting = ClientSetting {
     variable: "ALLUVIUM_CERTIFICATE",
     variable_alias: None,
 };
+/// `user`.
+pub(crate) const USER: ClientSetting = ClientSetting {
+    name: "user",
+    alias: "sasl.username",
+    default: "",
+    meaning: "The user who signs in.",
+    variable: "ALLUVIUM_SASL_USER",
+    variable_alias: None,
+};
+/// `password`.
+pub(crate) const PASSWORD: ClientSetting = ClientSetting {
+    name: "password",
+    alias: "sasl.password",
+    default: "",
+    meaning: "That user's password.",
+    variable: "ALLUVIUM_SASL_PASSWORD",
+    variable_alias: None,
+};
+/// `token`.
+pub(crate) const TOKEN: ClientSetting = ClientSetting {
+    name: "token",
+    alias: "sasl.token",
+    default: "",
+    meaning: "A JWT to sign in with instead.",
+    variable: "ALLUVIUM_SASL_TOKEN",
+    variable_alias: None,
+};
+/// `mechanism`.
+pub(crate) const MECHANISM: ClientSetting = ClientSetting {
+    name: "mechanism",
+    alias: "sasl.mechanism",
+    default: "",
+    meaning: "How to sign in; empty: SCRAM-SHA-256, or OAUTHBEARER with a token.",
+    variable: "ALLUVIUM_SASL_MECHANISM",
+    variable_alias: None,
+};
 /// All of them.
-pub(crate) const CLIENT_SETTINGS: [&ClientSetting; 8] =
-    [&BROKERS, &OUTPUT, &COLOR, &TIMEOUT, &CLIENT_ID, &SECURITY, &CA, &CERTIFICATE];
+pub(crate) const CLIENT_SETTINGS: [&ClientSetting; 12] = [
+    &BROKERS,
+    &OUTPUT,
+    &COLOR,
+    &TIMEOUT,
+    &CLIENT_ID,
+    &SECURITY,
+    &CA,
+    &CERTIFICATE,
+    &USER,
+    &PASSWORD,
+    &TOKEN,
+    &MECHANISM,
+];

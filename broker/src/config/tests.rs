@@ -87,7 +87,7 @@ fn bad_values_say_what_is_taken() {
         ("listeners", "A://h:1,A://h:2", "twice"),
         ("listeners", "SSL://h:1", "ssl.keystore.location names no certificate"),
         ("listeners", "OTHER://h:1", "OTHER:PLAINTEXT there serves it unencrypted"),
-        ("listeners", "SASL_SSL://h:1", "only PLAINTEXT and SSL are spoken here"),
+        ("listeners", "SASL_SSL://h:1", "SASL_SSL speaks SSL"),
         ("listeners", "", "no client could connect"),
         ("advertised.listeners", "OTHER://h:1", "not among the listeners"),
         ("listener.security.protocol.map", "A:TLS", "NAME:PLAINTEXT"),
@@ -303,13 +303,13 @@ fn kafkas_own_file_is_taken() {
 
 #[test]
 fn what_kafka_would_enforce_is_refused_all_at_once() {
-    let text = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer\n\
+    let text = "authorizer.class.name=com.example.Authorizer\n\
         listeners=SSL://:9093\nlog.dirs=/a,/b\nlog.retention.hous=5\nnum.partitions=none\n\
         controller.quorum.voters=1@a:1,2@b:1\ncom.example.plugin=x\n";
     let error = in_file("server.properties", text.as_bytes()).unwrap_err().to_string();
     for part in [
         "5 settings are wrong",
-        "there are no ACLs yet",
+        "StandardAuthorizer is the one there is",
         "SSL speaks SSL, and ssl.keystore.location names no certificate",
         "one directory",
         "did you mean 'log.retention.hours'?",

@@ -2,7 +2,7 @@
 
 use consumer_groups::{GroupError, transactions::TransactionError};
 use log_store::batch::BatchError;
-use replication::{ReplicationError, metadata::MetadataError};
+use replication::{ReplicationError, access::acl::ResourceType, metadata::MetadataError};
 
 macro_rules! error_codes {
     ($($(#[$meta:meta])* $name:ident = $number:literal $text:literal $($retriable:ident)?;)*) => {
@@ -294,6 +294,19 @@ impl From<&MetadataError> for ErrorCode {
             MetadataError::Assignment(_) => Self::InvalidReplicaAssignment,
             MetadataError::NothingMoves => Self::NoReassignmentInProgress,
             MetadataError::Replication(error) => Self::from(error),
+        }
+    }
+}
+
+/// The error of a denied operation on such a resource.
+impl From<ResourceType> for ErrorCode {
+    fn from(resource_type: ResourceType) -> Self {
+        match resource_type {
+            ResourceType::Topic => Self::TopicAuthorizationFailed,
+            ResourceType::Group => Self::GroupAuthorizationFailed,
+            ResourceType::Cluster => Self::ClusterAuthorizationFailed,
+            ResourceType::TransactionalId => Self::TransactionalIdAuthorizationFailed,
+            ResourceType::DelegationToken | ResourceType::User => Self::DelegationTokenAuthorizationFailed,
         }
     }
 }

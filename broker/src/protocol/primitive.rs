@@ -430,6 +430,11 @@ pub trait Field: Sized {
         false
     }
 
+    /// The field of this name, if it is a message that has one.
+    fn throttle_time_ms(&mut self) -> Option<&mut i32> {
+        None
+    }
+
     /// Writes what stands for null in a version that has no null.
     fn write_empty(writer: &mut Writer) {
         writer.length(Some(0), true);

@@ -16,6 +16,11 @@
 //!  7 broker configs   0  i32 broker (-1: all of them), configs { text, text }
 //!  8 broker gone      0  directory id 16, i32 id, u64 replica of the metadata
 //!  9 features         0  i64 epoch, levels { text name, i16 level }
+//! 10 credential       0  text user, i8 mechanism, u32 iterations (0: removed, and nothing follows), bytes salt, stored key, server key
+//! 11 decoy key        0  bytes key
+//! 12 ACL added        0  i8 resource type, pattern, operation, permission, text name, principal, host
+//! 13 ACL removed      0  the same
+//! 14 quota            0  user, client id, address, each u8 (0 absent, 1 default, 2 a text follows), i8 quota, f64 value (0: removed)
 //! ```
 //! A record of a topic, a broker or a broker's configurations replaces earlier records of the same one.
 //!
@@ -23,7 +28,9 @@
 //! 1 is written where that is no longer true: for a topic whose later partitions were added after other topics were
 //! created. Version 2 is written for topics that got more replicas when nodes joined, or that may not get any, and version 3 while replicas
 //! move. Version 1 of a broker is written for nodes that belong to a cluster, and kind 7 only after a broker's setting was changed at run time, and
-//! kind 9 once somebody raises a feature's level. Until then an earlier version of the program can read the log.
+//! kind 9 once somebody raises a feature's level, as the first record of kinds 10 to 14 does. Until then an earlier version of the program can read the log.
+
+mod access;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +43,7 @@ use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
 use super::{BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo};
-use crate::features::FeatureLevels;
+use crate::{access::AccessChange, features::FeatureLevels};
 
 /// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +66,8 @@ pub(crate) enum MetadataRecord {
     BrokerGone { directory: Uuid, gone: Gone },
     /// The cluster's feature levels.
     Features(FeatureLevels),
+    /// A change of users, ACLs or quotas.
+    Access(AccessChange),
 }
 
 /// Stands for all brokers instead of a broker's id.
@@ -88,6 +97,7 @@ impl MetadataRecord {
             Self::BrokerConfigs { .. } => (7, 0),
             Self::BrokerGone { .. } => (8, 0),
             Self::Features(_) => (9, 0),
+            Self::Access(change) => (access::kind(change), 0),
         }
     }
 
@@ -114,6 +124,7 @@ impl MetadataRecord {
                     out.put_slice(directory.as_bytes());
                 }
             }
+            Self::Access(change) => access::put(&mut out, change),
             Self::Topic(topic) => put_topic(&mut out, topic, version),
             Self::TopicDeleted { id } => out.put_slice(id.as_bytes()),
             Self::ProducerIds { next } => out.put_i64(*next),
@@ -180,6 +191,7 @@ impl MetadataRecord {
                 let levels = get_list(bytes, 6, |bytes| Ok((get_text(bytes)?, bytes.try_get_i16()?)))?;
                 Self::Features(FeatureLevels { epoch, levels: levels.into_iter().collect() })
             }
+            (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(
                     "a record of kind {kind} in version {version}, which this version of the program does not know: \
@@ -283,16 +295,22 @@ fn get_configs(bytes: &mut &[u8]) -> io::Result<Configs> {
 }
 
 fn put_text(out: &mut BytesMut, text: &str) {
-    out.put_u32(text.len() as u32);
-    out.put_slice(text.as_bytes());
+    put_bytes(out, text.as_bytes());
 }
 
 fn get_text(bytes: &mut &[u8]) -> io::Result<String> {
+    String::from_utf8(get_bytes(bytes)?).map_err(|error| malformed(error.to_string()))
+}
+
+fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+fn get_bytes(bytes: &mut &[u8]) -> io::Result<Vec<u8>> {
     let len = bytes.try_get_u32()? as usize;
-    let (text, rest) =
-        bytes.split_at_checked(len).ok_or_else(|| malformed(format!("a text of {len} bytes")))?;
-    *bytes = rest;
-    String::from_utf8(text.to_vec()).map_err(|error| malformed(error.to_string()))
+    let taken = bytes.split_off(..len).ok_or_else(|| malformed(format!("a text of {len} bytes")))?;
+    Ok(taken.to_vec())
 }
 
 fn get_uuid(bytes: &mut &[u8]) -> io::Result<Uuid> {

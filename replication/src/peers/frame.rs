@@ -147,7 +147,8 @@ pub(crate) fn get_text(bytes: &mut Bytes) -> io::Result<String> {
 
 /// Tells the other node who this is.
 pub(super) async fn say_hello(stream: &mut (impl AsyncWrite + Unpin), hello: &Hello) -> io::Result<()> {
-    stream.write_all(&hello.encode()).await
+    stream.write_all(&hello.encode()).await?;
+    stream.flush().await
 }
 
 /// Reads who the other node is.
@@ -168,7 +169,8 @@ pub(super) async fn hear_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Res
 pub(super) async fn say_refusal(stream: &mut (impl AsyncWrite + Unpin), reason: &str) -> io::Result<()> {
     let mut out = BytesMut::new();
     put_short(&mut out, reason.as_bytes());
-    stream.write_all(&out).await
+    stream.write_all(&out).await?;
+    stream.flush().await
 }
 
 /// Reads whether this node is refused.

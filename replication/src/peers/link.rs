@@ -199,6 +199,7 @@ impl Connection {
                     outgoing.extend(body);
                 }
                 to.write_all_buf(&mut outgoing).await?;
+                to.flush().await?;
                 if asked.recv_many(&mut batch, TOGETHER).await == 0 {
                     return Ok(());
                 }

@@ -1,6 +1,6 @@
-//! The network between nodes: TCP, which a simulation replaces.
+//! The network between nodes: TCP with or without TLS, which a simulation replaces.
 
-use std::{fmt, io, net::TcpListener};
+use std::{fmt, io, net::TcpListener, sync::Arc};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
@@ -10,9 +10,25 @@ use tokio::{
 };
 
 /// Bytes in both directions.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// TLS between nodes. The broker, which has the certificates, provides it.
+pub trait Sealing: fmt::Debug + Send + Sync {
+    /// Begins TLS with the node at `host:port`, which this one has called.
+    fn call<'a>(
+        &'a self,
+        stream: Box<dyn Stream>,
+        address: &'a str,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
+
+    /// Begins TLS with a node that has called. Unless TLS is required, a caller in plain text stays in it.
+    fn answer(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
+
+    /// False while a cluster changes over to TLS: then a node that does not speak it is called again in plain text.
+    fn is_required(&self) -> bool;
+}
 
 /// See the module.
 pub(crate) trait Net: fmt::Debug + Send + Sync {
@@ -21,18 +37,24 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
 
     /// Waits until another node connects.
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
+
+    /// What an accepted connection has to go through. That is no part of `accept`, so that a slow caller holds up no other one.
+    fn sealing(&self) -> Option<&dyn Sealing> {
+        None
+    }
 }
 
 /// TCP, with the port where this node listens.
 #[derive(Debug)]
 pub(crate) struct Tcp {
     port: TcpListener,
+    sealing: Option<Arc<dyn Sealing>>,
     listener: OnceCell<tokio::net::TcpListener>,
 }
 
 impl Tcp {
-    pub(crate) fn new(port: TcpListener) -> Self {
-        Self { port, listener: OnceCell::new() }
+    pub(crate) fn new(port: TcpListener, sealing: Option<Arc<dyn Sealing>>) -> Self {
+        Self { port, sealing, listener: OnceCell::new() }
     }
 
     async fn next(&self) -> io::Result<TcpStream> {
@@ -54,7 +76,19 @@ fn hurried(stream: TcpStream) -> Box<dyn Stream> {
 
 impl Net for Tcp {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        async move { TcpStream::connect(address).await.map(hurried) }.boxed()
+        async move {
+            let stream = hurried(TcpStream::connect(address).await?);
+            let Some(sealing) = self.sealing() else { return Ok(stream) };
+            match sealing.call(stream, address).await {
+                Err(_) if !sealing.is_required() => TcpStream::connect(address).await.map(hurried),
+                sealed => sealed,
+            }
+        }
+        .boxed()
+    }
+
+    fn sealing(&self) -> Option<&dyn Sealing> {
+        self.sealing.as_deref()
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {

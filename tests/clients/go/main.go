@@ -28,6 +28,7 @@ func check(err error) {
 }
 
 func client(options ...kgo.Opt) *kgo.Client {
+	options = append(options, signIn()...)
 	c, err := kgo.NewClient(append(options, kgo.SeedBrokers(os.Args[1]))...)
 	check(err)
 	return c

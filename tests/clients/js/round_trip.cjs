@@ -3,7 +3,12 @@ const assert = require("node:assert");
 const { Kafka, CompressionTypes, logLevel } = require("kafkajs");
 
 const [bootstrap, topic, group] = process.argv.slice(2);
-const kafka = new Kafka({ clientId: "kafkajs-test", brokers: [bootstrap], logLevel: logLevel.ERROR });
+const pem = (name) => require("node:fs").readFileSync(`${process.env.CERTIFICATES}/${name}.pem`);
+const signIn = process.env.CERTIFICATES && {
+  ssl: { ca: pem("ca"), key: pem("client"), cert: pem("client") },
+  sasl: { mechanism: "scram-sha-512", username: "ann", password: "secret" },
+};
+const kafka = new Kafka({ ...signIn, clientId: "kafkajs-test", brokers: [bootstrap], logLevel: logLevel.ERROR });
 const RECORDS = 3000;
 
 async function main() {

@@ -92,6 +92,13 @@ struct Member {
     told: (i64, i64),
 }
 
+impl Begun {
+    /// The session for an answer that names no partition, and so makes and changes none.
+    pub fn session_id(&self) -> i32 {
+        if let Kind::Incremental { id } = self.kind { id } else { 0 }
+    }
+}
+
 impl Session {
     fn new(by_id: bool, now_ms: i64) -> Self {
         Self {
@@ -308,7 +315,9 @@ fn distinct(targets: impl Iterator<Item = Target>) -> Vec<Target> {
 
 /// Whether so many of the partitions do not exist that their session is not kept.
 fn is_unknown(targets: &[Target], answers: &[PartitionRecords]) -> bool {
-    let codes = [ErrorCode::UnknownTopicOrPartition, ErrorCode::UnknownTopicId].map(ErrorCode::number);
+    let codes =
+        [ErrorCode::UnknownTopicOrPartition, ErrorCode::UnknownTopicId, ErrorCode::TopicAuthorizationFailed]
+            .map(ErrorCode::number);
     let unknown = answers.iter().filter(|answer| codes.contains(&answer.error_code)).count();
     unknown > MAX_UNKNOWN || targets.iter().any(|target| target.topic.name.len() > MAX_NAME)
 }

@@ -225,7 +225,7 @@ impl PendingProduce {
         }
         name_leaders(broker, self.version, self.listener, &mut self.response);
         let pieces = encode_response::<ProduceRequest>(&self.response, self.version, self.correlation_id);
-        Ok(Some(Answer { pieces }))
+        Ok(Some(pieces.into()))
     }
 }
 

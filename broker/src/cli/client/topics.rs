@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, answered, lock, millis,
 };
+use crate::cli::connection::succeeded;
 use crate::protocol::{
     Str,
     messages::{
@@ -136,6 +137,13 @@ impl Client {
         let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
         let results =
             self.node(node).await?.ask(&request).await.map_err(ConnectionError::into_failure)?.results;
+        for result in &results {
+            succeeded(
+                result.error_code,
+                &format!("settings of broker {node}"),
+                result.error_message.as_deref(),
+            )?;
+        }
         let settings = results.into_iter().flat_map(|result| result.configs);
         Ok(settings.map(|it| format!("{}={}\n", it.name, it.value.as_deref().unwrap_or_default())).collect())
     }

@@ -11,14 +11,19 @@ use super::primitive::Field;
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
+pub mod alter_client_quotas;
 pub mod alter_configs;
 pub mod alter_partition_reassignments;
+pub mod alter_user_scram_credentials;
 pub mod api_versions;
+pub mod create_acls;
 pub mod create_partitions;
 pub mod create_topics;
+pub mod delete_acls;
 pub mod delete_groups;
 pub mod delete_records;
 pub mod delete_topics;
+pub mod describe_acls;
 pub mod describe_client_quotas;
 pub mod describe_cluster;
 pub mod describe_configs;
@@ -49,6 +54,8 @@ pub mod offset_delete;
 pub mod offset_fetch;
 pub mod offset_for_leader_epoch;
 pub mod produce;
+pub mod sasl_authenticate;
+pub mod sasl_handshake;
 pub mod sync_group;
 pub mod txn_offset_commit;
 pub mod unregister_broker;
@@ -98,6 +105,16 @@ macro_rules! nullable_in {
     };
 }
 
+/// Gives access to the field `throttle_time_ms`, and to no other.
+macro_rules! throttle_in {
+    (throttle_time_ms) => {
+        fn throttle_time_ms(&mut self) -> Option<&mut i32> {
+            Some(&mut self.throttle_time_ms)
+        }
+    };
+    ($other:ident) => {};
+}
+
 macro_rules! message {
     ($(#[$meta:meta])* $name:ident {
         $($(#[$field_meta:meta])* $field:ident: $type:ty = $range:expr
@@ -118,6 +135,8 @@ macro_rules! message {
 
         impl Field for $name {
             const LEAST: usize = 1;
+
+            $(super::throttle_in!($field);)*
 
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
                 let mut message = Self::default();
@@ -216,7 +235,7 @@ macro_rules! message {
         }
     };
 }
-use {default_of, message, nullable_in, tag_of};
+use {default_of, message, nullable_in, tag_of, throttle_in};
 
 fn carries(versions: &impl RangeBounds<i16>, version: i16) -> bool {
     versions.contains(&version)

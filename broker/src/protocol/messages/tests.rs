@@ -9,16 +9,17 @@ use log_store::LogSlice;
 use uuid::Uuid;
 
 use super::{
-    Request, add_offsets_to_txn::*, add_partitions_to_txn::*, alter_configs::*, api_versions::*,
-    create_partitions::*, create_topics::*, delete_groups::*, delete_records::*, delete_topics::*,
+    Request, add_offsets_to_txn::*, add_partitions_to_txn::*, alter_client_quotas::*, alter_configs::*,
+    alter_user_scram_credentials::*, api_versions::*, create_acls::*, create_partitions::*, create_topics::*,
+    delete_acls::*, delete_groups::*, delete_records::*, delete_topics::*, describe_acls::*,
     describe_client_quotas::*, describe_cluster::*, describe_configs::*, describe_groups::*,
     describe_log_dirs::*, describe_producers::*, describe_topic_partitions::*, describe_transactions::*,
     describe_user_scram_credentials::*, end_txn::*, fetch::*, find_coordinator::*, heartbeat::*,
     incremental_alter_configs::*, init_producer_id::*, join_group::*, leave_group::*,
     list_config_resources::*, list_groups::*, list_offsets::*, list_partition_reassignments::*,
     list_transactions::*, metadata::*, offset_commit::*, offset_delete::*, offset_fetch::*,
-    offset_for_leader_epoch::*, produce::*, sync_group::*, txn_offset_commit::*, update_features::*,
-    write_txn_markers::*,
+    offset_for_leader_epoch::*, produce::*, sasl_authenticate::*, sasl_handshake::*, sync_group::*,
+    txn_offset_commit::*, update_features::*, write_txn_markers::*,
 };
 use crate::protocol::primitive::{Field, Reader, Records, Str, Writer};
 
@@ -235,6 +236,13 @@ messages! {
     describe_topic_partitions: DescribeTopicPartitionsRequest / DescribeTopicPartitionsResponse, 0..=0;
     incremental_alter_configs: IncrementalAlterConfigsRequest / IncrementalAlterConfigsResponse, 0..=1;
     list_config_resources: ListConfigResourcesRequest / ListConfigResourcesResponse, 0..=1;
+    sasl_handshake: SaslHandshakeRequest / SaslHandshakeResponse, 0..=1;
+    describe_acls: DescribeAclsRequest / DescribeAclsResponse, 1..=3;
+    create_acls: CreateAclsRequest / CreateAclsResponse, 1..=3;
+    delete_acls: DeleteAclsRequest / DeleteAclsResponse, 1..=3;
+    sasl_authenticate: SaslAuthenticateRequest / SaslAuthenticateResponse, 0..=2;
+    alter_client_quotas: AlterClientQuotasRequest / AlterClientQuotasResponse, 0..=1;
+    alter_user_scram_credentials: AlterUserScramCredentialsRequest / AlterUserScramCredentialsResponse, 0..=0;
     update_features: UpdateFeaturesRequest / UpdateFeaturesResponse, 0..=2;
     list_partition_reassignments: ListPartitionReassignmentsRequest / ListPartitionReassignmentsResponse, 0..=0;
 }

@@ -1,0 +1,283 @@
+//! `alluvium acl`: who may do what. `acl check` decides with the broker's own code, from the ACLs and settings that a broker names.
+
+use std::{net::IpAddr, sync::Arc};
+
+use clap::{Args, Subcommand};
+use replication::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
+use serde_json::{Value, json};
+
+use super::{
+    Context,
+    ask::Consent,
+    client::Client,
+    connection::succeeded,
+    failure::{CommandError, Exit, Failure},
+    output::{Column, Report},
+};
+use crate::{
+    api::acls::{ANY, from_wire, to_wire},
+    protocol::messages::{
+        create_acls::{AclCreation, CreateAclsRequest},
+        delete_acls::DeleteAclsRequest,
+        describe_acls::DescribeAclsRequest,
+    },
+    security::authorizer::{Authorizer, CLUSTER, Who},
+};
+
+#[derive(Subcommand)]
+#[command(after_help = "\
+    alluvium acl create ann read,write topic:orders 'group:billing-*'\n\
+    alluvium acl create '*' write topic:prices --deny\n\
+    alluvium acl check ann read topic:orders")]
+pub(super) enum AclCommand {
+    /// Allow or deny operations on resources
+    Create(Rules),
+    /// List the ACLs
+    List {
+        /// Only those that name this user
+        #[arg(value_parser = principal)]
+        user: Option<Arc<str>>,
+    },
+    /// Delete what `acl create` made of the same arguments
+    Delete {
+        #[command(flatten)]
+        rules: Rules,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Say whether a user may do something, and by which rule; ends with 5 if not
+    Check(Question),
+}
+
+#[derive(Args)]
+pub(super) struct Rules {
+    /// A user's name, or * for all
+    #[arg(value_parser = principal)]
+    user: Arc<str>,
+    /// Separated by commas: read, write, create, delete, alter, describe, describe-configs, alter-configs, all, ..
+    #[arg(value_parser = operations)]
+    operations: Arc<[Operation]>,
+    /// topic:NAME, group:NAME, transactional-id:NAME or cluster; NAME* stands for all names that begin so
+    #[arg(required = true, value_name = "RESOURCE", value_parser = resource)]
+    resources: Vec<(ResourceType, String)>,
+    /// Deny instead of allow; that beats every ACL that allows
+    #[arg(long)]
+    deny: bool,
+    /// Only for clients at this address
+    #[arg(long, value_name = "IP")]
+    from_host: Option<IpAddr>,
+}
+
+#[derive(Args)]
+pub(super) struct Question {
+    /// A user's name
+    #[arg(value_parser = principal)]
+    user: Arc<str>,
+    /// read, write, create, delete, alter, describe, ..
+    #[arg(value_parser = operation)]
+    operation: Operation,
+    /// topic:NAME, group:NAME, transactional-id:NAME or cluster
+    #[arg(value_parser = resource)]
+    resource: (ResourceType, String),
+    /// The client's address; without it, only ACLs for every address count
+    #[arg(long, value_name = "IP")]
+    from_host: Option<IpAddr>,
+}
+
+fn principal(text: &str) -> Result<Arc<str>, String> {
+    match text.strip_prefix("User:").unwrap_or(text) {
+        "" => Err("the user has no name".to_owned()),
+        name => Ok(format!("User:{name}").into()),
+    }
+}
+
+/// The value of this name, however it is spelt: `describe-configs`, `DescribeConfigs`, `DESCRIBE_CONFIGS`.
+fn spelt<T: Copy>(text: &str, values: &[T], name: fn(T) -> &'static str) -> Result<T, String> {
+    let plain = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
+    let found = values.iter().copied().find(|value| plain(name(*value)) == plain(text));
+    found.ok_or_else(|| {
+        format!("'{text}' is none of {}", values.iter().copied().map(name).collect::<Vec<_>>().join(", "))
+    })
+}
+
+fn operation(text: &str) -> Result<Operation, String> {
+    spelt(text, Operation::VALUES, Operation::name)
+}
+
+fn operations(text: &str) -> Result<Arc<[Operation]>, String> {
+    text.split(',').map(operation).collect()
+}
+
+/// A name without a type is a topic's.
+fn resource(text: &str) -> Result<(ResourceType, String), String> {
+    let alone = if text.eq_ignore_ascii_case("cluster") { (text, CLUSTER) } else { ("topic", text) };
+    match text.split_once(':').unwrap_or(alone) {
+        (_, "") => Err("the resource has no name".to_owned()),
+        (kind, name) => Ok((spelt(kind, ResourceType::VALUES, ResourceType::name)?, name.to_owned())),
+    }
+}
+
+impl AclCommand {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Create(_) => "acl create",
+            Self::List { .. } => "acl list",
+            Self::Delete { .. } => "acl delete",
+            Self::Check(_) => "acl check",
+        }
+    }
+}
+
+impl Rules {
+    fn acls(&self) -> Vec<Acl> {
+        let acls = self.resources.iter().flat_map(|(resource_type, name)| {
+            let prefix = name.strip_suffix('*').filter(|prefix| !prefix.is_empty());
+            self.operations.iter().map(move |operation| Acl {
+                resource_type: *resource_type,
+                pattern: if prefix.is_some() { Pattern::Prefixed } else { Pattern::Literal },
+                name: prefix.unwrap_or(name).into(),
+                principal: Arc::clone(&self.user),
+                host: self.from_host.map_or(EVERY.into(), |host| host.to_string().into()),
+                operation: *operation,
+                permission: if self.deny { Permission::Deny } else { Permission::Allow },
+            })
+        });
+        acls.collect()
+    }
+}
+
+const COLUMNS: [Column; 8] = [
+    Column::left("PERMISSION", "permission"),
+    Column::left("PRINCIPAL", "principal"),
+    Column::left("OPERATION", "operation"),
+    Column::left("TYPE", "resource_type"),
+    Column::left("NAME", "name"),
+    Column::left("PATTERN", "pattern"),
+    Column::left("HOST", "host"),
+    Column::left("RESULT", "result"),
+];
+
+fn row(acl: &Acl) -> Value {
+    json!({
+        "permission": acl.permission.name(), "principal": *acl.principal, "operation": acl.operation.name(),
+        "resource_type": acl.resource_type.name(), "name": *acl.name, "pattern": acl.pattern.name(), "host": *acl.host,
+    })
+}
+
+pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let mut report = Report::new(command.name(), &COLUMNS);
+    let (acls, errors, result): (_, Vec<_>, _) = match &command {
+        AclCommand::Check(question) => return check(context, &client, question).await,
+        AclCommand::List { user } => {
+            let mut report = Report::new(command.name(), &COLUMNS[..7]);
+            let is_wanted = |acl: &&Acl| user.as_ref().is_none_or(|user| acl.principal == *user);
+            all(&client).await?.iter().filter(is_wanted).for_each(|acl| report.row(row(acl)));
+            return report.print(&context.terminal);
+        }
+        AclCommand::Create(rules) => {
+            let acls = rules.acls();
+            let results = client
+                .ask_admin(&CreateAclsRequest { creations: acls.iter().map(to_wire).collect() })
+                .await?
+                .results;
+            (acls, results.into_iter().map(|it| (it.error_code, it.error_message)).collect(), "created")
+        }
+        AclCommand::Delete { rules, consent } => {
+            let known = all(&client).await?;
+            let (acls, unknown): (Vec<_>, Vec<_>) =
+                rules.acls().into_iter().partition(|acl| known.iter().any(|it| it == acl));
+            for acl in unknown {
+                let failure = Failure::local(
+                    Exit::NotFound,
+                    "ACL_NOT_FOUND",
+                    acl.to_string(),
+                    format!("there is no ACL '{acl}'"),
+                );
+                report.fail(failure.hint("alluvium acl list"));
+            }
+            let mut errors = vec![(0, None); acls.len()];
+            if consent.deletes(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
+                let results = client
+                    .ask_admin(&DeleteAclsRequest { filters: acls.iter().map(exactly).collect() })
+                    .await?
+                    .filter_results;
+                errors = results.into_iter().map(|it| (it.error_code, it.error_message)).collect();
+            }
+            (acls, errors, consent.result())
+        }
+    };
+    for (acl, (code, message)) in acls.iter().zip(errors) {
+        let mut row = row(acl);
+        row["result"] = result.into();
+        match succeeded(code, &acl.to_string(), message.as_deref()) {
+            Ok(()) => report.row(row),
+            Err(failure) => report.fail(failure),
+        }
+    }
+    report.print(&context.terminal)
+}
+
+/// The filter that finds this ACL alone.
+fn exactly(acl: &Acl) -> DescribeAclsRequest {
+    let acl = to_wire(acl);
+    DescribeAclsRequest {
+        resource_type_filter: acl.resource_type,
+        resource_name_filter: Some(acl.resource_name),
+        pattern_type_filter: acl.resource_pattern_type,
+        principal_filter: Some(acl.principal),
+        host_filter: Some(acl.host),
+        operation: acl.operation,
+        permission_type: acl.permission_type,
+    }
+}
+
+async fn all(client: &Client) -> Result<Acls, Failure> {
+    let filter = DescribeAclsRequest {
+        resource_type_filter: ANY,
+        pattern_type_filter: ANY,
+        operation: ANY,
+        permission_type: ANY,
+        ..Default::default()
+    };
+    let answer = client.ask(&filter).await?;
+    succeeded(answer.error_code, "ACLs", answer.error_message.as_deref())?;
+    let mut acls = Acls::default();
+    for resource in answer.resources {
+        let named = resource.acls.into_iter().map(|acl| AclCreation {
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name.clone(),
+            resource_pattern_type: resource.pattern_type,
+            principal: acl.principal,
+            host: acl.host,
+            operation: acl.operation,
+            permission_type: acl.permission_type,
+        });
+        named.flat_map(|acl| from_wire(&acl)).for_each(|acl| acls.add(acl));
+    }
+    Ok(acls)
+}
+
+async fn check(context: &Context, client: &Client, question: &Question) -> Result<Exit, CommandError> {
+    let Question { user, operation, resource: (resource_type, name), from_host } = question;
+    let acls = all(client).await?;
+    let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
+    let settings = client.settings_of_broker(node).await?;
+    let setting =
+        |start: &str| settings.lines().find_map(|line| line.strip_prefix(start)).unwrap_or_default();
+    let authorizer =
+        Authorizer::new(setting("super.users="), setting("allow.everyone.if.no.acl.found=") == "true")
+            .map_err(|why| Failure::local(Exit::Failed, "MALFORMED_ANSWER", "super.users", why))?;
+    let decision = authorizer.decide(
+        &acls,
+        Who { principal: user, host: *from_host },
+        *operation,
+        (*resource_type, name),
+    );
+    let (result, exit) =
+        if decision.allows() { ("allowed", Exit::Success) } else { ("denied", Exit::Denied) };
+    let mut report =
+        Report::new("acl check", &[Column::left("RESULT", "result"), Column::left("RULE", "rule")]);
+    report.row(json!({"result": result, "rule": decision.to_string()}));
+    report.print(&context.terminal).map(|_| exit)
+}

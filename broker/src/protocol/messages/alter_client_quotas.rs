@@ -1,0 +1,56 @@
+//! AlterClientQuotas (49) sets and removes quotas: KIP-546.
+
+use super::{
+    super::primitive::{DecodeError, Field, Reader, Str, Writer},
+    Request, carries, default_of,
+    describe_client_quotas::EntityData,
+    message, nullable_in, tag_of,
+};
+
+message! {
+    /// The request.
+    AlterClientQuotasRequest {
+        entries: Vec<QuotaAlteration> = ..;
+        validate_only: bool = ..;
+    }
+}
+
+impl Request for AlterClientQuotasRequest {
+    const KEY: i16 = 49;
+    const FLEXIBLE: i16 = 1;
+    type Response = AlterClientQuotasResponse;
+}
+
+message! {
+    /// The changes of one entity.
+    QuotaAlteration {
+        entity: Vec<EntityData> = ..;
+        ops: Vec<OpData> = ..;
+    }
+}
+
+message! {
+    /// The change of one quota.
+    OpData {
+        key: Str = ..;
+        value: f64 = ..;
+        remove: bool = ..;
+    }
+}
+
+message! {
+    /// The answer.
+    AlterClientQuotasResponse {
+        throttle_time_ms: i32 = ..;
+        entries: Vec<QuotaAlterationResult> = ..;
+    }
+}
+
+message! {
+    /// The result for one entity.
+    QuotaAlterationResult {
+        error_code: i16 = ..;
+        error_message: Option<Str> = ..;
+        entity: Vec<EntityData> = ..;
+    }
+}

@@ -1,0 +1,31 @@
+//! SaslAuthenticate (36) carries one message of a sign-in: KIP-152.
+
+use bytes::Bytes;
+
+use super::{
+    super::primitive::{DecodeError, Field, Reader, Str, Writer},
+    Request, carries, default_of, message, nullable_in, tag_of,
+};
+
+message! {
+    /// The request.
+    SaslAuthenticateRequest {
+        auth_bytes: Bytes = ..;
+    }
+}
+
+impl Request for SaslAuthenticateRequest {
+    const KEY: i16 = 36;
+    const FLEXIBLE: i16 = 2;
+    type Response = SaslAuthenticateResponse;
+}
+
+message! {
+    /// The answer.
+    SaslAuthenticateResponse {
+        error_code: i16 = ..;
+        error_message: Option<Str> = ..;
+        auth_bytes: Bytes = ..;
+        session_lifetime_ms: i64 = 1..;
+    }
+}

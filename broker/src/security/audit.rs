@@ -1,0 +1,83 @@
+//! The log target `audit`: who signed in, what was denied, and who changed what. `log.level=info,audit=off` silences it.
+//!
+//! Anybody can cause sign-ins and denials, so each kind has a limit of lines, and the next line counts those that were left out. No change
+//! is left out. Names are written quoted and escaped, so a client cannot forge a line.
+
+use std::fmt::Display;
+
+use replication::access::acl::{Operation, ResourceType};
+
+use super::authorizer::Decision;
+use crate::{
+    broker::{Broker, Context},
+    limits::LineLimit,
+};
+
+/// Lines a second of each limited kind.
+const LINES: u64 = 100;
+/// Bytes of a name that are logged.
+const NAME_BYTES: usize = 512;
+
+fn short(name: &str) -> &str {
+    &name[..name.floor_char_boundary(NAME_BYTES)]
+}
+
+/// A client has shown who it is.
+pub(crate) fn signed_in(broker: &Broker, context: &Context, mechanism: &str) {
+    static LIMIT: LineLimit = LineLimit::new(LINES);
+    broker.metrics.sign_ins.with_label_values(&[mechanism, "ok"]).inc();
+    if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
+        let (principal, peer) = (short(context.principal.as_str()), context.peer);
+        tracing::info!(target: "audit", principal, %peer, mechanism, suppressed, "signed in");
+    }
+}
+
+/// A client has failed to.
+pub(crate) fn refused(broker: &Broker, context: &Context, mechanism: &str, reason: &str) {
+    static LIMIT: LineLimit = LineLimit::new(LINES);
+    broker.metrics.sign_ins.with_label_values(&[mechanism, "failed"]).inc();
+    if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
+        let (reason, peer) = (short(reason), context.peer);
+        tracing::info!(target: "audit", %peer, mechanism, reason, suppressed, "sign-in failed");
+    }
+}
+
+/// The authorizer has decided. Of what it allows, only operations that change the cluster are logged.
+pub(crate) fn decided(
+    broker: &Broker,
+    context: &Context,
+    operation: Operation,
+    (resource_type, name): (ResourceType, &str),
+    decision: Decision<'_>,
+) {
+    use Operation::{Alter, AlterConfigs, Create, Delete};
+    static LIMIT: LineLimit = LineLimit::new(LINES);
+    let (verdict, suppressed) = match decision.allows() {
+        true => ("allowed", matches!(operation, Create | Delete | Alter | AlterConfigs).then_some(0)),
+        false => {
+            broker.metrics.denied.with_label_values(&[resource_type.name()]).inc();
+            ("denied", LIMIT.allow(broker.clock.now_ms()))
+        }
+    };
+    if let Some(suppressed) = suppressed {
+        tracing::info!(
+            target: "audit",
+            principal = short(context.principal.as_str()),
+            peer = %context.peer,
+            api = context.api,
+            operation = operation.name(),
+            resource = format!("{}:{}", resource_type.name(), short(name)),
+            rule = decision.to_string(),
+            suppressed,
+            "{verdict}"
+        );
+    }
+}
+
+/// A client asks for a change of a user, an ACL or a quota, and may. The line comes before the change, which goes on if the client leaves.
+pub(crate) fn asked(context: &Context, change: &str, subject: impl Display) {
+    if !context.is_passed_on {
+        let (principal, peer, subject) = (context.principal.as_str(), context.peer, subject.to_string());
+        tracing::info!(target: "audit", principal, %peer, subject, "asks to {change}");
+    }
+}

@@ -1,0 +1,221 @@
+//! Whether ACLs allow an operation, by the rules of Kafka's StandardAuthorizer (KIP-801).
+//!
+//! 1. A super user may do everything.
+//! 2. An ACL that denies beats all that allow.
+//! 3. An ACL that allows `read`, `write`, `delete` or `alter` allows `describe`, and `alter-configs` allows `describe-configs`. One that
+//!    denies implies nothing.
+//! 4. What no ACL allows is denied. With `allow.everyone.if.no.acl.found`, a resource without any ACL is open to all.
+
+use std::{fmt, net::IpAddr};
+
+use replication::access::acl::{Acl, Acls, ByPrincipal, EVERY, Operation, Pattern, Permission, ResourceType};
+
+/// The name of the one resource of the type `cluster`.
+pub const CLUSTER: &str = "kafka-cluster";
+/// The principal that stands for all.
+const EVERYBODY: &str = "User:*";
+
+/// The settings of the authorizer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Authorizer {
+    super_users: Vec<String>,
+    is_open_without_acls: bool,
+}
+
+/// A client as ACLs see it.
+#[derive(Clone, Copy, Debug)]
+pub struct Who<'a> {
+    /// `User:NAME`.
+    pub principal: &'a str,
+    /// Its address; without one, only ACLs for every host count.
+    pub host: Option<IpAddr>,
+}
+
+/// Why something is allowed or denied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision<'a> {
+    /// Allowed by `super.users`.
+    SuperUser,
+    /// This ACL allows or denies it.
+    By(&'a Acl),
+    /// Allowed by `allow.everyone.if.no.acl.found`.
+    Open,
+    /// Denied, because no ACL allows it.
+    NotAllowed,
+}
+
+impl Decision<'_> {
+    /// Whether it is allowed.
+    pub fn allows(self) -> bool {
+        match self {
+            Self::SuperUser | Self::Open => true,
+            Self::By(acl) => acl.permission == Permission::Allow,
+            Self::NotAllowed => false,
+        }
+    }
+}
+
+impl fmt::Display for Decision<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SuperUser => f.write_str("super.users"),
+            Self::By(acl) => write!(f, "{acl}"),
+            Self::Open => f.write_str("allow.everyone.if.no.acl.found"),
+            Self::NotAllowed => f.write_str("no ACL allows it"),
+        }
+    }
+}
+
+impl Authorizer {
+    /// From the values of `super.users` and `allow.everyone.if.no.acl.found`.
+    ///
+    /// # Errors
+    /// A super user lacks its type.
+    pub fn new(super_users: &str, is_open_without_acls: bool) -> Result<Self, String> {
+        let named = super_users.split(';').map(str::trim).filter(|user| !user.is_empty());
+        let super_users: Vec<String> = named.map(str::to_owned).collect();
+        match super_users.iter().find(|user| !user.contains(':')) {
+            Some(user) => Err(format!("it takes principals separated by ';', such as User:{user}")),
+            None => Ok(Self { super_users, is_open_without_acls }),
+        }
+    }
+
+    fn is_super_user(&self, who: Who<'_>) -> bool {
+        self.super_users.iter().any(|user| user == who.principal)
+    }
+
+    /// Decides about one operation on one resource.
+    pub fn decide<'a>(
+        &self,
+        acls: &'a Acls,
+        who: Who<'_>,
+        operation: Operation,
+        (resource_type, name): (ResourceType, &str),
+    ) -> Decision<'a> {
+        if self.is_super_user(who) {
+            return Decision::SuperUser;
+        }
+        let mut covering = acls.covering(resource_type, name).peekable();
+        if self.is_open_without_acls && covering.peek().is_none() {
+            return Decision::Open;
+        }
+        let applying = covering.flat_map(|acls| applying(acls, who, operation));
+        // `Deny` sorts before `Allow`.
+        applying.min_by_key(|acl| acl.permission).map_or(Decision::NotAllowed, Decision::By)
+    }
+
+    /// Whether there can be a topic that the client may write to (KIP-679).
+    pub fn may_write_somewhere(&self, acls: &Acls, who: Who<'_>) -> bool {
+        let write = Operation::Write;
+        // Only rules about all topics cover the empty name.
+        match self.decide(acls, who, write, (ResourceType::Topic, "")) {
+            Decision::NotAllowed => {}
+            decision => return decision.allows(),
+        }
+        let is_taken_back = |allowed: &Acl| {
+            let mut others =
+                acls.covering(ResourceType::Topic, &allowed.name).flat_map(|acls| applying(acls, who, write));
+            others.any(|acl| {
+                acl.permission == Permission::Deny
+                    && (acl.pattern == Pattern::Prefixed || allowed.pattern == Pattern::Literal)
+            })
+        };
+        let mut own = acls.patterns().flat_map(|acls| applying(acls, who, write));
+        own.any(|acl| {
+            (acl.resource_type, acl.permission) == (ResourceType::Topic, Permission::Allow)
+                && !is_taken_back(acl)
+        })
+    }
+}
+
+/// The ACLs of one pattern that speak of this client and operation.
+fn applying<'a>(acls: &'a ByPrincipal, who: Who<'_>, wanted: Operation) -> impl Iterator<Item = &'a Acl> {
+    use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
+    [acls.get(who.principal), acls.get(EVERYBODY)].into_iter().flatten().flatten().filter(move |acl| {
+        let implies = matches!(
+            (acl.operation, wanted),
+            (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
+        );
+        ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
+            && (&*acl.host == EVERY || who.host.is_some_and(|host| acl.host.parse() == Ok(host)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NAMES: [&str; 10] = ["*", "a", "aa", "ab", "aba", "abb", "b", "a\u{e9}", "a\u{e8}", "a\u{e9}b"];
+
+    /// Takes a choice out of a random number.
+    fn pick<T: Copy>(dice: &mut u64, among: &[T]) -> T {
+        let at = *dice % among.len() as u64;
+        *dice /= among.len() as u64;
+        among[at as usize]
+    }
+
+    fn acl(dice: &mut u64) -> Acl {
+        Acl {
+            resource_type: pick(dice, &ResourceType::VALUES[..2]),
+            pattern: pick(dice, Pattern::VALUES),
+            name: pick(dice, &NAMES).into(),
+            principal: pick(dice, &["User:ann", "User:bob", "User:*"]).into(),
+            host: pick(dice, &["*", "*", "127.0.0.1", "127.0.0.2"]).into(),
+            operation: pick(dice, &Operation::VALUES[..10]),
+            permission: pick(dice, &[Permission::Allow, Permission::Allow, Permission::Deny]),
+        }
+    }
+
+    /// Whether ann at 127.0.0.1 may do something with a topic, by a look at every ACL.
+    fn model(all: &[Acl], is_open: bool, operation: Operation, name: &str) -> bool {
+        let of_topic =
+            || all.iter().filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(name));
+        let has = |permission, operation: &str| {
+            let mut hers =
+                of_topic().filter(|acl| &*acl.principal != "User:bob" && &*acl.host != "127.0.0.2");
+            hers.any(|acl| acl.permission == permission && ["all", operation].contains(&acl.operation.name()))
+        };
+        let enough: &[&str] = match operation.name() {
+            "describe" => &["describe", "read", "write", "delete", "alter"],
+            "describe-configs" => &["describe-configs", "alter-configs"],
+            other => &[other],
+        };
+        (is_open && of_topic().count() == 0)
+            || (!has(Permission::Deny, operation.name())
+                && enough.iter().any(|it| has(Permission::Allow, it)))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(1000))]
+
+        /// A million steps, each of which adds or removes an ACL and asks a question.
+        ///
+        /// Proves: Q10, Q12, fault A10.
+        #[test]
+        fn decisions_are_those_of_a_model(steps in prop::collection::vec(any::<u64>(), 1000), is_open: bool) {
+            let authorizer = Authorizer::new("User:root", is_open).unwrap();
+            let ann = Who { principal: "User:ann", host: Some([127, 0, 0, 1].into()) };
+            let (mut acls, mut all) = (Acls::default(), Vec::new());
+            for mut dice in steps {
+                let (new, at) = (acl(&mut dice), (dice >> 32) as usize % 40);
+                if at < all.len() {
+                    acls.remove(&all.swap_remove(at));
+                } else {
+                    acls.add(new.clone());
+                    all.retain(|acl| *acl != new);
+                    all.push(new);
+                }
+                let (operation, name) = (pick(&mut dice, &Operation::VALUES[1..10]), pick(&mut dice, &NAMES));
+                let decision = authorizer.decide(&acls, ann, operation, (ResourceType::Topic, name));
+                prop_assert_eq!(decision.allows(), model(&all, is_open, operation, name), "{:?} {} {:?}", operation, name, all);
+            }
+            let mut names = NAMES.iter().chain(&[""]).flat_map(|name| [(*name).to_owned(), format!("{name}z")]);
+            let somewhere = names.any(|name| model(&all, is_open, Operation::Write, &name));
+            prop_assert_eq!(authorizer.may_write_somewhere(&acls, ann), somewhere, "{:?}", all);
+            all.sort();
+            prop_assert!(acls.iter().eq(&all));
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! PLAIN (RFC 4616): the client sends its password.
+//!
+//! To check it against a stored credential takes milliseconds. One blocking thread at a time does that, so wrong passwords cannot use up the
+//! processors. A password that was right is recognised the next time by a keyed hash, so its user does not queue behind the wrong ones.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use regex_lite::Regex;
+use replication::access::{Access, Scram, Secret};
+
+use super::{
+    AS_ANOTHER, SignedIn,
+    scram::{credential, look_up, random_text, salted, same, sign},
+    wrong_password,
+};
+
+/// The users that `sasl.jaas.config` names, with their passwords.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FixedUsers(BTreeMap<String, Secret>);
+
+impl FixedUsers {
+    /// Takes each option `user_NAME="PASSWORD"` of a JAAS line, and passes over the rest.
+    ///
+    /// # Errors
+    /// A quote is not closed.
+    pub fn parse(line: &str) -> Result<Self, String> {
+        let pattern = |text| Regex::new(text).map_err(|error| error.to_string());
+        let option = pattern(
+            r#"(?s)/\*.*?\*/|//[^\n]*|([^\s=;"']+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s;"']+))"#,
+        )?;
+        if option.replace_all(line, "").contains(['"', '\'', '=']) {
+            return Err("it takes options such as user_NAME=\"PASSWORD\"".to_owned());
+        }
+        let escape = pattern(r"\\(.)")?;
+        let users = option.captures_iter(line).filter_map(|found| {
+            let user = found.get(1)?.as_str().strip_prefix("user_")?;
+            let password = escape.replace_all(found.iter().skip(2).flatten().next()?.as_str(), "$1");
+            Some((user.to_owned(), Secret(password.as_bytes().to_vec())))
+        });
+        Ok(Self(users.collect()))
+    }
+}
+
+/// See the module.
+pub(super) struct Passwords {
+    key: String,
+    /// For each user, the keyed hash of the credential and the password that fitted last.
+    fitted: Mutex<HashMap<Arc<str>, Vec<u8>>>,
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Passwords {
+    pub(super) fn new() -> Self {
+        Self { key: random_text(), fitted: Mutex::default(), turn: Arc::default() }
+    }
+
+    fn fitted(&self) -> MutexGuard<'_, HashMap<Arc<str>, Vec<u8>>> {
+        self.fitted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks a client's message.
+    pub(super) async fn check(
+        &self,
+        access: &Access,
+        fixed: &FixedUsers,
+        message: &str,
+    ) -> Result<SignedIn, String> {
+        let (user, password) = match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
+            [acts_as, user, _] if !["", user].contains(&acts_as) => return Err(AS_ANOTHER.to_owned()),
+            [_, user, password] if !user.is_empty() && !password.is_empty() => {
+                (Arc::<str>::from(user), password.as_bytes().to_vec())
+            }
+            _ => return Err("a malformed PLAIN message".to_owned()),
+        };
+        let fixed = fixed.0.get(&*user);
+        if fixed.is_some_and(|right| same(&right.0, &password)) {
+            return Ok(SignedIn { user, is_stored: false, expires_ms: None });
+        }
+        // An unknown user costs as much as one who exists.
+        let usual = access.users.get_min().map_or(Scram::Sha256, |((_, scram), _)| *scram);
+        let scram = access.credentials(&user).next().map_or(usual, |(scram, _)| scram);
+        let (stored, is_known) = look_up(access, &user, scram);
+        let mark = sign(scram, &[&stored.stored_key.0[..], &password].concat(), &self.key);
+        if !self.fitted().get(&user).is_some_and(|fitted| same(fitted, &mark)) {
+            let turn = Arc::clone(&self.turn).lock_owned().await;
+            let fits = tokio::task::spawn_blocking(move || {
+                let _turn = turn;
+                let (salt, iterations) = (&stored.salt.0, stored.iterations);
+                let made = credential(scram, &salted(scram, &password, salt, iterations), salt, iterations);
+                same(&made.stored_key.0, &stored.stored_key.0)
+            });
+            if !(fits.await.unwrap_or(false) && is_known) {
+                return Err(wrong_password(&user, is_known || fixed.is_some()));
+            }
+            self.fitted().insert(Arc::clone(&user), mark);
+        }
+        Ok(SignedIn { user, is_stored: true, expires_ms: None })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_of_a_jaas_line() {
+        let line = r#"a.PlainLoginModule required password="x user_no='1'" user_ann = "a \"b\";//" /* user_old="1" */ user_bob=b;"#;
+        let users: Vec<_> = FixedUsers::parse(line).unwrap().0.into_iter().collect();
+        assert_eq!(users, [("ann".into(), Secret(r#"a "b";//"#.into())), ("bob".into(), Secret("b".into()))]);
+        assert!(FixedUsers::parse(r#"user_ann="open"#).is_err());
+    }
+}

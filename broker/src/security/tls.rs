@@ -1,0 +1,223 @@
+//! TLS for clients, other nodes and HTTP: the certificates that Kafka's `ssl.*` settings name.
+//!
+//! They are PEM files. When a file changes it is read again, and new connections get the new certificate; those that are open go on.
+//! If the new files are wrong, the old certificate stays in use and the log says why.
+
+pub(crate) mod http;
+pub(crate) mod nodes;
+mod pem;
+pub mod principal;
+
+use std::{
+    fs, io,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use arc_swap::ArcSwap;
+use prometheus::IntGauge;
+use rustls::{
+    ClientConfig, InvalidMessage, RootCertStore, ServerConfig, SupportedProtocolVersion,
+    crypto::{CryptoProvider, aws_lc_rs},
+    pki_types::ServerName,
+    server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server::TlsStream};
+use x509_cert::{Certificate, der::Decode};
+
+use self::pem::{identity, names, trusted};
+
+/// How long a client may take for the handshake.
+pub(crate) const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
+/// How often the files are looked at.
+const LOOKS: Duration = Duration::from_secs(2);
+
+/// What the settings say about TLS.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// `ssl.keystore.location`: the key, and the certificates from the server's own to that of its issuer.
+    pub keystore: Vec<PathBuf>,
+    /// `ssl.truststore.location`: who may issue certificates of clients.
+    pub truststore: Vec<PathBuf>,
+    /// `ssl.client.auth`.
+    pub clients: ClientCertificates,
+    /// `ssl.enabled.protocols`.
+    pub versions: Vec<&'static SupportedProtocolVersion>,
+}
+
+/// Whether clients show a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientCertificates {
+    /// None is asked for.
+    #[default]
+    None,
+    /// One is asked for, and checked if it comes.
+    Requested,
+    /// Without one nobody is served.
+    Required,
+}
+
+/// The files that a client in TLS uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClientTls {
+    /// Who may issue a broker's certificate; none: those that this machine trusts.
+    pub(crate) trusted: Vec<PathBuf>,
+    /// The client's own key and certificate.
+    pub(crate) own: Vec<PathBuf>,
+}
+
+/// The certificates that one port uses.
+#[derive(Debug)]
+pub(crate) struct Tls {
+    loaded: ArcSwap<Loaded>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    server: Arc<ServerConfig>,
+    /// To call a port with the same settings, if these require a certificate.
+    caller: Option<Arc<ClientConfig>>,
+}
+
+impl Tls {
+    /// Reads the files, and has `runtime` read them again whenever one changes. `expiry` is kept at the end of the certificate's validity.
+    ///
+    /// # Errors
+    /// A file cannot be read or lacks what it is there for; it is named.
+    pub(crate) fn start(
+        settings: TlsSettings,
+        expiry: IntGauge,
+        runtime: &tokio::runtime::Handle,
+    ) -> Result<Arc<Self>, String> {
+        let mut seen = stamps(&settings);
+        let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(read(&settings, &expiry)?) });
+        let watched = Arc::clone(&tls);
+        runtime.spawn(async move {
+            loop {
+                tokio::time::sleep(LOOKS).await;
+                let before = std::mem::replace(&mut seen, stamps(&settings));
+                if before == seen {
+                    continue;
+                }
+                match read(&settings, &expiry) {
+                    Ok(loaded) => {
+                        watched.loaded.store(Arc::new(loaded));
+                        tracing::info!("certificates were read again: {}", names(&settings.keystore));
+                    }
+                    Err(why) => tracing::error!("the old certificates stay in use: {why}"),
+                }
+            }
+        });
+        Ok(tls)
+    }
+
+    /// Greets a client.
+    ///
+    /// # Errors
+    /// It speaks no TLS, or does not show what it has to.
+    pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<TlsStream<S>> {
+        let config = Arc::clone(&self.loaded.load().server);
+        TlsAcceptor::from(config).accept(stream).await
+    }
+}
+
+/// Time and size of each file, which show that it has changed.
+fn stamps(settings: &TlsSettings) -> Vec<Option<(SystemTime, u64)>> {
+    let files = settings.keystore.iter().chain(&settings.truststore);
+    files.map(|path| fs::metadata(path).and_then(|found| Ok((found.modified()?, found.len()))).ok()).collect()
+}
+
+/// Why no connection came about, in words for the person who looks for it.
+pub(crate) fn reason(error: &io::Error) -> String {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match inner {
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "the client speaks plain text; security.protocol=SSL makes it speak TLS".to_owned()
+        }
+        Some(rustls::Error::NoCertificatesPresented) => {
+            "the client shows no certificate, and ssl.client.auth=required".to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
+impl ClientTls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// As [`Tls::start`].
+    pub(crate) fn load(&self) -> Result<Arc<ClientConfig>, String> {
+        let mut roots = RootCertStore::empty();
+        match self.trusted.is_empty() {
+            true => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
+            false => roots = trusted(&self.trusted)?,
+        }
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots);
+        if self.own.is_empty() {
+            return Ok(Arc::new(config.with_no_client_auth()));
+        }
+        let (chain, key) = identity(&self.own)?;
+        config
+            .with_client_auth_cert(chain, key)
+            .map(Arc::new)
+            .map_err(|error| format!("{}: {error}", names(&self.own)))
+    }
+}
+
+/// Begins TLS with the server at `host:port`, whose certificate has to name the host.
+///
+/// # Errors
+/// It speaks no TLS, or its certificate is not trusted.
+pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
+    config: Arc<ClientConfig>,
+    stream: S,
+    address: &str,
+) -> Result<client::TlsStream<S>, String> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(host.to_owned()).map_err(|error| format!("{host}: {error}"))?;
+    let connected = TlsConnector::from(config).connect(name, stream).await;
+    connected.map_err(|error| format!("no connection in TLS: {error}"))
+}
+
+/// The cryptography behind TLS.
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(aws_lc_rs::default_provider())
+}
+
+fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
+    let (chain, key) = identity(&settings.keystore)?;
+    let own = chain.first().and_then(|own| Certificate::from_der(own).ok());
+    let server = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&settings.versions)
+        .map_err(|error| error.to_string())?
+        .with_client_cert_verifier(verifier(settings)?)
+        .with_single_cert(chain, key)
+        .map_err(|error| format!("{}: {error}", names(&settings.keystore)))?;
+    let caller = ClientTls { trusted: settings.truststore.clone(), own: settings.keystore.clone() };
+    let caller = (settings.clients == ClientCertificates::Required).then(|| caller.load()).transpose()?;
+    if let Some(own) = own {
+        expiry.set(own.tbs_certificate.validity.not_after.to_unix_duration().as_secs().cast_signed());
+    }
+    Ok(Loaded { server: Arc::new(server), caller })
+}
+
+fn verifier(settings: &TlsSettings) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let builder = || {
+        trusted(&settings.truststore)
+            .map(|roots| WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()))
+    };
+    let verifier = match settings.clients {
+        ClientCertificates::None => return Ok(Arc::new(NoClientAuth)),
+        ClientCertificates::Requested => builder()?.allow_unauthenticated(),
+        ClientCertificates::Required => builder()?,
+    };
+    verifier.build().map_err(|error| format!("{}: {error}", names(&settings.truststore)))
+}

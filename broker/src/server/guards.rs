@@ -1,0 +1,75 @@
+//! Sets up TLS and sign-in for all ports of a server.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use replication::Sealing;
+use tokio::net::TcpSocket;
+
+use super::SideThread;
+use crate::{
+    config::{Config, Listener, Security},
+    connection::Entrance,
+    metrics::Metrics,
+    security::{
+        sasl::Sasl,
+        tls::{Tls, TlsSettings, nodes::NodeTls},
+    },
+};
+
+/// What guards each port; none where it is open.
+pub(super) struct Guards {
+    /// One for each listener.
+    pub(super) entrances: Vec<Option<Arc<Entrance>>>,
+    pub(super) peers: Option<Arc<dyn Sealing>>,
+    pub(super) admin: Option<Arc<Tls>>,
+}
+
+impl Guards {
+    /// Reads certificates and keys; the admin thread reads them again when they change.
+    pub(super) fn start(
+        config: &Config,
+        metrics: &Metrics,
+        admin: &SideThread,
+        sign_in: Option<&SideThread>,
+    ) -> Result<Self, String> {
+        let tls = |port: &str, settings: &Option<TlsSettings>| {
+            let start = |settings| {
+                Tls::start(settings, metrics.certificate_expiry.with_label_values(&[port]), &admin.runtime)
+            };
+            settings.clone().map(start).transpose()
+        };
+        let entrances = config.listeners.iter().map(|Listener { name, security, .. }| {
+            if security.is_open() {
+                return Ok(None);
+            }
+            let sasl = security.sasl.clone().map(|sasl| Sasl::start(sasl, &admin.runtime)).transpose()?;
+            let runtime = sign_in.expect("a guarded listener has this thread").runtime.clone();
+            Ok(Some(Arc::new(Entrance { tls: tls(name, &security.tls)?, sasl, runtime })))
+        });
+        let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
+        Ok(Self {
+            entrances: entrances.collect::<Result<_, String>>()?,
+            peers: tls("peers", peer_tls)?.map(|tls| Arc::new(NodeTls::new(tls, *is_peer_tls_required)) as _),
+            admin: tls("admin", admin_tls)?,
+        })
+    }
+}
+
+/// Logs that only this machine reaches the server, or which ports are open to anybody.
+pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) {
+    let mut outside =
+        config.listeners.iter().zip(sockets).filter(|(_, (_, bound))| !bound.ip().is_loopback()).peekable();
+    if outside.peek().is_none() {
+        tracing::info!("only clients on this machine reach the loopback address; --listen names another");
+    }
+    for (listener, _) in outside.filter(|(listener, _)| listener.security.is_open()) {
+        tracing::warn!(
+            "the listener {} has no TLS and no sign-in: keep it on a private network",
+            listener.name
+        );
+    }
+    let Security { authorizer, peer_tls, is_peer_tls_required, .. } = &config.security;
+    if authorizer.is_some() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
+        tracing::warn!("ACLs do not guard the peers' port: require TLS there with peer.ssl.*");
+    }
+}

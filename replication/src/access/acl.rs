@@ -1,0 +1,185 @@
+//! ACLs, with Kafka's numbers, and an index that finds those of a resource among any number of others.
+
+use std::{fmt, sync::Arc};
+
+use imbl::OrdMap;
+
+use super::numbered;
+
+/// Stands for every name of a resource, and for every host.
+pub const EVERY: &str = "*";
+
+numbered! {
+    /// A kind of resource.
+    ResourceType {
+        Topic = 2 "topic",
+        Group = 3 "group",
+        Cluster = 4 "cluster",
+        TransactionalId = 5 "transactional-id",
+        DelegationToken = 6 "delegation-token",
+        User = 7 "user",
+    }
+}
+
+numbered! {
+    /// How an ACL names its resources.
+    Pattern {
+        Literal = 3 "literal",
+        Prefixed = 4 "prefixed",
+    }
+}
+
+numbered! {
+    /// What a client does with a resource.
+    Operation {
+        All = 2 "all",
+        Read = 3 "read",
+        Write = 4 "write",
+        Create = 5 "create",
+        Delete = 6 "delete",
+        Alter = 7 "alter",
+        Describe = 8 "describe",
+        ClusterAction = 9 "cluster-action",
+        DescribeConfigs = 10 "describe-configs",
+        AlterConfigs = 11 "alter-configs",
+        IdempotentWrite = 12 "idempotent-write",
+        CreateTokens = 13 "create-tokens",
+        DescribeTokens = 14 "describe-tokens",
+        TwoPhaseCommit = 15 "two-phase-commit",
+    }
+}
+
+numbered! {
+    /// What an ACL does.
+    Permission {
+        Deny = 2 "deny",
+        Allow = 3 "allow",
+    }
+}
+
+/// One rule.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Acl {
+    /// The kind of its resources.
+    pub resource_type: ResourceType,
+    /// Whether `name` is a whole name or the beginning of names.
+    pub pattern: Pattern,
+    /// The name of the resource.
+    pub name: Arc<str>,
+    /// `User:NAME`, or `User:*`.
+    pub principal: Arc<str>,
+    /// The client's address, or [`EVERY`].
+    pub host: Arc<str>,
+    /// The operation.
+    pub operation: Operation,
+    /// Whether it is allowed or denied.
+    pub permission: Permission,
+}
+
+impl Acl {
+    /// Whether this rule is about the resource of this name.
+    pub fn covers(&self, name: &str) -> bool {
+        match self.pattern {
+            Pattern::Literal => [name, EVERY].contains(&&*self.name),
+            Pattern::Prefixed => name.starts_with(&*self.name),
+        }
+    }
+}
+
+/// As `alluvium acl` takes it: `allow User:ann read topic:orders-* from 10.0.0.1`.
+impl fmt::Display for Acl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { resource_type, pattern, name, principal, host, operation, permission } = self;
+        let rest = if *pattern == Pattern::Prefixed { "*" } else { "" };
+        write!(
+            f,
+            "{} {principal} {} {}:{name}{rest}",
+            permission.name(),
+            operation.name(),
+            resource_type.name()
+        )?;
+        if &**host == EVERY { Ok(()) } else { write!(f, " from {host}") }
+    }
+}
+
+/// The ACLs of one pattern, by principal.
+pub type ByPrincipal = OrdMap<Arc<str>, Vec<Acl>>;
+
+/// All ACLs. No inner map or list is empty, and the lists are sorted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Acls {
+    patterns: OrdMap<(ResourceType, Pattern), OrdMap<Arc<str>, ByPrincipal>>,
+    count: usize,
+}
+
+impl Acls {
+    /// Adds an ACL, unless it is there.
+    pub fn add(&mut self, acl: Acl) {
+        let names = self.patterns.entry((acl.resource_type, acl.pattern)).or_default();
+        let list =
+            names.entry(Arc::clone(&acl.name)).or_default().entry(Arc::clone(&acl.principal)).or_default();
+        if let Err(at) = list.binary_search(&acl) {
+            list.insert(at, acl);
+            self.count += 1;
+        }
+    }
+
+    /// Removes an ACL, if it is there.
+    pub fn remove(&mut self, acl: &Acl) {
+        let kind = (acl.resource_type, acl.pattern);
+        let Some(names) = self.patterns.get_mut(&kind) else { return };
+        let Some(principals) = names.get_mut(&acl.name) else { return };
+        let Some(list) = principals.get_mut(&acl.principal) else { return };
+        let Ok(at) = list.binary_search(acl) else { return };
+        list.remove(at);
+        self.count -= 1;
+        if list.is_empty() {
+            principals.remove(&acl.principal);
+        }
+        if principals.is_empty() {
+            names.remove(&acl.name);
+        }
+        if names.is_empty() {
+            self.patterns.remove(&kind);
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The ACLs of each pattern.
+    pub fn patterns(&self) -> impl Iterator<Item = &ByPrincipal> {
+        self.patterns.values().flat_map(OrdMap::values)
+    }
+
+    /// All of them, sorted.
+    pub fn iter(&self) -> impl Iterator<Item = &Acl> {
+        self.patterns().flat_map(OrdMap::values).flatten()
+    }
+
+    /// The ACLs of each pattern that covers a resource: its name, [`EVERY`], and its prefixes from the longest on.
+    pub fn covering<'a>(
+        &'a self,
+        resource_type: ResourceType,
+        name: &str,
+    ) -> impl Iterator<Item = &'a ByPrincipal> {
+        let literal = self.patterns.get(&(resource_type, Pattern::Literal));
+        let prefixed = self.patterns.get(&(resource_type, Pattern::Prefixed));
+        let mut rest = name;
+        // The greatest key up to `rest` is a prefix of it, or else no prefix is longer than what the two have in common.
+        let prefixes = std::iter::from_fn(move || {
+            while !rest.is_empty() {
+                let (key, acls) = prefixed?.get_prev(rest)?;
+                let common = key.bytes().zip(rest.bytes()).take_while(|(left, right)| left == right).count();
+                let is_prefix = common == key.len();
+                rest = &rest[..rest.floor_char_boundary(common.saturating_sub(is_prefix.into()))];
+                if is_prefix {
+                    return Some(acls);
+                }
+            }
+            None
+        });
+        [name, EVERY].into_iter().filter_map(move |name| literal?.get(name)).chain(prefixes)
+    }
+}

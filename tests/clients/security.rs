@@ -1,0 +1,171 @@
+//! Every outside client speaks TLS, shows a certificate, signs in, and does its work under ACLs.
+
+use std::{fs, process::Command};
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::{
+    java::tool,
+    support::{
+        broker::{Broker, program},
+        cluster::free_addresses,
+        tokens::Issuer,
+        toolchain::{self, run, run_well},
+    },
+};
+
+/// A broker whose first listener is open to a super user, and whose second is SASL_SSL. There, ann has the password `secret`, a token, and
+/// all rights to topics and groups whose names begin with `ann`.
+struct Secured {
+    broker: Broker,
+    address: String,
+    /// Has the certificates, and the file `token`.
+    folder: String,
+    _folder: TempDir,
+}
+
+impl Secured {
+    fn start(session_ms: u32) -> Self {
+        let temporary = tempfile::tempdir().expect("a folder");
+        let (folder, address) = (temporary.path().display().to_string(), free_addresses(1).remove(0));
+        run_well(Command::new(program()).args(["generate", "certs", &folder]), "");
+        let issuer = Issuer::new("key");
+        fs::write(format!("{folder}/keys"), issuer.keys()).expect("writing");
+        fs::write(format!("{folder}/token"), issuer.token(&json!({"sub": "ann", "exp": 1_u64 << 32})))
+            .expect("writing");
+        let settings = format!(
+            "ssl.keystore.location={folder}/broker.pem
+            ssl.truststore.location={folder}/ca.pem
+            listener.name.sasl_ssl.ssl.client.auth=required
+            sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER
+            listener.name.sasl_ssl.oauthbearer.sasl.oauthbearer.jwks.endpoint.url=file:{folder}/keys
+            connections.max.reauth.ms={session_ms}
+            authorizer.class.name=StandardAuthorizer
+            super.users=User:ANONYMOUS"
+        );
+        let file = format!("{folder}/server.properties");
+        fs::write(&file, settings).expect("writing");
+        let broker = Broker::ephemeral_with(&[
+            "-c",
+            &file,
+            "--listen",
+            &format!("PLAINTEXT://127.0.0.1:0,SASL_SSL://{address}"),
+        ]);
+        for line in ["user create ann", "acl create ann all topic:ann* group:ann*"] {
+            run_well(Command::new(program()).args(line.split(' ')).args(["-B", &broker.bootstrap]), "secret");
+        }
+        Self { broker, address, folder, _folder: temporary }
+    }
+}
+
+/// Kafka's tools make a user, an ACL and a quota. Its producer signs in as that user, and again and again while it writes.
+///
+/// Proves: Q5, Q6.
+#[test]
+fn java() {
+    if toolchain::kafka_jars().is_none() {
+        return;
+    }
+    let Secured { broker, address, folder, .. } = &Secured::start(2_000);
+    let admin = |class: &str, line: &str| {
+        let arguments: Vec<&str> =
+            [class, "--bootstrap-server", &broker.bootstrap].into_iter().chain(line.split(' ')).collect();
+        run_well(&mut crate::java::java(&arguments).expect("Java"), "").stdout
+    };
+    let (configs, acls) = ("kafka.admin.ConfigCommand", "org.apache.kafka.tools.AclCommand");
+    admin(configs, "--alter --user bob --add-config SCRAM-SHA-512=[iterations=8192,password=his]");
+    admin(configs, "--alter --user bob --add-config producer_byte_rate=1000000");
+    let described = admin(configs, "--describe --user bob");
+    assert!(
+        described.contains("SCRAM-SHA-512=iterations=8192")
+            && described.contains("producer_byte_rate=1000000"),
+        "{described}"
+    );
+    admin(acls, "--add --allow-principal User:bob --producer --topic bobs");
+    let settings = format!(
+        "security.protocol=SASL_SSL
+        ssl.truststore.type=PEM
+        ssl.truststore.location={folder}/ca.pem
+        ssl.keystore.type=PEM
+        ssl.keystore.location={folder}/client.pem
+        sasl.mechanism=SCRAM-SHA-512
+        sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required username=bob password=his;"
+    );
+    fs::write(format!("{folder}/bob"), settings).expect("writing");
+    let line = format!(
+        "--bootstrap-server {address} --command-config {folder}/bob --topic bobs --num-records 800 --record-size 10 --throughput 100"
+    );
+    run_well(&mut tool("ProducerPerformance", &line.split(' ').collect::<Vec<_>>()).expect("Java"), "");
+    let read = run_well(
+        Command::new(program()).args([
+            "consume",
+            "bobs",
+            "-o",
+            "start",
+            "-e",
+            "-f",
+            "x",
+            "-B",
+            &broker.bootstrap,
+        ]),
+        "",
+    );
+    assert_eq!(read.stdout.len(), 800);
+    assert!(admin(acls, "--list --topic bobs").contains("principal=User:bob, host=*, operation=WRITE"));
+    admin(acls, "--remove --force --topic bobs");
+    assert_eq!(
+        run(
+            Command::new(program()).args(["acl", "check", "bob", "write", "bobs", "-B", &broker.bootstrap]),
+            ""
+        )
+        .code,
+        Some(5)
+    );
+}
+
+#[test]
+fn confluent_kafka_and_kafka_python() {
+    let Secured { address, folder, .. } = &Secured::start(0);
+    for (python, client) in [(toolchain::python(), "confluent"), (toolchain::kafka_python(), "kafka")] {
+        let Some(python) = python else { continue };
+        let script = toolchain::sources().join("python/sign_in.py");
+        assert_eq!(
+            run_well(Command::new(python).arg(script).args([client, address, folder]), "").stdout,
+            "ok\n"
+        );
+    }
+}
+
+#[test]
+fn kcat() {
+    let Some(kcat) = toolchain::kcat() else { return };
+    let Secured { address, folder, .. } = &Secured::start(0);
+    let line = format!(
+        "-b {address} -X security.protocol=SASL_SSL -X sasl.mechanism=SCRAM-SHA-256 -X sasl.username=ann
+        -X sasl.password=secret -X ssl.ca.location={folder}/ca.pem -X ssl.key.location={folder}/client.pem
+        -X ssl.certificate.location={folder}/client.pem -t anns"
+    );
+    run_well(Command::new(&kcat).args(line.split_whitespace()).arg("-P"), "one\n");
+    assert_eq!(
+        run_well(Command::new(&kcat).args(line.split_whitespace()).args(["-C", "-e"]), "").stdout,
+        "one\n"
+    );
+}
+
+/// The round trips of both, whose programs sign in where `CERTIFICATES` names a folder.
+#[test]
+fn franz_go_and_kafkajs() {
+    let Secured { address, folder, .. } = &Secured::start(0);
+    let node = toolchain::kafkajs().map(|modules| {
+        let mut node = Command::new("node");
+        node.arg(toolchain::sources().join("js/round_trip.cjs"))
+            .env("NODE_PATH", modules.join("node_modules"));
+        node
+    });
+    for (command, name) in [(toolchain::franz_go().map(Command::new), "ann-go"), (node, "ann-js")] {
+        let Some(mut command) = command else { continue };
+        let printed = run_well(command.args([address, name, name]).env("CERTIFICATES", folder), "").stdout;
+        assert!(printed.ends_with("ok\n"), "{printed}");
+    }
+}

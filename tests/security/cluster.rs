@@ -1,0 +1,120 @@
+//! A cluster without security becomes one with it while it runs, by the steps of `deploy/SECURITY.md`.
+
+use std::{
+    io::Write,
+    net::TcpStream,
+    process::{Command, Stdio},
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    PASSWORD, eventually, fails, run,
+    support::{
+        broker::{Broker, program},
+        cluster::{Cluster, Fall, free_addresses},
+    },
+    tls::certificates,
+    well,
+};
+
+/// Restarts one node after the other with these arguments, while one producer writes the next numbers.
+fn roll(
+    cluster: &mut Cluster,
+    arguments: impl Fn(usize) -> String + Send,
+    (brokers, sign_in): (&str, &str),
+    written: &mut String,
+) {
+    let mut producer = Command::new(program());
+    producer.args(format!("produce orders --timeout 60s -B {brokers} {sign_in}").split(' '));
+    let mut producer = producer.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("a producer");
+    let mut input = producer.stdin.take().expect("its input");
+    thread::scope(|scope| {
+        let rolling = scope.spawn(move || {
+            for at in 0..3 {
+                cluster.end(at, Fall::Stopped);
+                cluster.start_all(&mut || arguments(at).split(' ').map(str::to_owned).collect());
+                eventually("all copies are in sync", || {
+                    run(brokers, &format!("cluster health {sign_in}"), "").success
+                });
+            }
+        });
+        while !rolling.is_finished() {
+            let line = format!("{}\n", written.len());
+            input.write_all(line.as_bytes()).expect("the producer runs");
+            written.push_str(&line);
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+    drop(input);
+    assert!(producer.wait().expect("its end").success());
+}
+
+/// Proves: fault A07.
+#[test]
+fn a_running_cluster_is_closed() {
+    let (_folder, certs) = certificates();
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let (old, new) = (cluster.bootstrap.clone(), free_addresses(3));
+    let (open, guarded, mut written) = (old.join(","), new.join(","), String::new());
+    eventually("there are three brokers", || {
+        run(&open, "topic create orders --replication-factor 3", "").success
+    });
+    let nodes = format!(
+        "--set=peer.ssl.truststore.location={certs}/node-ca.pem --set=peer.ssl.keystore.location={certs}"
+    );
+    let secured = format!(
+        "--set=ssl.keystore.location={certs}/broker.pem {nodes}/node.pem \
+         --set=connections.max.reauth.ms=4000 --set=authorizer.class.name=StandardAuthorizer \
+         --set=super.users=User:admin"
+    );
+    let both = |at: usize| {
+        format!(
+            "{secured};User:ANONYMOUS --set=peer.ssl.required=false --listen PLAINTEXT://{},SASL_SSL://{}",
+            old[at], new[at]
+        )
+    };
+    roll(&mut cluster, both, (&open, "-X security=PLAINTEXT"), &mut written);
+
+    // At least two of these are passed on to the node that decides.
+    well(&old[0], "user create admin");
+    well(&old[1], "user create ann");
+    well(&old[2], "acl create ann read,write topic:orders");
+    let [admin, ann] =
+        ["admin", "ann"].map(|user| format!("-X ca={certs}/ca.pem -X user={user} -X password={PASSWORD}"));
+    roll(
+        &mut cluster,
+        |at| format!("{secured} --listen SASL_SSL://{}", new[at]),
+        (&guarded, &admin),
+        &mut written,
+    );
+
+    assert!(well(&guarded, &format!("consume orders -o start -e -f %v\\n {ann}")) == written);
+    for (old, new) in old.iter().zip(&new) {
+        assert!(TcpStream::connect(old).is_err());
+        fails(new, &format!("topic delete orders --yes {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
+    }
+    well(&guarded, &format!("produce orders x --tx {admin}"));
+
+    // Neither a node without TLS nor one with a client's certificate gets in.
+    let first = cluster.nodes[0].as_ref().expect("a node");
+    for (more, reason) in
+        [(String::new(), "it speaks no TLS"), (format!("{nodes}/client.pem"), "UnknownIssuer")]
+    {
+        let line = format!(
+            "--node-id 4 --peer-listen 127.0.0.1:0 --seeds {} --set=wal.file.bytes=4194304 {more}",
+            cluster.seeds[0]
+        );
+        eventually(reason, || {
+            let data = tempfile::tempdir().expect("a folder");
+            Broker::killed_while_starting(
+                data.path(),
+                "0",
+                &line.split_whitespace().collect::<Vec<_>>(),
+                Duration::from_secs(2),
+            );
+            first.log().contains(reason)
+        });
+    }
+    assert_eq!(well(&guarded, &format!("cluster info -O jsonl {admin}")).lines().count(), 3);
+}

@@ -1,0 +1,122 @@
+//! `alluvium user`, `acl` and `quota`, and commands that sign in.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::{
+    PASSWORD, fails, run, start,
+    support::broker::{Broker, http_get},
+    well,
+};
+
+fn rows(brokers: &str, line: &str) -> Value {
+    serde_json::from_str::<Value>(&well(brokers, &format!("{line} -O json"))).expect("JSON")["data"].take()
+}
+
+/// Proves: Q6.
+#[test]
+fn a_user_gets_permissions() {
+    let (_broker, doors) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
+    let (admin, ann) = (&doors.open, format!("-X user=a=n,n -X password={PASSWORD}"));
+    well(admin, "topic create orders-eu orders-us");
+    well(admin, "user create a=n,n");
+    fails(admin, "user create a=n,n", 1, "--replace");
+    assert_eq!(
+        rows(admin, "user list"),
+        json!([{"user": "a=n,n", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}])
+    );
+    fails(&doors.guarded, &format!("produce orders-eu x {ann}"), 5, "AUTHORIZATION_FAILED");
+    well(admin, "acl create a=n,n Read,write topic:orders-* group:billing");
+    well(admin, "acl create * write orders-us --deny --from-host 127.0.0.1");
+    for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
+        well(&doors.guarded, &format!("produce orders-eu x {ann} -X mechanism={mechanism}"));
+        fails(&doors.guarded, &format!("topic list {ann}x -X mechanism={mechanism}"), 5, "cannot sign in");
+    }
+    assert_eq!(well(&doors.guarded, &format!("consume orders-eu -g billing -o start -e -f %v {ann}")), "xxx");
+    fails(&doors.guarded, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
+    fails(&doors.guarded, "topic list", 4, "-X user=");
+    fails(&doors.guarded, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
+
+    assert_eq!(
+        rows(admin, "acl check a=n,n read orders-us"),
+        json!([{"result": "allowed", "rule": "allow User:a=n,n read topic:orders-*"}])
+    );
+    assert_eq!(rows(admin, "acl check u0 alter cluster")[0]["rule"], "super.users");
+    fails(
+        admin,
+        "acl check a=n,n write orders-us --from-host 127.0.0.1",
+        5,
+        "deny User:* write topic:orders-us from",
+    );
+    fails(admin, "acl check a=n,n reed orders-us", 2, "is none of all, read");
+    fails(admin, "acl delete a=n,n read topic:orders-*", 2, "--yes");
+    well(admin, "acl delete a=n,n read topic:orders-* --dry-run");
+    well(admin, "acl delete a=n,n read topic:orders-* --yes");
+    fails(admin, "acl delete a=n,n read topic:orders-* --yes", 3, "there is no ACL");
+    fails(admin, "acl check a=n,n read orders-us", 5, "no ACL allows it");
+    assert_eq!(rows(admin, "acl list a=n,n").as_array().map(Vec::len), Some(3));
+    fails(admin, "user delete bob --yes", 3, "there is no user");
+
+    fails(admin, "quota set --for-user * producer_rate=5", 1, "producer_byte_rate");
+    well(admin, "quota set --for-user * --for-client app producer_byte_rate=5");
+    assert_eq!(
+        rows(admin, "quota list"),
+        json!([{"user": "*", "client_id": "app", "ip": null, "quota": "producer_byte_rate", "value": 5}])
+    );
+}
+
+/// A broker without settings says who reaches it, and takes no ACLs.
+#[test]
+fn a_broker_without_security_says_so() {
+    let broker = Broker::ephemeral();
+    broker.wait_for_log("only clients on this machine");
+    fails(&broker.bootstrap, "acl create ann read orders", 5, "authorizer.class.name");
+}
+
+/// Proves: fault A08.
+#[test]
+fn no_secret_is_shown_or_stored() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let jaas = format!("--set=sasl.jaas.config=user_root='{PASSWORD}'");
+    let listens = "--listen SASL_PLAINTEXT://127.0.0.1:0 --set=sasl.enabled.mechanisms=PLAIN --set=wal.file.bytes=4194304";
+    let broker =
+        Broker::on(&folder.path().join("data"), &listens.split(' ').chain([&*jaas]).collect::<Vec<_>>());
+    let root = format!("-X mechanism=PLAIN -X user=root -X password={PASSWORD}");
+    let [bundle, broken] =
+        ["bundle", "broken.toml"].map(|name| folder.path().join(name).display().to_string());
+    std::fs::write(&broken, format!("\"sasl.jaas.config\" = \"{PASSWORD}")).expect("writing");
+    let mut shown = String::new();
+    for line in [
+        format!("user create ann {root}"),
+        format!("topic list {root}x"),
+        format!("topic list {root} -X user={PASSWORD}"),
+        format!("topic list -X pasword={PASSWORD}"),
+        format!("server --check-config {listens} {jaas}"),
+        format!("server --check-config {listens} {jaas}'"),
+        format!("server --check-config -c {broken}"),
+        format!("bundle -f {bundle} --admin {} {root}", broker.admin),
+    ] {
+        let ran = run(&broker.bootstrap, &line, PASSWORD);
+        shown.extend([ran.stdout, ran.stderr]);
+    }
+    let bundle = zstd::decode_all(std::fs::File::open(bundle).expect("the bundle")).expect("its contents");
+    broker.wait_for_log("unknown user");
+    shown.extend([
+        String::from_utf8_lossy(&bundle).into_owned(),
+        broker.log(),
+        http_get(&broker.admin, "/metrics"),
+    ]);
+    for expected in [
+        "[hidden]",
+        "sasl.jaas.config=\n",
+        "security.version",
+        "asks to set a password",
+        "alluvium_sign_ins_total",
+    ] {
+        assert!(shown.contains(expected), "{expected}");
+    }
+    assert_eq!(shown.lines().find(|line| line.contains(PASSWORD)), None);
+    let found = Command::new("grep").args(["-rqF", PASSWORD]).arg(folder.path().join("data")).status();
+    assert_eq!(found.expect("grep").code(), Some(1));
+}

@@ -1,0 +1,120 @@
+//! TLS, sign-in, ACLs and quotas, against the real binary. Outside clients do the same in `tests/clients/security.rs`.
+
+/// A message whose other fields have their defaults.
+macro_rules! make {
+    ($module:ident::$name:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
+        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
+        alluvium::protocol::messages::$module::$name { $($field $(: $value)?,)* ..Default::default() }
+    }};
+}
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod administration;
+mod cluster;
+mod commands;
+mod permissions;
+mod quotas;
+mod requests;
+mod sign_in;
+mod tls;
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use support::{
+    broker::{Broker, program},
+    cluster::free_addresses,
+    toolchain::{self, Printed},
+};
+
+/// The password of most users here.
+const PASSWORD: &str = "canary-of-a-password";
+
+/// Where a broker is reached: by the super user ANONYMOUS, and by users who sign in.
+struct Doors {
+    open: String,
+    guarded: String,
+}
+
+/// The settings that this broker and Kafka share. The users `u0` to `u63` sign in by PLAIN.
+fn settings() -> Vec<String> {
+    let users: String = (0..64).map(|user| format!(" user_u{user}=\"{PASSWORD}\"")).collect();
+    let module = "org.apache.kafka.common.security.plain.PlainLoginModule required";
+    vec![
+        format!("listener.name.sasl_plaintext.plain.sasl.jaas.config={module}{users};"),
+        "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer".to_owned(),
+        "super.users=User:ANONYMOUS;User:u0".to_owned(),
+        "sasl.enabled.mechanisms=PLAIN".to_owned(),
+        "offsets.topic.num.partitions=1".to_owned(),
+        "transaction.state.log.num.partitions=1".to_owned(),
+    ]
+}
+
+/// A broker with these settings, and more.
+fn start(more: &[&str]) -> (Broker, Doors) {
+    let guarded = free_addresses(1).remove(0);
+    let listeners = format!("PLAINTEXT://127.0.0.1:0,SASL_PLAINTEXT://{guarded}");
+    let settings = settings();
+    let all = settings.iter().map(String::as_str).chain(more.iter().copied());
+    let arguments: Vec<&str> =
+        all.flat_map(|setting| ["--set", setting]).chain(["--listen", &listeners]).collect();
+    let broker = Broker::ephemeral_with(&arguments);
+    let open = broker.bootstrap.clone();
+    (broker, Doors { open, guarded })
+}
+
+/// Runs a command of ours.
+fn run(brokers: &str, line: &str, input: &str) -> Printed {
+    let mut command = Command::new(program());
+    toolchain::run(command.args(line.split(' ')).args(["--brokers", brokers, "--timeout", "30s"]), input)
+}
+
+/// What a command prints that has to succeed. Its input is [`PASSWORD`].
+fn well(brokers: &str, line: &str) -> String {
+    let ran = run(brokers, line, PASSWORD);
+    assert!(ran.success, "{line}: {}{}", ran.stdout, ran.stderr);
+    ran.stdout
+}
+
+/// Runs a command that has to end with this code and these words.
+fn fails(brokers: &str, line: &str, code: i32, words: &str) {
+    let Printed { stdout, stderr, code: ended, .. } = run(brokers, line, PASSWORD);
+    assert!(
+        ended == Some(code) && (stdout.contains(words) || stderr.contains(words)),
+        "{line}: {ended:?} {stdout}{stderr}"
+    );
+}
+
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + Duration::from_secs(90);
+    while !holds() {
+        assert!(Instant::now() < end, "still not: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// A real Kafka passes the checks that the other tests make of this broker, and names the same authorized operations.
+#[test]
+fn a_real_kafka_does_the_same() {
+    let guarded = free_addresses(1).remove(0);
+    let kafka = toolchain::kafka_with(|port| {
+        let listeners = format!("listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{guarded}");
+        let map = "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT";
+        let own = vec![
+            format!("advertised.{listeners}"),
+            format!("{listeners},CONTROLLER://127.0.0.1:{}", port + 1),
+            map.to_owned(),
+        ];
+        [own, settings()].concat()
+    });
+    let Some(kafka) = kafka else { return };
+    let theirs = Doors { open: kafka.bootstrap.clone(), guarded };
+    let (_broker, ours) = start(&[]);
+    assert_eq!(permissions::check(&ours), permissions::check(&theirs));
+    sign_in::check_order(&theirs);
+    administration::check(&theirs);
+}

@@ -1,0 +1,79 @@
+//! Quotas on the wire. Rates are so low that the time which a test takes hardly counts.
+
+use std::time::{Duration, Instant};
+
+use log_store::batch::BatchBuilder;
+
+use crate::{
+    eventually,
+    requests::{create, fetch, metadata, produce},
+    start,
+    support::wire::Wire,
+    well,
+};
+
+/// Proves: P18, F21, fault M05.
+#[test]
+fn bytes_are_limited() {
+    let (_broker, doors) = start(&[]);
+    well(&doors.open, "quota set --for-user u0 producer_byte_rate=1000 consumer_byte_rate=1");
+    let (mut other, mut limited) = (Wire::open(&doors.open), doors.enter("u0"));
+    let id = other.call(&create("t", 1), 7).topics[0].topic_id;
+    let write = produce(id, 0, BatchBuilder::default(), 11_000);
+    let begun = Instant::now();
+    let answer = limited.call(&write, 13);
+    // Ten seconds' worth is free; the rest is a second, and a millisecond for each byte of the headers.
+    assert!((1_000..1_200).contains(&answer.throttle_time_ms), "{answer:?}");
+    assert_eq!(
+        (answer.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),
+        (0, 0)
+    );
+    let mut read = fetch("t", id);
+    read.session_epoch = 0;
+    let first = limited.call(&read, 13);
+    assert!(begun.elapsed() >= Duration::from_secs(1), "the connection was read too soon");
+    assert!(first.responses[0].partitions[0].records.len() > 11_000);
+    (read.session_id, read.session_epoch) = (first.session_id, 1);
+    let second = limited.call(&read, 13);
+    assert_eq!((second.error_code, second.session_id, second.responses.len()), (0, first.session_id, 0));
+    assert!(second.throttle_time_ms > 10_000_000, "{second:?}");
+    well(&doors.open, "quota unset --for-user u0 consumer_byte_rate");
+    read.session_epoch = 2;
+    assert_eq!(doors.enter("u0").call(&read, 13).responses, first.responses);
+}
+
+/// A producer without acks leaves while it is delayed, and what it has sent is still written.
+#[test]
+fn a_delay_loses_no_record() {
+    let (_broker, doors) = start(&[]);
+    well(&doors.open, "quota set --for-user u0 producer_byte_rate=1000");
+    let mut wire = doors.enter("u0");
+    let id = wire.call(&create("t", 1), 7).topics[0].topic_id;
+    for bytes in [10_000, 1, 1, 1] {
+        let mut write = produce(id, 0, BatchBuilder::default(), bytes);
+        write.acks = 0;
+        wire.send(&write, 13);
+    }
+    drop(wire);
+    let mut reader = Wire::open(&doors.open);
+    eventually("all four arrive", || {
+        reader.call(&fetch("t", id), 13).responses[0].partitions[0].high_watermark == 4
+    });
+}
+
+/// Proves: Q8.
+#[test]
+fn partitions_time_and_connections_are_limited() {
+    let (broker, doors) = start(&[]);
+    well(&doors.open, "quota set --for-client maker controller_mutation_rate=0.001");
+    for (topic, version, code) in [("first", 7, 0), ("refused", 6, 89), ("delayed", 5, 0)] {
+        let answer = Wire::open_as(&doors.open, "maker").call(&create(topic, 2), version);
+        assert!(answer.topics[0].error_code == code && answer.throttle_time_ms > 1_000_000, "{answer:?}");
+    }
+    well(&doors.open, "quota set --for-client busy request_percentage=0.0001");
+    let mut busy = Wire::open_as(&doors.open, "busy");
+    eventually("the busy client is delayed", || busy.call(&metadata("first"), 12).throttle_time_ms == 1000);
+    well(&doors.open, "quota set --for-ip 127.0.0.1 connection_creation_rate=1");
+    let _many: Vec<_> = (0..100).map(|_| Wire::open(&doors.open)).collect();
+    broker.wait_for_log("too many new connections");
+}

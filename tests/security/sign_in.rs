@@ -1,0 +1,166 @@
+//! SASL on the wire.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    thread,
+    time::{Duration, Instant},
+};
+
+use alluvium::api::APIS;
+use serde_json::json;
+
+use crate::{
+    Doors, PASSWORD, eventually, fails,
+    requests::{handshake, metadata, say, sign_in},
+    start,
+    support::{tokens::Issuer, wire::Wire},
+    well,
+};
+
+fn is_served(wire: &mut Wire) -> bool {
+    wire.try_call(&make!(metadata::MetadataRequest {}), 12).is_some()
+}
+
+/// Which requests a connection takes before, during and after its sign-in.
+pub(crate) fn check_order(doors: &Doors) {
+    let open = || Wire::open(&doors.guarded);
+    let message = format!("\0u0\0{PASSWORD}");
+    for version in 0..=2 {
+        let mut wire = open();
+        assert_eq!(wire.call(&make!(api_versions::ApiVersionsRequest {}), 2).error_code, 0);
+        assert_eq!((handshake(&mut wire, "PLAIN", 1), say(&mut wire, &message, version).error_code), (0, 0));
+        assert_eq!(
+            (handshake(&mut wire, "PLAIN", 1), say(&mut wire, &message, version).error_code),
+            (34, 34)
+        );
+        assert!(is_served(&mut wire));
+    }
+    let mut bare = open();
+    assert_eq!(handshake(&mut bare, "PLAIN", 0), 0);
+    bare.raw_frame(message.as_bytes());
+    assert!(bare.frame().expect("an answer").is_empty() && is_served(&mut bare));
+
+    assert!(!is_served(&mut open()));
+    let mut wire = open();
+    assert_eq!(handshake(&mut wire, "GSSAPI", 1), 33);
+    wire.assert_closed();
+    let mut wire = open();
+    handshake(&mut wire, "PLAIN", 1);
+    assert_eq!(wire.call(&metadata("t"), 12).topics[0].error_code, 34);
+    wire.assert_closed();
+    for wrong in ["\0u0\0wrong", "\0nobody\0wrong", &format!("u0\0u1\0{PASSWORD}"), "\0u0\0", "x"] {
+        let mut wire = open();
+        handshake(&mut wire, "PLAIN", 1);
+        assert_eq!(say(&mut wire, wrong, 2).error_code, 58, "{wrong:?}");
+        wire.assert_closed();
+    }
+}
+
+/// Proves: Q1, Q2, Q3, fault A01.
+#[test]
+fn nothing_is_served_before_the_sign_in() {
+    let (broker, doors) = start(&[]);
+    let mut silent = Wire::open(&doors.guarded);
+    check_order(&doors);
+    for api in APIS.iter().filter(|api| !["ApiVersions", "SaslHandshake"].contains(&api.name)) {
+        let mut wire = Wire::open(&doors.guarded);
+        wire.raw_frame(&[&api.key.to_be_bytes()[..], &api.served_from.to_be_bytes(), &[0; 64]].concat());
+        wire.assert_closed();
+    }
+    silent.assert_closed();
+    let mut large = Wire::open(&doors.guarded);
+    large.raw(&524_289_u32.to_be_bytes());
+    large.assert_closed();
+    let metrics = || crate::support::broker::http_get(&broker.admin, "/metrics");
+    eventually("the frame is refused for its length", || metrics().contains("{reason=\"frame_length\"} 1"));
+}
+
+/// A wrong password and an unknown user get the same answer, after the delay. A new password counts at once and ends no connection; the
+/// deletion of the user does.
+///
+/// Proves: Q4, Q13, fault A09.
+#[test]
+fn passwords_come_and_go() {
+    let (broker, doors) = start(&[]);
+    well(&doors.open, "user create ann");
+    let mut ann = doors.enter("ann");
+    assert!(crate::run(&doors.open, "user create ann --replace", "\u{feff}new\r\n").success);
+    let [wrong, unknown] = ["ann", "nobody"].map(|user| {
+        let begun = Instant::now();
+        let answer = sign_in(&mut Wire::open(&doors.guarded), user, PASSWORD);
+        assert!(begun.elapsed() >= Duration::from_millis(100));
+        answer
+    });
+    assert_eq!((wrong.error_code, wrong), (58, unknown));
+    broker.wait_for_log("wrong password of 'ann'");
+    assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 0);
+    assert!(is_served(&mut ann));
+    well(&doors.open, "user delete ann --yes");
+    assert!(!is_served(&mut ann));
+    assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 58);
+}
+
+/// Proves: Q5.
+#[test]
+fn a_session_is_renewed_or_ends() {
+    let (_broker, doors) =
+        start(&["connections.max.reauth.ms=4000", "sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256"]);
+    let [mut expired, mut renewed, mut other_user, mut other_mechanism] =
+        ["u1"; 4].map(|user| doors.enter(user));
+    thread::sleep(Duration::from_millis(4100));
+    assert!(!is_served(&mut expired));
+    assert_eq!(sign_in(&mut renewed, "u1", PASSWORD).session_lifetime_ms, 4000);
+    assert!(is_served(&mut renewed));
+    assert_eq!(sign_in(&mut other_user, "u0", PASSWORD).error_code, 58);
+    handshake(&mut other_mechanism, "SCRAM-SHA-256", 1);
+    other_mechanism.assert_closed();
+}
+
+/// Tokens are checked by the keys at a URL, which is asked again when the issuer has a new key.
+#[test]
+fn tokens_are_checked() {
+    let (first, second) = (Issuer::new("first"), Issuer::new("second"));
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!(
+        "sasl.oauthbearer.jwks.endpoint.url=http://{}/keys",
+        server.local_addr().expect("its address")
+    );
+    let keys = [first.keys(), second.keys()];
+    let server = thread::spawn(move || {
+        for (keys, mut stream) in keys.iter().zip(server.incoming().flatten()) {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len())
+                .expect("answering");
+        }
+    });
+    let (broker, doors) = start(&[
+        "sasl.enabled.mechanisms=OAUTHBEARER",
+        &url,
+        "sasl.oauthbearer.expected.audience=kafka",
+        "sasl.oauthbearer.expected.issuer=us",
+    ]);
+    let line = |issuer: &Issuer, claim: &str, value: serde_json::Value| {
+        let mut claims = json!({"sub": "u0", "aud": ["other", "kafka"], "iss": "us", "exp": 1_u64 << 34});
+        claims[claim] = value;
+        claims.as_object_mut().expect("claims").retain(|_, value| !value.is_null());
+        format!("user list -X token={}", issuer.token(&claims))
+    };
+    well(&doors.guarded, &line(&first, "sub", json!("u0")));
+    fails(&doors.guarded, &line(&first, "sub", json!("u1")), 5, "CLUSTER_AUTHORIZATION_FAILED");
+    let wrong =
+        [("exp", json!(1000)), ("nbf", json!(1_u64 << 33)), ("aud", json!("other")), ("iss", json!("them"))];
+    for (claim, value) in
+        wrong.into_iter().chain(["exp", "aud", "iss", "sub"].map(|claim| (claim, json!(null))))
+    {
+        fails(&doors.guarded, &line(&first, claim, value), 5, "cannot sign in");
+    }
+    fails(&doors.guarded, &line(&Issuer::new("first"), "sub", json!("u0")), 5, "cannot sign in");
+    // {"alg":"none"}.{"sub":"u0"}.
+    fails(&doors.guarded, "user list -X token=eyJhbGciOiJub25lIn0.eyJzdWIiOiJ1MCJ9.", 5, "cannot sign in");
+    eventually("the new key is known", || {
+        crate::run(&doors.guarded, &line(&second, "sub", json!("u0")), "").success
+    });
+    server.join().expect("the issuer");
+    assert!(!broker.log().contains("eyJ"), "a token is in the log");
+}

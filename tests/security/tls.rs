@@ -1,0 +1,121 @@
+//! TLS of listeners and of the admin port.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt,
+};
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use tempfile::TempDir;
+
+use crate::{
+    eventually, fails, run,
+    support::{
+        broker::{Broker, try_http_get},
+        wire::Wire,
+    },
+    well,
+};
+
+/// A folder with what `generate certs` writes, and its name.
+pub(crate) fn certificates() -> (TempDir, String) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let name = folder.path().display().to_string();
+    well("localhost", &format!("generate certs {name}"));
+    (folder, name)
+}
+
+fn start(certs: &str, more: &[&str]) -> Broker {
+    let keystore = format!("ssl.keystore.location={certs}/broker.pem");
+    let settings = more.iter().copied().chain([&*keystore]).flat_map(|setting| ["--set", setting]);
+    Broker::ephemeral_with(&settings.chain(["--listen", "SSL://127.0.0.1:0"]).collect::<Vec<_>>())
+}
+
+/// Records go through TLS whole. A certificate that is replaced is used by the next connection.
+///
+/// Proves: fault A06.
+#[test]
+fn clients_speak_tls() {
+    let ((_first, certs), (_second, next)) = (certificates(), certificates());
+    let own = format!("{certs}/broker.pem");
+    fs::set_permissions(&own, Permissions::from_mode(0o644)).expect("a mode");
+    let broker = start(&certs, &["log.segment.bytes=1048576"]);
+    broker.wait_for_log("everybody on this machine may use this private key");
+    let (at, ca) = (&broker.bootstrap, format!("-X ca={certs}/ca.pem"));
+    let lines: String = (0..100_000).map(|line| format!("{line} {}\n", "x".repeat(line % 100))).collect();
+    well(at, &format!("topic create orders {ca}"));
+    assert!(run(at, &format!("produce orders {ca}"), &lines).success);
+    assert!(well(at, &format!("consume orders -o start -e -f %v\\n {ca}")) == lines);
+
+    fails(at, "topic list", 4, "-X ca=");
+    broker.wait_for_log("the client speaks plain text");
+    let mut old = Wire::open(at);
+    // A hello of TLS 1.1, with one cipher suite.
+    old.raw(
+        &[&[0x16, 3, 2, 0, 47, 1, 0, 0, 43, 3, 2][..], &[7; 32], &[0, 0, 2, 0, 0x2f, 1, 0, 0, 0]].concat(),
+    );
+    broker.wait_for_log("peer is incompatible");
+
+    fs::write(&own, "nothing").expect("writing");
+    broker.wait_for_log("the old certificates stay in use");
+    well(at, &format!("topic list {ca}"));
+    let renewed = fs::read_to_string(format!("{next}/broker.pem")).expect("reading");
+    fs::write(&own, format!("\u{feff}{}", renewed.replace('\n', "\r\n"))).expect("writing as on Windows");
+    eventually("the new certificate is used", || {
+        run(at, &format!("topic list -X ca={next}/ca.pem"), "").success
+    });
+    fails(at, &format!("topic list {ca}"), 4, "invalid peer certificate");
+    fails(at, &format!("generate certs {certs}"), 1, "nothing was written");
+}
+
+/// Where a certificate is required, only a valid one from a trusted issuer will do, and it names the user.
+///
+/// Proves: Q9, fault A06.
+#[test]
+fn clients_show_a_certificate() {
+    let (_folder, certs) = certificates();
+    let [issuers, own] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let [mut issuer, mut expired] = <[CertificateParams; 2]>::default();
+    (issuer.is_ca, expired.not_after) =
+        (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(2020, 1, 1));
+    expired.distinguished_name.push(DnType::CommonName, "client");
+    fs::write(format!("{certs}/old-ca.pem"), issuer.self_signed(&issuers).expect("signing").pem())
+        .expect("writing");
+    let expired = expired.signed_by(&own, &Issuer::new(issuer, issuers)).expect("signing");
+    fs::write(format!("{certs}/expired.pem"), own.serialize_pem() + &expired.pem()).expect("writing");
+    let broker = start(
+        &certs,
+        &[
+            "listener.name.ssl.ssl.client.auth=required",
+            &format!("ssl.truststore.location={certs}/ca.pem,{certs}/old-ca.pem"),
+            "ssl.principal.mapping.rules=RULE:CN=(.*)/$1/U",
+            "authorizer.class.name=StandardAuthorizer",
+            "super.users=User:CLIENT",
+            &format!("admin.ssl.keystore.location={certs}/broker.pem"),
+            &format!("admin.ssl.truststore.location={certs}/ca.pem"),
+        ],
+    );
+    let (at, ca) = (&broker.bootstrap, format!("-X ca={certs}/ca.pem"));
+    let showing = |name: &str| format!("{ca} -X certificate={certs}/{name}.pem");
+    for (settings, reason) in [
+        (ca.clone(), "shows no certificate"),
+        (showing("expired"), "expired"),
+        (showing("node"), "UnknownIssuer"),
+    ] {
+        fails(at, &format!("topic list {settings}"), 4, "error");
+        broker.wait_for_log(reason);
+    }
+    well(at, &format!("topic create orders {}", showing("client")));
+
+    assert!(!try_http_get(&broker.admin, "/livez").is_ok_and(|answer| answer.contains("200")));
+    for (settings, is_served) in [(showing("client"), true), (ca.clone(), false)] {
+        let file = format!("{certs}/{is_served}");
+        well(at, &format!("bundle -f {file} --admin https://{} {settings}", broker.admin));
+        let bundle = zstd::decode_all(fs::File::open(file).expect("the bundle")).expect("its contents");
+        assert_eq!(
+            String::from_utf8_lossy(&bundle)
+                .contains("alluvium_certificate_expiry_timestamp_seconds{port=\"SSL\"}"),
+            is_served
+        );
+    }
+}
