@@ -279,7 +279,7 @@ impl Transactions {
             let Some(transaction) = self.ids.get(&id).cloned() else { continue };
             match transaction.state {
                 TransactionState::Ongoing => {
-                    self.store(&id, transaction.fenced(now_ms), &mut outcome);
+                    self.store(&id, transaction.fenced(true, now_ms), &mut outcome);
                 }
                 _ => {
                     self.put(&id, None);
@@ -354,8 +354,13 @@ impl Transactions {
 
     /// The transaction of a producer, if it still has the transactional id, and none is being ended.
     fn of(&self, id: &str, (producer_id, epoch): Producer) -> Result<&Transaction, TransactionError> {
-        let transaction = self.ids.get(id).filter(|it| it.producer_id == producer_id);
-        let transaction = transaction.ok_or(TransactionError::OtherProducer)?;
+        let transaction = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
+        if transaction.is_next_id(producer_id) {
+            return Err(TransactionError::Ending);
+        }
+        if transaction.producer_id != producer_id {
+            return Err(TransactionError::OtherProducer);
+        }
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
         }
@@ -382,28 +387,27 @@ impl Transactions {
         };
         // the answer to a producer that used up its epochs may have been lost
         let had = |(id, epoch): Producer| id == known.previous_id && epoch >= LAST_EPOCH;
-        if producer.is_some_and(|producer| producer.0 != known.producer_id && !had(producer)) {
+        let has = |id: i64| id == known.producer_id || known.is_next_id(id);
+        if producer.is_some_and(|producer| !has(producer.0) && !had(producer)) {
             return Err(TransactionError::Fenced);
         }
         match known.state {
             TransactionState::PrepareCommit | TransactionState::PrepareAbort => Err(TransactionError::Ending),
             TransactionState::Ongoing => {
-                self.store(id, known.clone().fenced(now_ms), outcome);
-                // the producer asks again, and gets yet another epoch
+                self.store(id, known.clone().fenced(producer.is_some(), now_ms), outcome);
+                // the producer asks again once the markers are written
                 Err(TransactionError::Ending)
             }
             _ => {
                 let mut begun = known.clone();
-                let last_epoch = if producer.is_some() { known.epoch } else { -1 };
                 match producer {
-                    Some((_, epoch)) if epoch == known.last_epoch && epoch != known.epoch => {
-                        return Ok((known.producer_id, known.epoch));
-                    }
+                    // the epoch was raised already, and the producer does not know it yet
+                    Some((_, epoch)) if epoch == known.last_epoch && epoch != known.epoch => {}
                     Some((_, epoch)) if epoch != known.epoch => return Err(TransactionError::Fenced),
                     _ if known.epoch >= LAST_EPOCH => begun.renew(new_id),
                     _ => begun.epoch += 1,
                 }
-                begun.last_epoch = last_epoch;
+                begun.last_epoch = producer.map_or(-1, |(_, epoch)| epoch);
                 begun.state = TransactionState::Empty;
                 begun.timeout_ms = timeout_ms;
                 (begun.started_ms, begun.updated_ms) = (-1, now_ms);
@@ -514,6 +518,10 @@ impl End {
     fn check(&self, known: &Transaction) -> Result<bool, TransactionError> {
         let (producer_id, epoch) = self.producer;
         let is_current = self.producer == (known.producer_id, known.epoch);
+        // the producer is in its next transaction already, and the markers of the last one are still being written
+        if known.is_next_id(producer_id) || self.bumps && is_current && known.state.prepares() {
+            return Err(TransactionError::Ending);
+        }
         let is_repeated = self.bumps
             && (producer_id == known.producer_id && epoch == known.epoch - 1
                 || producer_id == known.previous_id && epoch == LAST_EPOCH && known.epoch == 0);
@@ -539,7 +547,7 @@ impl End {
             }
             (_, true) if is_repeated && is_same == Some(true) => Ok(false),
             // Java aborts after any failure, and counts on the new epoch
-            (state, true) if is_current && !self.commits && !state.prepares() => Ok(true),
+            (_, true) if is_current && !self.commits => Ok(true),
             (_, true) => Err(TransactionError::InvalidState),
         }
     }
@@ -557,6 +565,11 @@ impl Transaction {
         partitions
     }
 
+    /// Whether EndTxn gave the producer this id, which counts only once the markers are written.
+    fn is_next_id(&self, producer_id: i64) -> bool {
+        self.next_id != -1 && self.next_id == producer_id
+    }
+
     /// The producer gets another id, because its epochs are used up.
     fn renew(&mut self, new_id: i64) {
         self.previous_id = self.producer_id;
@@ -564,9 +577,10 @@ impl Transaction {
     }
 
     /// To be aborted because it took too long or another producer came: under the next epoch, which shuts its own producer out.
-    fn fenced(mut self, now_ms: i64) -> Self {
+    /// With `may_resume` no new producer took the id, so the old one gets that epoch if it asks (KIP-360).
+    fn fenced(mut self, may_resume: bool, now_ms: i64) -> Self {
+        self.last_epoch = if may_resume && self.epoch < LAST_EPOCH { self.epoch } else { -1 };
         self.epoch = self.epoch.saturating_add(1);
-        self.last_epoch = -1;
         self.state = TransactionState::PrepareAbort;
         self.updated_ms = now_ms;
         self

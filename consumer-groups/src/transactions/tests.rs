@@ -140,6 +140,7 @@ fn a_producer_of_kafka_4_gets_an_epoch_with_each_transaction() {
     run.fail_over();
     assert_eq!(run.end((id, 1), true, true), Err(TransactionError::Ending));
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
+    assert_eq!(run.end((id, 2), false, true), Err(TransactionError::Ending), "the next one is aborted");
     assert_eq!(run.complete(), [((id, 2), true)]);
     assert_eq!(run.end((id, 1), true, true), Ok(((id, 2), None)), "the answer was lost");
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
@@ -167,6 +168,10 @@ fn a_new_producer_id_follows_the_last_epoch() {
     assert_eq!((epoch, decision.unwrap().producer), (0, (id, i16::MAX)));
     assert_ne!(new, id);
     run.fail_over();
+    // the producer goes on under its new id before the markers are written
+    assert_eq!(run.add((new, 0), "a", true), Err(TransactionError::Ending));
+    assert_eq!(run.end((new, 0), false, true), Err(TransactionError::Ending));
+    assert_eq!(run.begin(Some((new, 0))), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, i16::MAX), true)]);
     assert_eq!(run.end((id, LAST_EPOCH), true, true), Ok(((new, 0), None)), "the answer was lost");
     run.add((new, 0), "a", true).unwrap();
@@ -179,6 +184,29 @@ fn a_new_producer_id_follows_the_last_epoch() {
     let (new, epoch) = run.begin(Some((id, LAST_EPOCH))).unwrap();
     assert!(new != id && epoch == 0);
     assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "the answer was lost");
+}
+
+/// Proves: U11.
+#[test]
+fn only_another_producer_shuts_a_producer_out() {
+    let mut run = Run::new();
+    let (id, _) = run.begin(None).unwrap();
+    // it asks for a new epoch in the middle of a transaction
+    run.add((id, 0), "a", false).unwrap();
+    assert_eq!(run.begin(Some((id, 0))), Err(TransactionError::Ending));
+    run.complete();
+    assert_eq!(run.begin(Some((id, 0))), Ok((id, 1)));
+    // its transaction takes too long
+    run.add((id, 1), "a", false).unwrap();
+    let outcome = run.transactions.tick(run.now_ms + 60_000);
+    run.log.extend(outcome.records);
+    run.complete();
+    assert_eq!(run.begin(Some((id, 1))), Ok((id, 2)));
+    // another producer begins to take the id
+    run.add((id, 2), "a", false).unwrap();
+    assert_eq!(run.begin(None), Err(TransactionError::Ending));
+    run.complete();
+    assert_eq!(run.begin(Some((id, 2))), Err(TransactionError::Fenced));
 }
 
 /// Proves: T9, T10, fault T09.
