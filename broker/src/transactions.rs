@@ -79,13 +79,16 @@ impl Transactions {
     /// Asks the coordinator of a transactional id.
     ///
     /// # Errors
-    /// This node does not coordinate it, or is still loading it.
+    /// The id is empty; this node does not coordinate it, or is still loading it.
     pub async fn ask(
         &self,
         broker: &Broker,
         id: &str,
         request: Request,
     ) -> Result<Response, TransactionError> {
+        if id.is_empty() {
+            return Err(TransactionError::EmptyId);
+        }
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(PATIENCE).await;
         // the sender is dropped when the state is thrown away

@@ -196,6 +196,9 @@ pub struct Decision {
 /// Why the coordinator of a transactional id refuses; `broker` maps each to Kafka's code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionError {
+    /// The transactional id is the empty string (42).
+    #[error("the transactional id is empty")]
+    EmptyId,
     /// The timeout is not above 0, or longer than allowed (50).
     #[error("a transaction may take 1 to {max_ms} ms")]
     InvalidTimeout {
@@ -587,6 +590,10 @@ impl Transaction {
     }
 
     fn decided(mut self, wish: &End, now_ms: i64) -> Self {
+        if self.state != TransactionState::Ongoing {
+            // a transaction without partitions begins with its abort
+            self.started_ms = now_ms;
+        }
         self.state =
             if wish.commits { TransactionState::PrepareCommit } else { TransactionState::PrepareAbort };
         self.bumps = wish.bumps;

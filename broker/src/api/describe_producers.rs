@@ -57,7 +57,8 @@ fn producers(
         Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
-    partition.offsets().map_err(|error| ErrorCode::from(&error))?;
+    // followers answer, too
+    partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| ErrorCode::from(&error))?;
     let producers = partition.producers().into_iter().map(|(producer_id, producer)| ProducerState {
         producer_id,
         producer_epoch: i32::from(producer.epoch),

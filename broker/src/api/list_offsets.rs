@@ -144,7 +144,15 @@ async fn offset(
         EARLIEST_LOCAL if version >= 8 => Ok(at(offsets.log_start, epoch_at(&partition, offsets.log_start))),
         LATEST_TIERED if version >= 9 => Ok(at(-1, -1)),
         MAX_TIMESTAMP if version >= 7 => {
-            found(version, partition, |partition| partition.offset_of_max_timestamp()).await
+            // As in Kafka, a reader of committed records gets no offset if that record is not stable yet.
+            let end = match isolation {
+                Isolation::ReadUncommitted => i64::MAX,
+                Isolation::ReadCommitted => offsets.last_stable,
+            };
+            found(version, partition, move |partition| {
+                Ok(partition.offset_of_max_timestamp()?.filter(|(offset, ..)| *offset < end))
+            })
+            .await
         }
         timestamp if timestamp >= 0 => {
             found(version, partition, move |partition| partition.offset_for_time(timestamp, isolation)).await

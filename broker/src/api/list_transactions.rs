@@ -16,13 +16,18 @@ use crate::{
     },
 };
 
+/// States of Kafka that no transaction has here. A filter may name them.
+const UNUSED_STATES: [&str; 2] = ["PrepareEpochFence", "Dead"];
+
 /// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    let is_known = |name: &Str| TransactionState::ALL.iter().any(|state| *state.name() == **name);
+    let is_known = |name: &Str| {
+        UNUSED_STATES.contains(&&**name) || TransactionState::ALL.iter().any(|state| *state.name() == **name)
+    };
     let (states, unknown): (Vec<Str>, Vec<Str>) = request.state_filters.iter().cloned().partition(is_known);
     let mut response =
         ListTransactionsResponse { unknown_state_filters: unknown, ..ListTransactionsResponse::default() };

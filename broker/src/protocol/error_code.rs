@@ -269,6 +269,7 @@ impl From<&GroupError> for ErrorCode {
 impl From<&TransactionError> for ErrorCode {
     fn from(error: &TransactionError) -> Self {
         match error {
+            TransactionError::EmptyId => Self::InvalidRequest,
             TransactionError::InvalidTimeout { .. } => Self::InvalidTransactionTimeout,
             TransactionError::OtherProducer => Self::InvalidProducerIdMapping,
             TransactionError::Fenced => Self::ProducerFenced,
