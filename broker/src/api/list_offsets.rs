@@ -126,9 +126,9 @@ async fn offset(
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
     if wanted.timestamp == LATEST {
-        partition.confirm_leadership().await.map_err(|error| code(version, &error))?;
+        partition.confirm_leadership().await.map_err(|error| ErrorCode::from(&error))?;
     }
-    let offsets = partition.offsets().map_err(|error| code(version, &error))?;
+    let offsets = partition.offsets().map_err(|error| ErrorCode::from(&error))?;
     check_epoch(wanted.current_leader_epoch, offsets.epoch)?;
     let at = |offset: i64, epoch: i32| ListOffsetsPartitionResponse {
         offset,
@@ -149,13 +149,13 @@ async fn offset(
                 Isolation::ReadUncommitted => i64::MAX,
                 Isolation::ReadCommitted => offsets.last_stable,
             };
-            found(version, partition, move |partition| {
+            found(partition, move |partition| {
                 Ok(partition.offset_of_max_timestamp()?.filter(|(offset, ..)| *offset < end))
             })
             .await
         }
         timestamp if timestamp >= 0 => {
-            found(version, partition, move |partition| partition.offset_for_time(timestamp, isolation)).await
+            found(partition, move |partition| partition.offset_for_time(timestamp, isolation)).await
         }
         _ => Err(ErrorCode::UnsupportedVersion),
     }
@@ -176,12 +176,12 @@ fn epoch_at(partition: &Partition, offset: i64) -> i32 {
 }
 
 async fn found(
-    version: i16,
     partition: Arc<Partition>,
     look: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
 ) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
     let result = tokio::task::spawn_blocking(move || look(&partition)).await;
-    let found = result.map_err(|_| ErrorCode::UnknownServerError)?.map_err(|error| code(version, &error))?;
+    let found =
+        result.map_err(|_| ErrorCode::UnknownServerError)?.map_err(|error| ErrorCode::from(&error))?;
     Ok(match found {
         Some((offset, timestamp, leader_epoch)) => ListOffsetsPartitionResponse {
             offset,
@@ -191,12 +191,4 @@ async fn found(
         },
         None => ListOffsetsPartitionResponse::default(),
     })
-}
-
-/// The code of an error. A leader that does not serve yet is OFFSET_NOT_AVAILABLE, which clients know from version 5 on.
-fn code(version: i16, error: &ReplicationError) -> ErrorCode {
-    match ErrorCode::from(error) {
-        ErrorCode::OffsetNotAvailable if version < 5 => ErrorCode::LeaderNotAvailable,
-        code => code,
-    }
 }
