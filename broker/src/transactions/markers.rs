@@ -21,7 +21,7 @@ use crate::{
 
 /// How soon partitions are tried again, first and at most.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// A topic that this node does not know after so long is deleted, and needs no markers.
+/// A partition that this node does not know after so long is deleted, and needs no markers.
 const UNKNOWN: Duration = Duration::from_secs(10);
 /// How long a leader may take to write its markers.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -54,7 +54,11 @@ pub(crate) async fn write_all(
     loop {
         if begun.elapsed() > UNKNOWN {
             let image = broker.node.metadata();
-            left.retain(|topic, _| image.topics.contains_key(topic));
+            for (name, indexes) in &mut left {
+                // a topic may have been made again with fewer partitions
+                let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
+                indexes.retain(|index| usize::try_from(*index).is_ok_and(|index| index < count));
+            }
         }
         let by_leader = leaders(broker, &left);
         let asked = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
