@@ -9,6 +9,8 @@
 //! all records appended before it are committed. When an append fails, the state in memory is ahead of the log. It is then
 //! thrown away, all waiting requests are answered that this is not their coordinator (so that clients look for it again),
 //! and the partition is loaded again. The same happens after a panic, which may have left the state half changed.
+//! An append that is not committed within `COMMIT_TIMEOUT` gives its requests the same answer. The state is kept then, because the
+//! append may still be committed.
 //!
 //! The state belongs to one leader epoch of its partition. When another replica leads, the coordinator ends; the node of the new
 //! leader begins one.
@@ -54,6 +56,8 @@ const BATCH_BYTES: usize = 512 << 10;
 const LOAD_BYTES: usize = 1 << 20;
 /// A log smaller than this is not rewritten.
 const REWRITE_ABOVE: u64 = 16 << 20;
+/// How long requests wait for the commit of an append; the default of Kafka's `offsets.commit.timeout.ms`.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How soon a partition that could not be loaded is tried again.
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
 /// The same after a panic in the task that loads or serves it, because each panic is logged.
@@ -295,6 +299,7 @@ struct Active<M: StateMachine> {
 /// An append that is not committed yet, and the answers that wait for it.
 struct Append<R> {
     token: u64,
+    begun: Instant,
     answers: Vec<(oneshot::Sender<R>, R)>,
     /// Who waits for the end of a transaction, if this is its marker.
     ended: Option<oneshot::Sender<()>>,
@@ -332,7 +337,13 @@ impl<M: StateMachine> Active<M> {
         let mut begins_rewrite = begins_rewrite;
         for batch in batches(records, host.clock.now_ms()) {
             let token = host.next_append.fetch_add(1, Ordering::Relaxed);
-            self.appends.push_back(Append { token, answers: Vec::new(), ended: None, begins_rewrite });
+            self.appends.push_back(Append {
+                token,
+                begun: Instant::now(),
+                answers: Vec::new(),
+                ended: None,
+                begins_rewrite,
+            });
             begins_rewrite = false;
             self.log_bytes += batch.size() as u64;
             let completion = Completion::Queue(Arc::clone(&host.completions), token);
@@ -350,6 +361,17 @@ impl<M: StateMachine> Active<M> {
                 None => drop(asker.send(response)),
             }
         }
+    }
+
+    /// Fails the requests whose append is overdue, as on a leader that reaches no majority. Returns the time until the next one is.
+    fn fail_overdue(&mut self) -> Option<Duration> {
+        for append in &mut self.appends {
+            match COMMIT_TIMEOUT.checked_sub(append.begun.elapsed()) {
+                Some(left) => return Some(left),
+                None => append.answers.clear(),
+            }
+        }
+        None
     }
 
     /// Appends the whole live state if the log is far larger than it.
@@ -391,7 +413,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Passes a request to the state machine. The answer comes once the records before it are committed; if the state is thrown
-    /// away before that, the receiver ends without one.
+    /// away before that, or the commit is overdue, the receiver ends without one.
     ///
     /// # Errors
     /// [`Refusal::Loading`] and [`Refusal::Unavailable`].
@@ -461,7 +483,13 @@ impl<M: StateMachine> Host<M> {
         self.partition.end_transaction(producer, marker, bumped, completion)?;
         let (sender, ended) = oneshot::channel();
         let answers = Vec::new();
-        active.appends.push_back(Append { token, answers, ended: Some(sender), begins_rewrite: false });
+        active.appends.push_back(Append {
+            token,
+            begun: Instant::now(),
+            answers,
+            ended: Some(sender),
+            begins_rewrite: false,
+        });
         let now_ms = active.now_ms(&self.clock);
         active.machine.end_transaction(producer.0, marker.commits, now_ms);
         drop(state);
@@ -657,13 +685,14 @@ impl<M: StateMachine> Host<M> {
         loop {
             #[cfg(test)]
             assert!(!self.panics.swap(false, Ordering::SeqCst), "planted");
-            let next = match self.state().active() {
-                Some(active) => active.machine.next_deadline(),
+            let (next, overdue_in) = match self.state().active() {
+                Some(active) => (active.machine.next_deadline(), active.fail_overdue()),
                 None => return,
             };
             let wait = next.map_or(Duration::from_secs(3_600), |at| {
                 Duration::from_millis((at - self.clock.now_ms()).max(0).unsigned_abs())
             });
+            let wait = overdue_in.map_or(wait, |overdue_in| wait.min(overdue_in));
             tokio::select! {
                 () = self.completions.finished() => {
                     self.completions.drain(&mut finished);
