@@ -36,7 +36,7 @@ fn start() -> Cluster {
     Cluster::start(&mut next)
 }
 
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(30);
     while !holds() {
         assert!(Instant::now() < end, "not within half a minute: {what}");

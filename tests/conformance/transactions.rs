@@ -9,8 +9,10 @@ use alluvium::protocol::{
         add_partitions_to_txn::{
             AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction,
         },
+        api_versions::ApiVersionsRequest,
+        delete_topics::DeleteTopicsRequest,
         describe_producers::{DescribeProducersRequest, TopicRequest},
-        describe_transactions::DescribeTransactionsRequest,
+        describe_transactions::{DescribeTransactionsRequest, TransactionDescription},
         end_txn::EndTxnRequest,
         fetch::FetchRequest,
         find_coordinator::FindCoordinatorRequest,
@@ -29,12 +31,13 @@ use uuid::Uuid;
 
 use crate::{
     batches::{now, values},
+    cluster::eventually,
     requests::{create, fetch_from, fresh, produce_to, shared},
-    support::wire::Wire,
+    support::{broker::Broker, wire::Wire},
 };
 
 /// Repeats a call while it says that the coordinator is loading, or that the last transaction is still being ended.
-fn patiently<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
+pub(crate) fn patiently<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let (code, answer) = call();
@@ -47,11 +50,12 @@ fn patiently<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
 }
 
 /// A producer with a transactional id.
+#[derive(Clone)]
 pub(crate) struct Transactional {
-    id: String,
-    producer_id: i64,
-    epoch: i16,
-    sequence: i32,
+    pub(crate) id: String,
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) sequence: i32,
 }
 
 impl Transactional {
@@ -63,7 +67,7 @@ impl Transactional {
         let (code, answer) = patiently(|| {
             let request = InitProducerIdRequest {
                 transactional_id: Some(id.into()),
-                transaction_timeout_ms: 60_000,
+                transaction_timeout_ms: 600_000,
                 ..InitProducerIdRequest::default()
             };
             let answer = wire.call(&request, 5);
@@ -73,9 +77,9 @@ impl Transactional {
         Self { id: id.to_owned(), producer_id: answer.producer_id, epoch: answer.producer_epoch, sequence: 0 }
     }
 
-    fn add(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
+    pub(crate) fn add_request(&self, topic: &str, partition: i32) -> AddPartitionsToTxnRequest {
         let topic = AddPartitionsToTxnTopic { name: topic.into(), partitions: vec![partition] };
-        let request = AddPartitionsToTxnRequest {
+        AddPartitionsToTxnRequest {
             transactions: vec![AddPartitionsToTxnTransaction {
                 transactional_id: self.id.as_str().into(),
                 producer_id: self.producer_id,
@@ -87,7 +91,19 @@ impl Transactional {
             v3_and_below_producer_id: self.producer_id,
             v3_and_below_producer_epoch: self.epoch,
             v3_and_below_topics: vec![topic],
-        };
+        }
+    }
+
+    /// Asks, as a partition's leader does, whether the partition belongs to the transaction.
+    pub(crate) fn verify(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
+        let mut request = self.add_request(topic, partition);
+        request.transactions[0].verify_only = true;
+        let answer = wire.call(&request, version);
+        answer.results_by_transaction[0].topic_results[0].results_by_partition[0].partition_error_code
+    }
+
+    pub(crate) fn add(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
+        let request = self.add_request(topic, partition);
         let add = || {
             let answer = wire.call(&request, version);
             let topics = match version {
@@ -99,14 +115,14 @@ impl Transactional {
         patiently(add).0
     }
 
-    fn batch(&self, epoch: i16, key: Option<&str>, value: &str) -> Bytes {
+    pub(crate) fn batch(&self, epoch: i16, key: Option<&str>, value: &str) -> Bytes {
         let builder = BatchBuilder::default().producer(self.producer_id, epoch, self.sequence);
         let mut builder = builder.attributes(TRANSACTIONAL_BIT);
         builder.append(now(), key.map(str::as_bytes), Some(value.as_bytes()), &[]);
         builder.build().to_bytes()
     }
 
-    fn produce(&mut self, wire: &mut Wire, version: i16, topic: (&str, Uuid), value: &str) -> i16 {
+    pub(crate) fn produce(&mut self, wire: &mut Wire, version: i16, topic: (&str, Uuid), value: &str) -> i16 {
         self.produce_keyed(wire, version, topic, (None, value))
     }
 
@@ -125,14 +141,49 @@ impl Transactional {
         code
     }
 
-    pub(crate) fn end(&mut self, wire: &mut Wire, version: i16, committed: bool) -> i16 {
-        let request = EndTxnRequest {
+    /// A commit of an offset of partition 0 for the group of the topic's name.
+    pub(crate) fn offset_request(&self, topic: &str, offset: i64) -> TxnOffsetCommitRequest {
+        let partition = TxnOffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
+        TxnOffsetCommitRequest {
+            transactional_id: self.id.as_str().into(),
+            group_id: topic.into(),
+            producer_id: self.producer_id,
+            producer_epoch: self.epoch,
+            topics: vec![TxnOffsetCommitRequestTopic { name: topic.into(), partitions: vec![partition] }],
+            ..TxnOffsetCommitRequest::default()
+        }
+    }
+
+    pub(crate) fn describe(&self, wire: &mut Wire) -> TransactionDescription {
+        let request = DescribeTransactionsRequest { transactional_ids: vec![self.id.as_str().into()] };
+        let describe = || {
+            let described = wire.call(&request, 0).transaction_states.remove(0);
+            (described.error_code, described)
+        };
+        patiently(describe).1
+    }
+
+    /// Waits until the markers of a decided transaction are written, and describes the transactional id.
+    pub(crate) fn ended(&self, wire: &mut Wire) -> TransactionDescription {
+        let mut described = TransactionDescription::default();
+        eventually("the markers are written", || {
+            described = self.describe(wire);
+            !described.transaction_state.starts_with("Prepare")
+        });
+        described
+    }
+
+    pub(crate) fn end_request(&self, committed: bool) -> EndTxnRequest {
+        EndTxnRequest {
             transactional_id: self.id.as_str().into(),
             producer_id: self.producer_id,
             producer_epoch: self.epoch,
             committed,
-        };
-        let answer = wire.call(&request, version);
+        }
+    }
+
+    pub(crate) fn end(&mut self, wire: &mut Wire, version: i16, committed: bool) -> i16 {
+        let answer = wire.call(&self.end_request(committed), version);
         if version >= 5 && answer.error_code == 0 {
             assert_eq!((answer.producer_id, answer.producer_epoch), (self.producer_id, self.epoch + 1));
             (self.epoch, self.sequence) = (answer.producer_epoch, 0);
@@ -155,7 +206,7 @@ fn committed(wire: &mut Wire, id: Uuid) -> (Vec<String>, i64, i64) {
     (kept, answer.last_stable_offset, answer.high_watermark)
 }
 
-fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
+pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let (values, stable, end) = committed(wire, id);
@@ -167,7 +218,7 @@ fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
     }
 }
 
-/// Proves: F7, F8, T2, T3, T4, T5, T6, T7.
+/// Proves: F7, F8, T2, T3, T4, T5, T6, T7, T21.
 #[test]
 fn a_producer_that_adds_partitions_itself() {
     let mut wire = Wire::open(shared());
@@ -231,6 +282,103 @@ fn a_producer_whose_partitions_join_by_themselves() {
     assert_eq!(known[0].current_txn_start_offset, -1);
 }
 
+/// A copy of an EndTxn arrives in the middle of the next transaction, and again after it. It ends nothing. Before version 5 all transactions
+/// of a producer have one epoch, so no broker can tell such a copy from a new request.
+///
+/// Proves: fault T03.
+#[test]
+fn a_late_end_does_not_tear_the_next_transaction() {
+    let mut wire = Wire::open(shared());
+    for (commits, first, next) in [(true, "committed", "aborted"), (false, "aborted", "committed")] {
+        let topic = fresh("late-end");
+        let id = create(&mut wire, &topic, 1, &[]);
+        let mut producer = Transactional::begin(&mut wire, &topic);
+        assert_eq!(producer.produce(&mut wire, 12, (&topic, id), first), 0);
+        let late = producer.end_request(commits);
+        assert_eq!(producer.end(&mut wire, 5, commits), 0);
+        assert_eq!(producer.produce(&mut wire, 12, (&topic, id), next), 0);
+        assert_eq!(wire.call(&late, 5).error_code, 90);
+        assert_eq!(committed(&mut wire, id).1, 2, "the next transaction is still open");
+        assert_eq!(producer.produce(&mut wire, 12, (&topic, id), next), 0);
+        assert_eq!(producer.end(&mut wire, 5, !commits), 0);
+        assert_eq!(wire.call(&late, 5).error_code, 90);
+        assert_eq!(settled(&mut wire, id), vec!["committed"; if commits { 1 } else { 2 }]);
+    }
+}
+
+/// One topic of a transaction is deleted, and another is made again with fewer partitions. The transaction ends all the same.
+///
+/// Proves: T16.
+#[test]
+fn deleted_partitions_block_no_transaction() {
+    let mut wire = Wire::open(shared());
+    let [kept, deleted, smaller] = ["kept", "deleted", "smaller"].map(fresh);
+    let id = create(&mut wire, &kept, 1, &[]);
+    let mut producer = Transactional::begin(&mut wire, &kept);
+    assert_eq!(producer.produce(&mut wire, 12, (&kept, id), "committed"), 0);
+    for topic in [&deleted, &smaller] {
+        create(&mut wire, topic, 2, &[]);
+        assert_eq!(producer.add(&mut wire, 3, topic, 1), 0);
+        let topic_names = vec![topic.as_str().into()];
+        let request = DeleteTopicsRequest { topic_names, timeout_ms: 30_000, ..Default::default() };
+        assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
+    }
+    create(&mut wire, &smaller, 1, &[]);
+    assert_eq!(producer.end(&mut wire, 5, true), 0);
+    assert_eq!(settled(&mut wire, id), ["committed"]);
+    assert_eq!(&*producer.ended(&mut wire).transaction_state, "CompleteCommit");
+}
+
+/// A broker that announces level 2 adds partitions and raises epochs by itself, also with Kafka's setting that turns verification off.
+///
+/// Proves: V9, U14, U17.
+#[test]
+fn the_announced_level_is_served() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let settings = folder.path().join("server.properties");
+    std::fs::write(&settings, "transaction.partition.verification.enable=false\n").expect("the settings");
+    let broker = Broker::ephemeral_with(&["--config", settings.to_str().expect("a path in UTF-8")]);
+    let mut wire = Wire::open(&broker.bootstrap);
+    let id = create(&mut wire, "orders", 1, &[]);
+    let mut producer = Transactional::begin(&mut wire, "writer");
+    let request =
+        ApiVersionsRequest { client_software_name: "test".into(), client_software_version: "1".into() };
+    let features = wire.call(&request, 4).finalized_features;
+    assert!(features.iter().any(|it| (&*it.name, it.max_version_level) == ("transaction.version", 2)));
+    assert_eq!(producer.produce(&mut wire, 12, ("orders", id), "committed"), 0);
+    assert_eq!(commit_offset(&mut wire, 5, &producer, "orders", 1), 0);
+    assert_eq!(producer.describe(&mut wire).topics.len(), 2);
+    assert_eq!((producer.end(&mut wire, 5, true), producer.epoch), (0, 1));
+    assert_eq!(settled(&mut wire, id), ["committed"]);
+}
+
+/// A leader asks about several transactions at once, and gets a code for each partition of each.
+///
+/// Proves: U10, U13.
+#[test]
+fn leaders_ask_about_several_transactions() {
+    let mut wire = Wire::open(shared());
+    let topic = fresh("verified");
+    create(&mut wire, &topic, 2, &[]);
+    let mut producers =
+        ["right", "other-id", "other-epoch"].map(|id| Transactional::begin(&mut wire, &fresh(id)));
+    assert_eq!(producers[0].add(&mut wire, 5, &topic, 0), 0);
+    producers[1].producer_id += 1;
+    producers[2].epoch += 1;
+    let transactions = producers.map(|producer| {
+        let mut transaction = producer.add_request(&topic, 0).transactions.remove(0);
+        transaction.topics[0].partitions.push(1);
+        AddPartitionsToTxnTransaction { verify_only: true, ..transaction }
+    });
+    let request = AddPartitionsToTxnRequest { transactions: transactions.to_vec(), ..Default::default() };
+    for (version, missing) in [(4, 48), (5, 120)] {
+        let results = wire.call(&request, version).results_by_transaction;
+        let partitions = results.iter().flat_map(|it| &it.topic_results[0].results_by_partition);
+        let codes: Vec<_> = partitions.map(|it| it.partition_error_code).collect();
+        assert_eq!(codes, [0, missing, 49, 49, 90, 90]);
+    }
+}
+
 /// An operator ends a transaction that its coordinator has forgotten; an older coordinator or producer ends none.
 ///
 /// Proves: T14.
@@ -269,26 +417,24 @@ fn write_marker(
 }
 
 /// Commits an offset of partition 0 for the group of the topic's name.
-fn commit_offset(wire: &mut Wire, version: i16, producer: &Transactional, topic: &str, offset: i64) -> i16 {
+pub(crate) fn commit_offset(
+    wire: &mut Wire,
+    version: i16,
+    producer: &Transactional,
+    topic: &str,
+    offset: i64,
+) -> i16 {
     // as clients do; the first one makes the topic of offsets
     patiently(|| {
         let find = FindCoordinatorRequest { key: topic.into(), ..FindCoordinatorRequest::default() };
         (wire.call(&find, 3).error_code, ())
     });
-    let partition = TxnOffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
-    let request = TxnOffsetCommitRequest {
-        transactional_id: producer.id.as_str().into(),
-        group_id: topic.into(),
-        producer_id: producer.producer_id,
-        producer_epoch: producer.epoch,
-        topics: vec![TxnOffsetCommitRequestTopic { name: topic.into(), partitions: vec![partition] }],
-        ..TxnOffsetCommitRequest::default()
-    };
+    let request = producer.offset_request(topic, offset);
     patiently(|| (wire.call(&request, version).topics[0].partitions[0].error_code, ())).0
 }
 
 /// The offset that a group has stored for partition 0 of the topic of its name.
-fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) -> (i16, i64) {
+pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) -> (i16, i64) {
     let topic = OffsetFetchRequestTopic { name: group.into(), partition_indexes: vec![0] };
     let request = OffsetFetchRequest {
         group_id: group.into(),
@@ -334,7 +480,7 @@ fn offsets_are_stored_with_the_transaction() {
     }
 }
 
-fn add_offsets(wire: &mut Wire, version: i16, producer: &Transactional, group: &str) -> i16 {
+pub(crate) fn add_offsets(wire: &mut Wire, version: i16, producer: &Transactional, group: &str) -> i16 {
     let request = AddOffsetsToTxnRequest {
         transactional_id: producer.id.as_str().into(),
         producer_id: producer.producer_id,

@@ -83,7 +83,7 @@ fn every_version_has_its_own_form() {
 
 /// Produce is advertised from 0 although only 3 and later are served; group APIs from 0; nothing unstable.
 ///
-/// Proves: V5, V6, V8.
+/// Proves: V5, V6, V8, U15.
 #[test]
 fn ranges_are_what_old_clients_need() {
     let response = ask(3);
