@@ -47,6 +47,7 @@ use crate::{
 
 mod administration;
 mod alterations;
+mod transactions;
 
 /// Where the two differ for a reason: the beginning of the question, and why.
 const ON_PURPOSE: &[(&str, &str)] = &[
@@ -71,6 +72,15 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("Produce v9 of null", "the same"),
     ("Produce v12 of null", "the same"),
     ("Produce v13 of null", "the same"),
+    (
+        "ListTransactions of those older than an hour",
+        "Kafka counts an id without a transaction as begun in 1970",
+    ),
+    ("Transaction: Verify(4) when aborted by v4, by the producer", "48 here: version 4 does not know 120"),
+    ("Transaction: Verify(4) when aborted by v5, by the producer", "the same"),
+    ("Transaction: Verify(4) when committed by v4, by the producer", "the same"),
+    ("Transaction: Verify(4) when committed by v5, by the producer", "the same"),
+    ("Transaction: Verify(4) when empty, by the producer", "the same"),
 ];
 
 /// Questions in order, each with the answer in a form that can be compared.
@@ -1218,14 +1228,16 @@ fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
     asked.deletion_of_records();
     asked.listings();
     asked.alterations();
+    asked.transactions();
     asked.framing();
     asked.answers.0
 }
 
-/// About a thousand answers, one by one.
+/// About two thousand answers, one by one.
 ///
 /// Proves: V1, V2, M3, M7, M9, A1, A3, A5, A7, A8, A11, P1, P3, P4, P14, P15, F3, F8, F10, F14.
 /// Proves: A6, A9, A10, A12, A15, A16, A17, D16, D23, L1, L2, L4, L12, G2, G7, G9, G16, G17, G18, G19, O1, O3, O4, O5, O7, O10.
+/// Proves: F9, T2, T3, T5, T6, T9, T12, T17, T21, U5, U8, U10, U11, U13.
 #[test]
 fn a_real_kafka_answers_the_same() {
     let Some(kafka) = toolchain::kafka() else { return };

@@ -113,6 +113,10 @@ fn a_real_kafka_describes_its_settings_the_same() {
         if kind == TOPIC {
             for bootstrap in [&kafka.bootstrap, &broker.bootstrap] {
                 create(&mut Wire::open(bootstrap), &topic, 1, &[("segment.ms", "5000")]);
+                // Kafka answers before its broker knows the topic
+                crate::cluster::eventually("the topic is known", || {
+                    crate::requests::describe(&mut Wire::open(bootstrap), &topic).error_code == 0
+                });
             }
         }
         let (theirs, ours) =
