@@ -12,6 +12,7 @@ mod cluster;
 mod compaction;
 mod delete_records;
 mod every_version;
+mod failover;
 mod fetch;
 mod framing;
 mod groups;

@@ -215,7 +215,7 @@ fn a_cluster_survives_the_end_of_any_node() {
     cluster_run("a_cluster_survives_the_end_of_any_node", Disk::Real, Trouble::Falls);
 }
 
-/// Proves: fault P01, fault P02.
+/// Proves: R4, fault P01, fault P02.
 #[test]
 fn a_cluster_survives_power_cuts() {
     cluster_run("a_cluster_survives_power_cuts", Disk::PowerCuts, Trouble::Falls);

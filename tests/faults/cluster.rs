@@ -140,7 +140,7 @@ fn a_slow_link_holds_up_nobody() {
 /// A leader that is cut off from the others does not know what was written since: it names no end of the log, and what waits for the others
 /// is answered soon.
 ///
-/// Proves: fault R10.
+/// Proves: R3, fault R10.
 #[test]
 fn a_leader_without_followers_promises_nothing() {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);

@@ -103,7 +103,7 @@ fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize
 /// The disk is filled, by the broker's own log and by another program: produce answers 56, the log says what to do, fetches and committed
 /// offsets go on. Space is freed: produce works again without a restart. What was acknowledged is all there, also after kill -9.
 ///
-/// Proves: fault D04, fault D05, fault O04.
+/// Proves: R8, fault D04, fault D05, fault O04.
 #[test]
 fn a_full_disk_refuses_produce_and_recovers_by_itself() {
     let Some(disk) = SmallDisk::mount(160) else { return };
@@ -142,6 +142,7 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
     disk.fill("more");
     assert_eq!(produce_until_refused(&mut connection, acknowledged), (acknowledged, 56));
     assert_eq!(read(&broker, TOPIC).len(), acknowledged);
+    assert_eq!(peer::leader(&broker.bootstrap, TOPIC, 0).expect("Metadata goes on"), broker.bootstrap);
     assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, 99));
 
     for file in [more, ballast] {

@@ -1,0 +1,225 @@
+//! What clients are answered while a leader or a coordinator is replaced, stops, or cannot be reached.
+
+use alluvium::protocol::messages::{
+    create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
+    describe_producers::{DescribeProducersRequest, TopicRequest},
+    fetch::FetchRequest,
+    find_coordinator::FindCoordinatorRequest,
+    init_producer_id::InitProducerIdRequest,
+    produce::ProduceRequest,
+    txn_offset_commit::TxnOffsetCommitRequest,
+};
+use rustix::process::Signal;
+use uuid::Uuid;
+
+use crate::{
+    batches::values,
+    cluster::eventually,
+    requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
+    support::{
+        cluster::{Cluster, Fall, free_addresses},
+        gate::Gate,
+        peer::{self, Connection},
+        wire::Wire,
+    },
+    transactions::{Transactional, commit_offset, patiently, settled},
+};
+
+/// Longer than a test waits for an answer, so a poll that is answered did not just run out.
+const ENDLESS_MS: i32 = 600_000;
+
+/// Creates a topic of one partition on the nodes at these places, and writes one record at the first, which leads it.
+fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid {
+    let broker_ids = nodes.iter().map(|at| *at as i32 + 1).collect();
+    let assignments = vec![CreatableReplicaAssignment { partition_index: 0, broker_ids }];
+    let topics = vec![CreatableTopic { replication_factor: -1, assignments, ..new_topic(name, -1, &[]) }];
+    let mut wire = Wire::open(&cluster.bootstrap[nodes[0]]);
+    let created = wire
+        .call(&CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only: false }, 7)
+        .topics
+        .remove(0);
+    assert_eq!(created.error_code, 0, "{created:?}");
+    eventually("all brokers name the leader, and all replicas are in sync", || {
+        cluster.bootstrap.iter().all(|broker| {
+            let partitions = describe(&mut Wire::open(broker), name).partitions;
+            partitions
+                .iter()
+                .any(|it| it.leader_id == nodes[0] as i32 + 1 && it.isr_nodes.len() == nodes.len())
+        })
+    });
+    eventually("a record is taken", || {
+        produce(&mut wire, 9, name, created.topic_id, 0, batch(&["first"])).error_code == 0
+    });
+    created.topic_id
+}
+
+/// A leader pauses, and the others elect a new one, which never names an end below what was acknowledged. The old leader wakes up: it ends
+/// its poll and refuses the write that waited in its socket.
+///
+/// Proves: R3, L3.
+#[test]
+fn a_deposed_leader_sends_its_clients_away() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let id = create_on(&cluster, "orders", &[0, 1, 2]);
+    let [mut reader, mut writer] = [0, 0].map(|at| Wire::open(&cluster.bootstrap[at]));
+    let poll = reader.send(&FetchRequest { min_bytes: 1 << 19, ..fetch_from(id, 0, 1, ENDLESS_MS) }, 16);
+    assert_eq!(produce(&mut writer, 9, "orders", id, 0, batch(&["second"])).base_offset, 1);
+    let old = cluster.nodes[0].as_ref().expect("the leader");
+    old.signal(Signal::STOP);
+    let mut others = [1, 2].map(|at| Connection::open(&cluster.bootstrap[at]).expect("a connection"));
+    eventually("another node names the end", || {
+        others.iter_mut().any(|other| {
+            let answer = peer::end_offset(other, "orders").expect("an answer");
+            assert!([(0, 2), (6, -1)].contains(&answer), "{answer:?}");
+            answer.0 == 0
+        })
+    });
+    let write = writer.send(&produce_to("orders", id, 0, batch(&["late"])), 9);
+    old.signal(Signal::CONT);
+    // 19 if it has not heard of the election yet, and only misses its followers
+    let code = writer.receive::<ProduceRequest>(9, write).responses[0].partitions[0].error_code;
+    assert!([6, 19].contains(&code), "error {code}");
+    assert_eq!(reader.receive::<FetchRequest>(16, poll).responses[0].partitions[0].error_code, 6);
+}
+
+/// A leader that is asked to stop answers its poll with error 6, and names its successor before it closes connections.
+#[test]
+#[ignore = "R7 does not hold: the signal closes connections before the leaders are handed over"]
+fn a_leader_that_stops_names_its_successor() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let id = create_on(&cluster, "orders", &[0, 1, 2]);
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["first"]);
+    let request = fetch_from(id, 0, 1, ENDLESS_MS);
+    let poll = wire.send(&request, 16);
+    cluster.nodes[0].as_ref().expect("the leader").terminate();
+    let mut answer = wire.receive::<FetchRequest>(16, poll);
+    let successor = loop {
+        let partition = &answer.responses[0].partitions[0];
+        assert_eq!(partition.error_code, 6);
+        match partition.current_leader.leader_id {
+            node @ 2.. => break node as usize - 1,
+            _ => answer = wire.call(&request, 16),
+        }
+    };
+    let mut wire = Wire::open(&cluster.bootstrap[successor]);
+    eventually("the successor takes records", || {
+        produce(&mut wire, 9, "orders", id, 0, batch(&["second"])).error_code == 0
+    });
+}
+
+/// Clients reach the followers but not the leader. The followers name the leader, take no records, and serve readers that name a rack.
+/// A write to the leader is stored once, when the leader is reached again.
+///
+/// Proves: fault N07.
+#[test]
+fn followers_steer_clients_that_do_not_reach_the_leader() {
+    let advertised = free_addresses(3);
+    let mut next = advertised.iter();
+    let cluster = Cluster::start(&mut || {
+        vec!["--advertise".to_owned(), format!("PLAINTEXT://{}", next.next().expect("an address"))]
+    });
+    let gates: Vec<_> =
+        advertised.iter().zip(&cluster.bootstrap).map(|(gate, node)| Gate::open(gate, node)).collect();
+    let id = create_on(&cluster, "orders", &[0, 1, 2]);
+    gates[0].shut(true);
+    let mut cut = Wire::open(&advertised[0]);
+    let write = cut.send(&produce_to("orders", id, 0, batch(&["second"])), 10);
+    for follower in &advertised[1..] {
+        assert_eq!(peer::leader(follower, "orders", 0).expect("a leader"), advertised[0]);
+        let answer = produce(&mut Wire::open(follower), 10, "orders", id, 0, batch(&["refused"]));
+        assert_eq!((answer.error_code, answer.current_leader.leader_id), (6, 1));
+    }
+    let near = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 0, ENDLESS_MS) };
+    assert_eq!(values(&Wire::open(&advertised[1]).call(&near, 16).responses[0].partitions[0]), ["first"]);
+    assert!(!cut.has_something(), "an answer came through the shut gate");
+    gates[0].shut(false);
+    assert_eq!(cut.receive::<ProduceRequest>(10, write).responses[0].partitions[0].base_offset, 1);
+    assert_eq!(values(&fetch_all(&mut Wire::open(&advertised[0]), id, 0)), ["first", "second"]);
+}
+
+/// Arguments for internal topics of one partition, which are made sooner.
+fn one_coordinator() -> Vec<String> {
+    ["--set", "transaction.state.log.num.partitions=1", "--set", "offsets.topic.num.partitions=1"]
+        .map(str::to_owned)
+        .to_vec()
+}
+
+/// The place of the node that coordinates groups (`key_type` 0) or transactions (1).
+fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
+    let request = FindCoordinatorRequest { key: "any".into(), key_type, ..Default::default() };
+    let mut named = [-1; 3];
+    eventually("all brokers name one coordinator", || {
+        named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
+        named[0] > 0 && named == [named[0]; 3]
+    });
+    named[0] as usize - 1
+}
+
+/// Every replica shows an open transaction. Its commit waits for a partition whose leader is down; until the leader is back the producer's
+/// requests get error 51, which it repeats.
+///
+/// Proves: T12, T16, U11, U13.
+#[test]
+fn a_transaction_waits_for_a_leader_that_is_down() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    let at = coordinator(&cluster, 1);
+    let (leader, follower) = ((at + 1) % 3, (at + 2) % 3);
+    let id = create_on(&cluster, "orders", &[leader, follower]);
+    let mut wire = Wire::open(&cluster.bootstrap[at]);
+    let mut producer = Transactional::begin(&mut wire, "writer");
+    assert_eq!(
+        producer.produce(&mut Wire::open(&cluster.bootstrap[leader]), 12, ("orders", id), "second"),
+        0
+    );
+    let open_at = |node: usize| {
+        let topics = vec![TopicRequest { name: "orders".into(), partition_indexes: vec![0] }];
+        let answer = Wire::open(&cluster.bootstrap[node]).call(&DescribeProducersRequest { topics }, 0);
+        let partition = &answer.topics[0].partitions[0];
+        (partition.error_code, partition.active_producers.first().map(|it| it.current_txn_start_offset))
+    };
+    assert_eq!([open_at(leader), open_at(at)], [(0, Some(1)), (6, None)]);
+    eventually("the follower shows the transaction", || open_at(follower) == (0, Some(1)));
+
+    // the follower alone is no majority
+    cluster.end(leader, Fall::Killed);
+    assert_eq!(patiently(|| (producer.end(&mut wire, 5, true), ())).0, 0);
+    assert_eq!(&*producer.describe(&mut wire).transaction_state, "PrepareCommit");
+    assert_eq!(producer.verify(&mut wire, 5, "orders", 0), 51);
+    assert_eq!(producer.end(&mut wire, 5, false), 51, "the abort of the next transaction");
+    cluster.start_all(&mut one_coordinator);
+    assert_eq!(&*producer.ended(&mut wire).transaction_state, "CompleteCommit");
+    let mut wire = Wire::open(&peer::leader(&cluster.brokers(), "orders", 0).expect("a leader"));
+    assert_eq!(settled(&mut wire, id), ["first", "second"]);
+}
+
+/// Coordinators that reach no other node cannot store anything. They say so with the codes of coordinators, not those of partitions.
+///
+/// Proves: T20.
+#[test]
+fn coordinators_without_a_majority_answer_as_coordinators() {
+    let cluster = Cluster::behind_gates(&mut one_coordinator);
+    create_on(&cluster, "orders", &[0, 1, 2]);
+    let [groups, transactions] = [0, 1].map(|key_type| &cluster.bootstrap[coordinator(&cluster, key_type)]);
+    let (mut wire, mut group_wire) = (Wire::open(transactions), Wire::open(groups));
+    let mut producer = Transactional::begin(&mut wire, "writer");
+    assert_eq!(commit_offset(&mut group_wire, 5, &producer, "orders", 1), 0);
+    cluster.gates.iter().for_each(|gate| gate.shut(true));
+    let init = InitProducerIdRequest {
+        transactional_id: Some("other".into()),
+        transaction_timeout_ms: 60_000,
+        ..Default::default()
+    };
+    let commit = group_wire.send(&producer.offset_request("orders", 2), 5);
+    let codes = [
+        producer.end(&mut wire, 5, true),
+        wire.call(&producer.add_request("orders", 0), 3).results_by_topic_v3_and_below[0]
+            .results_by_partition[0]
+            .partition_error_code,
+        wire.call(&init, 5).error_code,
+        group_wire.receive::<TxnOffsetCommitRequest>(5, commit).topics[0].partitions[0].error_code,
+        peer::commit(&mut Connection::open(groups).expect("a connection"), "orders", "orders", 3)
+            .expect("an answer"),
+    ];
+    assert!(codes.iter().all(|code| [14, 15, 16].contains(code)), "{codes:?}");
+}
