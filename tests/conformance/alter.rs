@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Kafka's numbers of resource types and operations.
-const TOPIC: i8 = 2;
+pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 pub(crate) const SET: i8 = 0;
 const DELETE: i8 = 1;

@@ -16,8 +16,9 @@ use log_store::{batch::BatchBuilder, compression::Codec};
 use uuid::Uuid;
 
 use crate::{
-    alter::{BROKER, SET, alter},
+    alter::{BROKER, SET, TOPIC, alter},
     batches::batches,
+    cluster::eventually,
     requests::{create, end_of, fetch_all, fetch_from, produce},
     support::{
         broker::{Broker, http_get},
@@ -146,6 +147,47 @@ fn the_newest_record_of_each_key_stays() {
     let mut wire = Wire::open(&broker.bootstrap);
     settles(&mut wire, id, &newest, 20 + 100);
     assert_eq!(end_of(&mut wire, "state", 0), end);
+}
+
+/// A log is compacted once enough of it is new, or once the new part is old enough. The last segment is closed only by an append.
+///
+/// Proves: D3.
+#[test]
+fn a_log_is_compacted_when_it_is_due() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut broker = Broker::on(folder.path(), &[]);
+    hurry(&mut Wire::open(&broker.bootstrap));
+    // a restart ends the cleaner's first pause, which has the default length
+    broker.kill();
+    let broker = Broker::on(folder.path(), &[]);
+    let wire = &mut Wire::open(&broker.bootstrap);
+    // two records of one key, which fill a small segment
+    let write = |wire: &mut Wire, id: Uuid, key: i64| {
+        let twice = [(); 2].map(|()| (key.to_string(), Some("x".repeat(600))));
+        let batch = keyed(Codec::None, 1_700_000_000_000 + key * 1000, &twice);
+        assert_eq!(produce(wire, 13, "", id, 0, batch).error_code, 0);
+    };
+    let is_compacted = |wire: &mut Wire, id: Uuid, key: i64| records(wire, id).0[&key.to_string()].len() == 1;
+    let ratio = "min.cleanable.dirty.ratio";
+    let by_age = create(wire, "by-age", 1, &[COMPACTED[0], (ratio, "1"), ("max.compaction.lag.ms", "100")]);
+    let [by_ratio, eager] = ["by-ratio", "eager"].map(|name| create(wire, name, 1, &COMPACTED));
+    write(wire, by_age, 0);
+    (0..=10).for_each(|key| write(wire, by_ratio, key));
+    eventually("ten segments are compacted to half their size", || is_compacted(wire, by_ratio, 9));
+    assert_eq!(alter(wire, TOPIC, "by-ratio", &[(ratio, SET, Some("0.5"))]), 0);
+    (11..=14).for_each(|key| write(wire, by_ratio, key));
+    // compactions of a third topic show that the cleaner has looked at the other two
+    write(wire, eager, 0);
+    for key in 0..2 {
+        write(wire, eager, key + 1);
+        eventually("the cleaner has run", || is_compacted(wire, eager, key));
+    }
+    assert!(!is_compacted(wire, by_ratio, 10), "four parts of nine are new");
+    assert!(!is_compacted(wire, by_age, 0), "its only segment is not closed");
+    (15..=16).for_each(|key| write(wire, by_ratio, key));
+    write(wire, by_age, 1);
+    eventually("six parts of eleven are enough", || is_compacted(wire, by_ratio, 10));
+    eventually("an old segment is enough", || is_compacted(wire, by_age, 0));
 }
 
 /// Reads as a client does that wants committed records only. Returns keys and values, and how many records the log has in all.

@@ -350,7 +350,7 @@ fn unknown_groups_are_dead() {
 
 /// Commits by a member, in every state of its group; each partition for itself. What was never committed is -1, not an error.
 ///
-/// Proves: O1, O3, O4, O5.
+/// Proves: O1, O3, O4, O5, fault T12.
 #[test]
 fn commits_follow_the_state_of_the_group() {
     let (group, topic) = (&fresh("commits"), fresh("commits"));
@@ -394,6 +394,12 @@ fn commits_follow_the_state_of_the_group() {
     beat_until(&mut a, group, &id, 1, 27);
     assert_eq!(codes(&mut a, &commit(group, &id, 1), 9)[0], 0, "a rebalance that is being prepared");
     assert_eq!(codes(&mut a, &commit(group, &id, 5), 9)[0], 22);
+    assert_eq!(a.call(&join(group, &id, &["p1"]), 9).generation_id, 2);
+    for (member, generation, code) in [(&id, 1, 22), (&ghost, 2, 25)] {
+        let mut stale = commit(group, member, generation);
+        stale.topics[0].partitions[0].committed_offset = 3;
+        assert_eq!(codes(&mut a, &stale, 9)[0], code, "an old generation, or no member");
+    }
 
     let fetch = OffsetFetchRequest {
         group_id: group.as_str().into(),
