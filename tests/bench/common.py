@@ -1,5 +1,5 @@
 """What the benchmarks of one server share: the server itself, the load generator of tests/peers, the machine's memory."""
-import argparse, importlib.machinery, importlib.util, json, mmap, os, re, signal, subprocess, time, urllib.request
+import argparse, importlib.machinery, importlib.util, json, mmap, os, re, signal, socket, statistics, struct, subprocess, time, urllib.request
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.normpath(os.path.join(HERE, "..", ".."))
@@ -51,6 +51,14 @@ def durable_rate(dir, secs=3):
     return rate
 
 
+def compare_p99s(before: list[float], during: list[float]) -> str:
+    """One line about the p99s of several runs of `Server.produce_p99`, before and during some work of the server."""
+    def summary(p99s: list[float]) -> str:
+        return f"{statistics.median(p99s):.2f} ms (median of {len(p99s)} runs, worst {max(p99s):.2f})"
+    ratio = statistics.median(during) / statistics.median(before)
+    return f"produce p99 before {summary(before)}, during {summary(during)}: {ratio:.2f} times"
+
+
 class Server:
     """A server on free ports, ready; `ready_s` since it was started."""
 
@@ -63,6 +71,7 @@ class Server:
         if not line:
             raise RuntimeError(f"{binary} did not start: code {self.process.wait()}")
         ready = json.loads(line)
+        self.binary = binary
         self.bootstrap, self.admin, self.pid = ready["bootstrap"], ready["admin"], self.process.pid
 
     def __enter__(self):
@@ -82,9 +91,38 @@ class Server:
     def kload(self, mode, topic, *args):
         return json.loads(subprocess.run(self.kload_command(mode, topic, *args), stdout=subprocess.PIPE, check=True, text=True).stdout)
 
+    def produce_p99(self, topic: str, rate: int, secs: float) -> float:
+        """Milliseconds, with acks=all and the default linger. Not idempotent: the wait for a producer id would decide a short run."""
+        done = self.kload("produce", topic, "-r", rate, "-d", secs, "-I", 0)
+        if done["errors"]:
+            raise RuntimeError(f"a produce failed: {done}")
+        return done["p99_ms"]
+
+    def command(self, *args: str) -> str:
+        """Runs a command of the program against this server, and returns its output."""
+        done = subprocess.run([self.binary, *args, "--brokers", self.bootstrap, "--timeout", "60s"], capture_output=True, text=True)
+        if done.returncode:
+            raise RuntimeError(f"{' '.join(args)}: {done.stderr}")
+        return done.stdout
+
+    def set_for_all_brokers(self, name: str, value: int) -> None:
+        """Changes a setting at run time, by IncrementalAlterConfigs in version 0."""
+        def string(text: str) -> bytes:
+            return struct.pack(">h", len(text)) + text.encode()
+        header, all_brokers = struct.pack(">hhih", 44, 0, 1, -1), struct.pack(">ib", 1, 4) + string("")
+        request = header + all_brokers + struct.pack(">i", 1) + string(name) + b"\0" + string(str(value)) + b"\0"
+        host, port = self.bootstrap.rsplit(":", 1)
+        with socket.create_connection((host, int(port))) as connection, connection.makefile("rb") as answer:
+            connection.sendall(struct.pack(">i", len(request)) + request)
+            (code,) = struct.unpack(">16xh", answer.read(18))
+        if code:
+            raise RuntimeError(f"{name}={value} is refused with error {code}")
+
+    def metrics(self) -> str:
+        return urllib.request.urlopen(f"http://{self.admin}/metrics").read().decode()
+
     def metric(self, name):
-        metrics = urllib.request.urlopen(f"http://{self.admin}/metrics").read().decode()
-        return float(re.search(rf"^{name} (\S+)", metrics, re.M).group(1))
+        return float(re.search(rf"^{name} (\S+)", self.metrics(), re.M).group(1))
 
     def cpu_s(self):
         return measure.cpu([self.pid])
