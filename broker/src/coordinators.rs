@@ -22,7 +22,7 @@
 //! committed; only one task at a time loads a partition.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, VecDeque, hash_map::Entry},
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -200,6 +200,12 @@ impl<M: StateMachine> Coordinators<M> {
 
     fn host(&self, broker: &Broker, topic: Uuid, index: i32, partition: Arc<Partition>) -> Arc<Host<M>> {
         let mut hosts = lock(&self.hosts);
+        // A partition that moved away and came back is a new replica, and the old one's coordinator can only refuse.
+        if let Entry::Occupied(old) = hosts.entry((topic, index))
+            && !Arc::ptr_eq(&old.get().partition, &partition)
+        {
+            old.remove().end();
+        }
         let host = hosts.entry((topic, index)).or_insert_with(|| {
             let host = Arc::new(Host {
                 partition,
@@ -222,7 +228,7 @@ impl<M: StateMachine> Coordinators<M> {
                     running.end();
                     tokio::time::sleep(PANIC_DELAY).await;
                 }
-                lock(&hosts).remove(&(topic, index));
+                lock(&hosts).retain(|_, host| !Arc::ptr_eq(host, &running));
             });
             host
         });

@@ -7,8 +7,8 @@
 //! threads of `replication`: the flusher's        threads of tokio: reads that wait for the disk
 //! ```
 //! Order of a start: raise the limits, bind the listeners (so that a taken port is reported before a long recovery), serve
-//! the admin port, recover the node, accept clients, print the ready line. Order of a stop: connections finish their
-//! running requests, then the node writes a checkpoint.
+//! the admin port, recover the node, accept clients, print the ready line. Order of a stop: leaders move to other
+//! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
 
 mod guards;
 
@@ -181,7 +181,7 @@ fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephe
 async fn serve(
     config: Config,
     disk: Arc<dyn Disk>,
-    stopping: Arc<Stopping>,
+    asked_to_stop: Arc<Stopping>,
     admin_thread: &SideThread,
     sign_in: Option<&SideThread>,
     ready: impl FnOnce(&Addresses),
@@ -212,7 +212,8 @@ async fn serve(
         admin: admin_address.map(|address| address.to_string()),
         node_id: config.node_id,
     };
-    let broker = Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, stopping, metrics);
+    let broker =
+        Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = Arc::new(broker);
     broker.groups.load(&broker);
     broker.transactions.load(&broker);
@@ -251,7 +252,7 @@ async fn serve(
 
     let mut disowned = None;
     tokio::select! {
-        () = broker.stopping.wait() => {}
+        () = asked_to_stop.wait() => {}
         reason = node.disowned() => {
             tracing::error!("this node stops: {reason}");
             broker.stopping.set();
@@ -263,6 +264,7 @@ async fn serve(
         }
     }
     node.prepare_shutdown().await;
+    broker.stopping.set();
     tracing::info!("stopping: finishing requests");
     for task in accepting {
         task.abort();

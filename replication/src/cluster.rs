@@ -18,7 +18,10 @@ use std::{
     collections::HashMap,
     fmt,
     net::TcpListener,
-    sync::{Arc, RwLock, Weak, atomic::AtomicU64},
+    sync::{
+        Arc, RwLock, Weak,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 
@@ -109,6 +112,8 @@ pub(crate) struct Cluster {
     /// Locked while this node passes the registration of another one on to the leader of the metadata. Two nodes that take each other for
     /// the leader end their exchange here.
     registering: tokio::sync::Mutex<()>,
+    /// Whether this node is about to stop.
+    pub(crate) is_leaving: AtomicBool,
 }
 
 impl fmt::Debug for Cluster {
@@ -125,6 +130,7 @@ impl Cluster {
             told: AtomicU64::new(0),
             clients: std::sync::OnceLock::new(),
             registering: tokio::sync::Mutex::default(),
+            is_leaving: AtomicBool::new(false),
         }
     }
 }

@@ -17,7 +17,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -51,6 +51,8 @@ const MOVED_AT_ONCE: usize = 50;
 const HAND_OVER: Duration = Duration::from_millis(500);
 /// How long a node that stops waits until others lead.
 const LEAVING: Duration = Duration::from_secs(3);
+/// How long it stays after that, so that it can name the new leaders to its clients.
+const FAREWELL: Duration = Duration::from_millis(300);
 
 impl Partition {
     /// Stands for election.
@@ -165,8 +167,10 @@ impl Node {
         (2 * living.len() > nodes.len()).then_some(place as u32)
     }
 
-    /// Hands all leaders of this node over to other nodes, as far as their replicas are in sync.
+    /// Hands all leaders of this node over to other nodes, as far as their replicas are in sync. They hand none back.
     pub(crate) async fn leave_leadership(&self) {
+        let Some(cluster) = &self.cluster else { return };
+        cluster.is_leaving.store(true, Ordering::Relaxed);
         let image = self.metadata();
         let led = self.replicas.partitions().into_iter().filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
@@ -179,8 +183,19 @@ impl Node {
             return;
         }
         self.note("leaders move: this node stops", names(moves.iter().map(|(partition, _)| partition)));
-        let moved = join_all(moves.into_iter().map(|(partition, to)| self.hand_over(partition, to)));
+        let moved = join_all(moves.into_iter().map(async |(partition, to)| {
+            self.hand_over(Arc::clone(&partition), to).await;
+            while partition.leader().is_none() {
+                tokio::time::sleep(LOOK).await;
+            }
+        }));
         let _ = tokio::time::timeout(LEAVING, moved).await;
+        tokio::time::sleep(FAREWELL).await;
+    }
+
+    /// Whether this node has begun to hand its leaders over, in order to stop.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
     }
 
     /// The other replicas of a partition that are in sync, in the order of the placement, each with its node.
@@ -351,7 +366,7 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         let image = node.metadata();
         let is_full = !node.takes_records(node.options.broker.id);
-        let serves = image.node_state(node.options.broker.id) == NodeState::Serves;
+        let serves = image.node_state(node.options.broker.id) == NodeState::Serves && !node.is_leaving();
         let moves = node.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             let first = *topic.replicas_of(partition.index()).first()?;

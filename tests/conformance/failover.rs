@@ -1,5 +1,7 @@
 //! What clients are answered while a leader or a coordinator is replaced, stops, or cannot be reached.
 
+use std::process::Command;
+
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
     describe_producers::{DescribeProducersRequest, TopicRequest},
@@ -17,6 +19,7 @@ use crate::{
     cluster::eventually,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
     support::{
+        broker::program,
         cluster::{Cluster, Fall, free_addresses},
         gate::Gate,
         peer::{self, Connection},
@@ -83,8 +86,9 @@ fn a_deposed_leader_sends_its_clients_away() {
 }
 
 /// A leader that is asked to stop answers its poll with error 6, and names its successor before it closes connections.
+///
+/// Proves: R7.
 #[test]
-#[ignore = "R7 does not hold: the signal closes connections before the leaders are handed over"]
 fn a_leader_that_stops_names_its_successor() {
     let cluster = Cluster::start(&mut Vec::new);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
@@ -222,4 +226,37 @@ fn coordinators_without_a_majority_answer_as_coordinators() {
             .expect("an answer"),
     ];
     assert!(codes.iter().all(|code| [14, 15, 16].contains(code)), "{codes:?}");
+}
+
+/// The partition of a group moves to another node and back, while nobody asks the first node. That one coordinates again.
+///
+/// Proves: fault R06.
+#[test]
+fn a_coordinator_serves_again_when_its_partition_comes_back() {
+    let cluster = Cluster::start(&mut || vec!["--set=offsets.topic.num.partitions=1".to_owned()]);
+    create_on(&cluster, "orders", &[0]);
+    let mut first = Connection::open(&cluster.bootstrap[0]).expect("a connection");
+    eventually("there is a coordinator", || peer::coordinator(&mut first, "readers").is_ok());
+    let run = |line: &str| {
+        let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
+        assert!(ran.as_ref().is_ok_and(|ran| ran.status.success()), "{line}: {ran:?}");
+    };
+    let place = |nodes: [i32; 2]| {
+        run(&format!("cluster reassign __consumer_offsets 0:{},{}", nodes[0], nodes[1]));
+        eventually("it has moved", || {
+            let partition =
+                describe(&mut Wire::open(&cluster.bootstrap[0]), "__consumer_offsets").partitions.remove(0);
+            partition.replica_nodes == nodes && partition.leader_id == nodes[0]
+        });
+    };
+    run("cluster balance off");
+    place([1, 2]);
+    eventually("a commit is taken", || {
+        peer::commit(&mut first, "readers", "orders", 7).is_ok_and(|code| code == 0)
+    });
+    place([2, 3]);
+    place([1, 2]);
+    eventually("the commit is read", || {
+        peer::committed(&mut first, "readers", "orders").is_ok_and(|read| read == (0, 7))
+    });
 }

@@ -22,8 +22,8 @@ use crate::{
 pub(super) const PULSE: Duration = Duration::from_millis(100);
 /// A node that was silent for so long counts as gone.
 const GONE: Duration = Duration::from_millis(700);
-/// Stands among the nodes that a node hears for its own disk being full.
-const FULL_DISK: i32 = -1;
+/// Stands among the nodes that a node hears if it wants to lead nothing: its disk is full, or it stops.
+const TAKES_NO_RECORDS: i32 = -1;
 
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Node {
         out.put_i32(self.options.broker.id);
         out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
         out.put_i64((self.options.now)());
-        let full = self.space.admit().is_err().then_some(FULL_DISK);
+        let full = (!self.takes_records(self.options.broker.id)).then_some(TAKES_NO_RECORDS);
         self.life_signs().into_iter().chain(full).for_each(|node| out.put_i32(node));
         out.freeze()
     }
@@ -175,14 +175,14 @@ impl Node {
         nodes.fold((0, 0), |(heard, all), node| (heard + usize::from(self.is_alive(node)), all + 1))
     }
 
-    /// Whether a node takes records: it answers, and has room.
+    /// Whether a node takes records: it answers, has room, and does not stop.
     pub(crate) fn takes_records(&self, node: i32) -> bool {
         if node == self.options.broker.id {
-            return self.space.admit().is_ok();
+            return self.space.admit().is_ok() && !self.is_leaving();
         }
         let Some(cluster) = &self.cluster else { return false };
         let heard = cluster.heard();
-        heard.get(&node).is_some_and(|it| it.is_alive() && !it.hears.contains(&FULL_DISK))
+        heard.get(&node).is_some_and(|it| it.is_alive() && !it.hears.contains(&TAKES_NO_RECORDS))
     }
 
     /// The other nodes that this one hears, sorted.
