@@ -102,3 +102,13 @@ tests:
         exp_alerts:
           - exp_labels: {job: "alluvium", instance: "a", severity: "ticket"}
             exp_annotations: {summary: "a was started 60 times within an hour"}
+  - interval: 1m
+    input_series:
+      - {series: 'alluvium_certificate_expiry_timestamp_seconds{instance="a",port="SSL"}', values: '1000000x5'}
+      - {series: 'alluvium_certificate_expiry_timestamp_seconds{instance="a",port="peers"}', values: '2000000x5'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: AlluviumCertificateExpires
+        exp_alerts:
+          - exp_labels: {instance: "a", port: "SSL", severity: "ticket"}
+            exp_annotations: {summary: "the certificate of a for SSL expires within two weeks"}

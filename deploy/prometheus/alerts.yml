@@ -55,3 +55,7 @@ groups:
         expr: changes(process_start_time_seconds{job="alluvium"}[1h]) > 3
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"}
+      - alert: AlluviumCertificateExpires
+        expr: alluvium_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: ticket}
+        annotations: {summary: "the certificate of {{ $labels.instance }} for {{ $labels.port }} expires within two weeks"}

@@ -1,5 +1,6 @@
 """What the benchmarks of one server share: the server itself, the load generator of tests/peers, the machine's memory."""
 import argparse, importlib.machinery, importlib.util, json, mmap, os, re, signal, socket, statistics, struct, subprocess, time, urllib.request
+from contextlib import ExitStack
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.normpath(os.path.join(HERE, "..", ".."))
@@ -51,6 +52,12 @@ def durable_rate(dir, secs=3):
     return rate
 
 
+def free_addresses(count: int) -> list[str]:
+    with ExitStack() as stack:
+        taken = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{one.getsockname()[1]}" for one in taken]
+
+
 def compare_p99s(before: list[float], during: list[float]) -> str:
     """One line about the p99s of several runs of `Server.produce_p99`, before and during some work of the server."""
     def summary(p99s: list[float]) -> str:
@@ -63,7 +70,8 @@ class Server:
     """A server on free ports, ready; `ready_s` since it was started."""
 
     def __init__(self, binary, *args, data=None):
-        where = ["--data-dir", data, "--port", "0", "--admin-listen", "127.0.0.1:0"] if data else ["--ephemeral"]
+        port = [] if "--listen" in args else ["--port", "0"]
+        where = ["--data-dir", data, *port, "--admin-listen", "127.0.0.1:0"] if data else ["--ephemeral"]
         begun = time.monotonic()
         self.process = subprocess.Popen([binary, "server", *where, "--print-ready", "json", *args], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         line = self.process.stdout.readline()

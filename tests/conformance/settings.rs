@@ -87,6 +87,9 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("log.dirs", "another directory"),
     ("min.insync.replicas", "Kafka has a dynamic one beside"),
     ("queued.max.request.bytes", "there is always a bound"),
+    ("sasl.enabled.mechanisms", "there is no Kerberos"),
+    ("ssl.keystore.type", "only PEM is read"),
+    ("ssl.truststore.type", "only PEM is read"),
 ];
 
 /// Every setting that both have, of a broker and of a topic: value, source, type and synonyms.
