@@ -17,7 +17,7 @@ use crate::{
     metrics::Metrics,
     partitions::Partitions,
     protocol::Str,
-    security::{Principal, quotas::Quotas},
+    security::{Principal, StoredUser, quotas::Quotas},
     stopping::Stopping,
     transactions::Transactions,
 };
@@ -121,6 +121,8 @@ pub struct Endpoint {
 pub struct Context {
     /// Who the client is.
     pub principal: Principal,
+    /// The same, if it signed in with a stored credential.
+    pub(crate) stored_user: Option<StoredUser>,
     /// Name of the API.
     pub api: &'static str,
     /// Version of the API that the client used.
@@ -137,13 +139,20 @@ pub struct Context {
     pub frame_bytes: usize,
     /// Whether another broker passed the request on.
     pub is_passed_on: bool,
-    /// How long the broker has worked for the connection since the last request; measured only under a quota `request_percentage`.
+    /// Whether that broker asks on its own behalf, so that no ACL counts.
+    pub is_of_a_broker: bool,
+    /// How long the broker has worked for the connection since the last request; none once it is known to have no quota `request_percentage`.
     pub worked: Option<Duration>,
     /// How long the client has to wait after this request because of that quota.
     pub delay: Duration,
 }
 
 impl Context {
+    /// Whether the client's user was deleted after the sign-in.
+    pub(crate) fn is_deleted(&self, broker: &Broker) -> bool {
+        self.stored_user.as_ref().is_some_and(|user| user.is_deleted(&broker.node.metadata().access))
+    }
+
     /// The context of a connection that has sent nothing yet.
     pub fn new(peer: SocketAddr, listener: usize) -> Self {
         let (client_id, software) = (Str::default(), Str::default());
@@ -157,7 +166,9 @@ impl Context {
             peer,
             frame_bytes: 0,
             is_passed_on: false,
-            worked: None,
+            is_of_a_broker: false,
+            stored_user: None,
+            worked: Some(Duration::ZERO),
             delay: Duration::ZERO,
         }
     }

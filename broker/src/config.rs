@@ -362,7 +362,7 @@ impl Config {
             .map(|setting| (setting.name, (setting.default.to_owned(), Origin::Default)))
             .collect();
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
-        let mut given = Vec::new();
+        let (mut given, mut errors_if_guarded) = (Vec::new(), Vec::new());
         let files: Vec<&PathBuf> = match &sources.file {
             Some(file) => vec![file],
             None => sources.files.iter().rev().filter(|path| path.is_file()).collect(),
@@ -374,6 +374,7 @@ impl Config {
                     given.extend(contents.values.into_iter().map(origin));
                     warnings.extend(contents.warnings);
                     errors.extend(contents.errors);
+                    errors_if_guarded.extend(contents.errors_if_guarded);
                 }
                 Err(error) => errors.push(error),
             }
@@ -395,13 +396,26 @@ impl Config {
         let mut of_listeners = OfListeners::new();
         for (name, value, origin) in given {
             let (values, name) = match of_listener(&name) {
-                Some((listener, setting)) => (of_listeners.entry(listener).or_default(), setting),
+                Some((listener, setting)) => {
+                    let own = of_listeners.entry(listener).or_default();
+                    if own.get(setting).is_some_and(|(other, from)| *from == origin && other != value.trim())
+                    {
+                        errors.push(ConfigError::Contradiction(format!(
+                            "{origin}: {name}: a listener has one {setting} for all its mechanisms"
+                        )));
+                    }
+                    (own, setting)
+                }
                 None => (&mut values, name.as_str()),
             };
             errors.extend(put(values, name, &value, origin).err());
         }
         warnings.extend(unknown_variables(sources));
-        match Self::from_values(values, of_listeners) {
+        let config = Self::from_values(values, of_listeners);
+        if config.as_ref().is_ok_and(Self::is_guarded) {
+            errors.extend(errors_if_guarded);
+        }
+        match config {
             Ok(config) => ConfigError::join(errors)
                 .map(|()| Self { warnings: [warnings, config.warnings].concat(), ..config }),
             Err(ConfigError::Several(others)) => {
@@ -436,6 +450,12 @@ impl Config {
             put(&mut values, name, value, origin.clone())?;
         }
         Self::from_values(values, self.of_listeners).map(|config| Self { warnings: self.warnings, ..config })
+    }
+
+    /// Whether there are ACLs, or a listener with TLS or sign-in.
+    pub fn is_guarded(&self) -> bool {
+        self.security.authorizer.is_some()
+            || self.listeners.iter().any(|listener| !listener.security.is_open())
     }
 
     /// Every setting with its value and origin, those of single listeners too, without secrets.
@@ -814,6 +834,13 @@ fn parse_file(
                     open.push((name, value));
                 }
                 continue;
+            }
+            // Kafka's `${env:NAME}` would read as a default here, and NAME would be the password. Left as it is, it is refused.
+            toml::Value::String(text)
+                if name.ends_with("jaas.config")
+                    && ["${env:", "${file:", "${dir"].iter().any(|it| text.contains(it)) =>
+            {
+                text
             }
             toml::Value::String(text) => {
                 expand(&text, environment).map_err(|reason| fail(format!("{name}: {reason}")))?

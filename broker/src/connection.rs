@@ -131,6 +131,7 @@ async fn serve_requests(broker: &Arc<Broker>, admitted: Admitted, sasl: Option<&
             Err(close) => break close,
         }
     };
+    quotas::charge_time(broker, &mut connection.context);
     drop(connection);
     _ = timeout(END, socket.end()).await;
     close
@@ -498,7 +499,8 @@ impl Connection {
                 self.renewal = Some(frame.body);
                 return Ok(());
             }
-            session.check(&self.broker)?;
+            session.check()?;
+            self.check_user()?;
         }
         let number = self.first_produce + self.produces.len() as u64;
         let started = api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
@@ -531,6 +533,14 @@ impl Connection {
         }
     }
 
+    /// Fails if the client's user was deleted.
+    fn check_user(&self) -> Result<(), Close> {
+        match self.context.is_deleted(&self.broker) {
+            true => Err(Close::SignIn(format!("the user {:?} was deleted", self.context.principal.name()))),
+            false => Ok(()),
+        }
+    }
+
     fn poll_running(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         let Some(running) = &mut self.running else { return Ok(()) };
         let Poll::Ready(handled) = running.future.as_mut().poll(context) else {
@@ -546,6 +556,9 @@ impl Connection {
         };
         if let Some(Running { api, started, share, .. }) = self.running.take() {
             let (answer, now) = (handled?, Instant::now());
+            if api::may_wait(api) {
+                self.check_user()?;
+            }
             self.delay(answer.delay, context);
             let phases = self.broker.metrics.phases(api);
             phases.local.observe((now - started).as_secs_f64());

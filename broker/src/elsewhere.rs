@@ -1,16 +1,45 @@
 //! Requests that this broker has other ones answer.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use replication::ReplicationError;
 
 use crate::{
-    broker::Broker,
+    broker::{Broker, Context},
     protocol::{Request, Str, decode_response, encode_request},
+    security::{Principal, StoredUser},
 };
 
-/// The client id of these requests.
+/// The client id of a broker's own requests.
 const BROKER: &str = "broker";
+/// Begins the client id of a client's request: `for ADDRESS USER-ID USER`. Earlier programs take it as any other client id.
+const FOR: &str = "for ";
+
+/// The context of a request that another broker sent with this client id; none if the id is malformed.
+pub(crate) fn context_of(client_id: &str) -> Option<Context> {
+    let context = Context { is_passed_on: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
+    let Some(client) = client_id.strip_prefix(FOR) else {
+        return Some(Context { is_of_a_broker: true, ..context });
+    };
+    let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
+    let stored_user = id.parse().ok().map(|id| StoredUser { name: name.into(), id });
+    Some(Context { peer: peer.parse().ok()?, principal: Principal::user(name), stored_user, ..context })
+}
+
+/// [`ask_decider`] on behalf of a client.
+pub(crate) async fn pass_on<R: Request>(
+    broker: &Broker,
+    context: &Context,
+    request: &R,
+    patience: Duration,
+) -> Result<R::Response, ReplicationError> {
+    let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
+    let client_id = Str::from(format!("{FOR}{} {id} {}", context.peer, context.principal.name()));
+    // No header has room for a longer one.
+    i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
+    let frame = encode_request(request, context.version, 0, &client_id).slice(4..);
+    decode::<R>(broker.node.pass_on(frame, patience).await?, context.version)
+}
 
 /// Asks the broker that decides about the cluster's metadata, and waits until this one knows of the change.
 ///

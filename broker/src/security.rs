@@ -7,8 +7,9 @@
 //!        --> api/permissions.rs   which operation on which resource the request needs
 //!            authorizer.rs        whether the ACLs allow that          audit.rs   the log of it
 //! ```
-//! Users, ACLs and quotas are part of the cluster's metadata (`replication::access`), and each request is judged by the newest image. The
-//! broker that the client is connected to judges; requests that brokers pass on to each other are trusted.
+//! Users, ACLs and quotas are part of the cluster's metadata (`replication::access`), and each request is judged by the newest image. A
+//! change of the cluster is judged twice: by the broker that the client asks, whose image may be old, and by the one that decides. What
+//! brokers ask of each other on their own behalf is trusted.
 
 pub(crate) mod audit;
 pub mod authorizer;
@@ -17,6 +18,8 @@ pub mod sasl;
 pub mod tls;
 
 use std::{fmt, sync::Arc};
+
+use replication::access::Access;
 
 const USER: &str = "User:";
 
@@ -49,5 +52,22 @@ impl Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// A user of the cluster's metadata, who can be deleted while signed in.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredUser {
+    pub(crate) name: Arc<str>,
+    pub(crate) id: u64,
+}
+
+impl StoredUser {
+    pub(crate) fn find(access: &Access, name: &Arc<str>) -> Option<Self> {
+        access.credentials(name).next().map(|(_, it)| Self { name: Arc::clone(name), id: it.user_id })
+    }
+
+    pub(crate) fn is_deleted(&self, access: &Access) -> bool {
+        Self::find(access, &self.name).is_none_or(|now| now.id != self.id)
     }
 }

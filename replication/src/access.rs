@@ -89,6 +89,8 @@ impl fmt::Debug for Secret {
 /// What a broker keeps to check a password (RFC 5802). Nobody can sign in with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
+    /// Tells the user from an earlier one of the same name. A new password keeps it.
+    pub user_id: u64,
     /// The salt.
     pub salt: Secret,
     /// How often the password was hashed.

@@ -13,6 +13,7 @@ use crate::{
     support::{
         broker::{Broker, program},
         cluster::{Cluster, Fall, free_addresses},
+        wire::Wire,
     },
     tls::certificates,
     well,
@@ -117,4 +118,26 @@ fn a_running_cluster_is_closed() {
         });
     }
     assert_eq!(well(&guarded, &format!("cluster info -O jsonl {admin}")).lines().count(), 3);
+}
+
+/// A node that allows more than the one that decides, as with outdated ACLs, gets no change through.
+#[test]
+fn the_deciding_node_checks_again() {
+    let mut lenient = ["ANONYMOUS", "other", "other"].into_iter().cycle();
+    let mut arguments = || {
+        vec![
+            "--set=authorizer.class.name=StandardAuthorizer".to_owned(),
+            format!("--set=super.users=User:{}", lenient.next().expect("a user")),
+        ]
+    };
+    let mut cluster = Cluster::start(&mut arguments);
+    let brokers = cluster.bootstrap.clone();
+    let another_decides =
+        |at: usize| Wire::open(&brokers[at]).call(&make!(metadata::MetadataRequest {}), 12).controller_id > 1;
+    cluster.end(0, Fall::Killed);
+    eventually("another node decides", || another_decides(1));
+    cluster.start_all(&mut arguments);
+    eventually("the first node knows that", || another_decides(0));
+    fails(&brokers[0], "acl create ANONYMOUS all cluster", 5, "CLUSTER_AUTHORIZATION_FAILED");
+    assert_eq!(well(&brokers[0], "acl list -O jsonl"), "");
 }

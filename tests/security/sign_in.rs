@@ -97,7 +97,8 @@ fn passwords_come_and_go() {
     assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 0);
     assert!(is_served(&mut ann));
     well(&doors.open, "user delete ann --yes");
-    assert!(!is_served(&mut ann));
+    well(&doors.open, "user create ann");
+    assert!(!is_served(&mut ann), "this is another ann");
     assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 58);
 }
 

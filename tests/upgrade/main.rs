@@ -261,6 +261,36 @@ fn format_6_of_a_stopped_node_opens_whole() {
     opens_whole("format-6", "stopped");
 }
 
+/// A user, two ACLs and a quota; others of each kind were deleted.
+#[test]
+fn format_7_of_a_stopped_node_opens_whole() {
+    opens_whole("format-7", "stopped");
+    let (temporary, _) = unpack("format-7", "stopped");
+    let arguments =
+        ["--listen", "SASL_PLAINTEXT://127.0.0.1:0", "--set=authorizer.class.name=StandardAuthorizer"];
+    let broker = Broker::on(&temporary.path().join("data"), &arguments);
+    for (what, rows) in [
+        ("user", &["ann,"][..]),
+        (
+            "acl",
+            &[
+                "deny,User:*,write,topic,ord,prefixed,127.0.0.9",
+                "allow,User:ann,all,cluster,kafka-cluster,literal,*",
+            ],
+        ),
+        ("quota", &["ann,*,,producer_byte_rate,1000"]),
+    ] {
+        let line = format!("{what} list -O csv -X user=ann -X password=secret -B {}", broker.bootstrap);
+        let listed =
+            support::toolchain::run_well(Command::new(support::broker::program()).args(line.split(' ')), "")
+                .stdout;
+        assert!(
+            listed.lines().count() == 1 + rows.len() && rows.iter().all(|row| listed.contains(row)),
+            "{listed}"
+        );
+    }
+}
+
 /// Standard base64 without padding of a topic's id, as Kafka's tools and the files here have it.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";

@@ -10,6 +10,7 @@ use replication::access::{AccessChange, Credential, Scram, Secret};
 use super::alter_configs::{Refused, outcome};
 use crate::{
     broker::{Broker, Context},
+    clock::entropy,
     protocol::{
         ErrorCode, Str,
         messages::alter_user_scram_credentials::{
@@ -17,7 +18,10 @@ use crate::{
             AlterUserScramCredentialsResult, ScramCredentialUpsertion,
         },
     },
-    security::sasl::scram::{self, ITERATIONS},
+    security::{
+        StoredUser,
+        sasl::scram::{self, ITERATIONS},
+    },
 };
 
 /// The credential that a user is to have for a mechanism.
@@ -38,6 +42,8 @@ pub(super) async fn handle(
             if credential.is_none() && !access.users.contains_key(&(Arc::clone(&user), scram)) {
                 return Err(Refused::new(ErrorCode::ResourceNotFound, "the user has no such credential"));
             }
+            let user_id = StoredUser::find(access, &user).map_or_else(entropy, |known| known.id);
+            let credential = credential.map(|new| Credential { user_id, ..new });
             changes.push(AccessChange::Credential(user, scram, credential));
             Ok(())
         });

@@ -8,7 +8,7 @@
 //! frame -> key, version -> [`APIS`] -> header -> body -> permissions -> handler -> response -> pieces
 //! ```
 
-use std::{future::Future, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use replication::{ClientHandler, CompletionQueue};
@@ -16,7 +16,7 @@ use replication::{ClientHandler, CompletionQueue};
 use crate::{
     broker::{Broker, Context},
     connection::Close,
-    elsewhere::ask_decider,
+    elsewhere::{context_of, pass_on},
     output::Answer,
     protocol::{
         DecodeError, ErrorCode, Piece, Request, RequestHeader, Str, decode_request, encode_response,
@@ -267,7 +267,7 @@ async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
     let mut response = if const { is_decided_by_one(R::KEY) }
         && !context.is_passed_on
         && !broker.node.decides()
-        && let Ok(decided) = ask_decider(broker, &request, context.version, DECISION_WAIT).await
+        && let Ok(decided) = pass_on(broker, context, &request, DECISION_WAIT).await
     {
         decided
     } else {
@@ -383,8 +383,13 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
         let broker = broker.upgrade();
         Box::pin(async move {
             let Some(broker) = broker else { return Bytes::new() };
-            let mut context = Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0);
-            context.is_passed_on = true;
+            let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
+            let Some(mut context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+                return Bytes::new();
+            };
+            if context.is_deleted(&broker) {
+                return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
+            }
             let started = start(&broker, &mut context, frame, 0, &Arc::default());
             let Ok(Started::Task { future, .. }) = started else { return Bytes::new() };
             future.await.map(|answer| joined(answer.pieces)).unwrap_or_default()
@@ -470,7 +475,10 @@ fn client_of(frame: &Bytes, context: &Context) -> String {
     let name = RequestHeader::decode(frame.clone(), i16::MAX)
         .map(|(header, _)| header.client_id)
         .unwrap_or_default();
-    if context.software.is_empty() { name.to_string() } else { format!("{name} ({})", context.software) }
+    let name =
+        if context.software.is_empty() { name.to_string() } else { format!("{name} ({})", context.software) };
+    // It goes into the log, where a line break would begin a forged line.
+    format!("{name:.512}").escape_debug().to_string()
 }
 
 /// The table of [`APIS`] as `broker/README.md` shows it.

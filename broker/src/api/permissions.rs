@@ -24,7 +24,10 @@ mod groups;
 mod topics;
 mod transactions;
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use replication::access::{
     Access,
@@ -92,14 +95,21 @@ type Lists<R, Item, Answer> =
 pub(super) struct Asker<'a> {
     broker: &'a Broker,
     context: &'a Context,
-    /// None where everything is allowed: there is no authorizer, or another broker has checked the request.
+    /// None where everything is allowed: there is no authorizer, or a broker asks.
     rules: Option<(&'a Authorizer, Arc<Access>)>,
+    /// How many decisions the audit log got.
+    logged: AtomicU64,
 }
 
 impl<'a> Asker<'a> {
     pub(super) fn new(broker: &'a Broker, context: &'a Context) -> Self {
-        let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_passed_on);
-        Self { broker, context, rules: authorizer.map(|it| (it, Arc::clone(&broker.node.metadata().access))) }
+        let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_of_a_broker);
+        Self {
+            broker,
+            context,
+            logged: AtomicU64::new(0),
+            rules: authorizer.map(|it| (it, Arc::clone(&broker.node.metadata().access))),
+        }
     }
 
     /// Whether ACLs count for this client.
@@ -151,7 +161,14 @@ impl<'a> Asker<'a> {
         decision: Option<Decision<'_>>,
     ) -> Result<(), ErrorCode> {
         let Some(decision) = decision else { return Ok(()) };
-        audit::decided(self.broker, self.context, operation, resource, decision);
+        audit::decided(
+            self.broker,
+            self.context,
+            operation,
+            resource,
+            decision,
+            self.logged.fetch_add(1, Ordering::Relaxed),
+        );
         if decision.allows() { Ok(()) } else { Err(ErrorCode::from(resource.0)) }
     }
 

@@ -30,6 +30,8 @@ pub(super) struct Contents {
     pub(super) warnings: Vec<String>,
     /// Settings that this server cannot honour.
     pub(super) errors: Vec<ConfigError>,
+    /// The same, which matter only where clients show who they are.
+    pub(super) errors_if_guarded: Vec<ConfigError>,
 }
 
 /// Reads a file of settings.
@@ -153,6 +155,14 @@ const ENFORCED: [Enforced; 5] = [
     ),
 ];
 
+/// Settings that name a Java class which decides who a client is.
+const IDENTIFYING: [&str; 4] = [
+    "principal.builder.class",
+    "sasl.server.callback.handler.class",
+    "jwt.validator.class",
+    "ssl.engine.factory.class",
+];
+
 fn is_set(value: &str) -> bool {
     !value.is_empty()
 }
@@ -172,6 +182,14 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
         }
     }
     for (name, value) in pairs {
+        if IDENTIFYING.iter().any(|end| name.ends_with(end))
+            && is_set(&value)
+            && !value.starts_with("org.apache.kafka.")
+        {
+            let (name, value, reason) =
+                (name.clone(), value.clone(), "clients would get in without this class".to_owned());
+            contents.errors_if_guarded.push(ConfigError::Invalid { origin: origin(), name, value, reason });
+        }
         let refusal = ENFORCED.iter().find(|(enforced, asks, _)| *enforced == name && asks(&value));
         if let Some((_, _, reason)) = refusal {
             let reason = (*reason).to_owned();

@@ -164,7 +164,10 @@ impl Security {
             let is_wanted = ["keystore", "truststore"]
                 .iter()
                 .any(|store| is_set(&format!("{prefix}ssl.{store}.location")));
-            is_wanted.then(|| checked.tls(port, prefix, clients)).transpose()
+            let is_demanded = prefix == "peer."
+                && checked.flag("peer.ssl.required")
+                && values["peer.ssl.required"].1 != Origin::Default;
+            (is_wanted || is_demanded).then(|| checked.tls(port, prefix, clients)).transpose()
         };
         let scrapers = if is_set("admin.ssl.truststore.location") {
             ClientCertificates::Required

@@ -426,3 +426,24 @@ fn no_host_means_every_address() {
         std::net::TcpStream::connect(("::1", port)).expect("over IPv6");
     }
 }
+
+#[test]
+fn security_is_never_weaker_than_its_settings_say() {
+    for (lines, reason) in [
+        ("sasl.jaas.config=user_admin='${env:PASSWORD}'", "a placeholder is no password"),
+        ("listener.name.a.plain.sasl.server.callback.handler.class=com.example.Ldap", "without this class"),
+        ("peer.ssl.required=true", "peer.ssl.keystore.location names no certificate"),
+        ("sasl.enabled.mechanisms=GSSAPI", "'GSSAPI' is none of"),
+        (
+            "listener.name.a.plain.connections.max.reauth.ms=0\nlistener.name.a.connections.max.reauth.ms=5",
+            "for all its mechanisms",
+        ),
+    ] {
+        let text = format!("listeners=A://:1\nlistener.security.protocol.map=A:SASL_PLAINTEXT\n{lines}");
+        let error = in_file("server.properties", text.as_bytes()).unwrap_err().to_string();
+        assert!(error.contains(reason), "{lines}: {error}");
+    }
+    let unused =
+        b"sasl.enabled.mechanisms=GSSAPI\nssl.keystore.type=JKS\nprincipal.builder.class=com.example.Names";
+    assert!(in_file("server.properties", unused).is_ok(), "no listener needs them");
+}

@@ -29,8 +29,8 @@ use crate::{
         },
     },
     security::{
-        Principal, audit,
-        sasl::{Expected, Mechanism, Next, Sasl, SignedIn},
+        Principal, StoredUser, audit,
+        sasl::{Expected, Mechanism, Next, Sasl, SignedIn, oauth},
     },
     socket::Socket,
 };
@@ -46,7 +46,7 @@ const VERSION_REQUESTS: usize = 3;
 #[derive(Debug)]
 pub(super) struct Session {
     mechanism: Mechanism,
-    signed_in: SignedIn,
+    user: Arc<str>,
     begun: Instant,
     lifetime: Option<Duration>,
     is_renewed: bool,
@@ -60,16 +60,12 @@ impl Session {
             && (!self.is_renewed || self.begun.elapsed() >= PAUSE)
     }
 
-    /// Fails if the client may send no more requests.
-    pub(super) fn check(&self, broker: &Broker) -> Result<(), Close> {
-        let SignedIn { user, is_stored, .. } = &self.signed_in;
-        if self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
-            return Err(Close::SignIn(format!("the session of {user:?} has expired")));
+    /// Fails if the session is over.
+    pub(super) fn check(&self) -> Result<(), Close> {
+        match self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
+            true => Err(Close::SignIn(format!("the session of {:?} has expired", self.user))),
+            false => Ok(()),
         }
-        if *is_stored && broker.node.metadata().access.credentials(user).next().is_none() {
-            return Err(Close::SignIn(format!("the user {user:?} was deleted")));
-        }
-        Ok(())
     }
 }
 
@@ -119,25 +115,27 @@ impl SignIn<'_> {
         }
         let mut expected = Expected::First(mechanism);
         loop {
-            let (header, message) = self.message(is_bare).await?;
+            let (mut header, message) = self.message(is_bare).await?;
             let arrived = Instant::now();
             let access = Arc::clone(&self.broker.node.metadata().access);
-            let reason = match self.sasl.step(&access, expected, &message).await {
+            let reason = match self.sasl.step(&access, self.context.peer.ip(), expected, &message).await {
                 Ok((answer, Next::Expect(next))) => {
                     expected = next;
                     self.reply(header, answer, None).await?;
                     continue;
                 }
                 Ok((answer, Next::Done(signed_in)))
-                    if before.is_none_or(|before| before.signed_in.user == signed_in.user) =>
+                    if before.is_none_or(|before| before.user == signed_in.user) =>
                 {
                     self.context.principal = Principal::user(&signed_in.user);
+                    self.context.stored_user =
+                        StoredUser::find(&access, &signed_in.user).filter(|_| signed_in.is_stored);
                     audit::signed_in(self.broker, self.context, mechanism.name());
                     let lifetime = self.lifetime(&signed_in);
                     self.reply(header, answer, lifetime).await?;
                     return Ok(Session {
                         mechanism,
-                        signed_in,
+                        user: signed_in.user,
                         begun: Instant::now(),
                         lifetime,
                         is_renewed: before.is_some(),
@@ -148,6 +146,11 @@ impl SignIn<'_> {
             };
             audit::refused(self.broker, self.context, mechanism.name(), &reason);
             sleep_until(arrived + self.sasl.settings.failure_delay).await;
+            if mechanism == Mechanism::OauthBearer {
+                // The client has to acknowledge this before it gets the error (RFC 7628, 3.2.3).
+                self.reply(header, oauth::REFUSAL.to_owned(), None).await?;
+                (header, _) = self.message(is_bare).await?;
+            }
             if let Some(header) = header {
                 let response = SaslAuthenticateResponse {
                     error_code: ErrorCode::SaslAuthenticationFailed.number(),

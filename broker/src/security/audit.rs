@@ -1,7 +1,7 @@
 //! The log target `audit`: who signed in, what was denied, and who changed what. `log.level=info,audit=off` silences it.
 //!
-//! Anybody can cause sign-ins and denials, so each kind has a limit of lines, and the next line counts those that were left out. No change
-//! is left out. Names are written quoted and escaped, so a client cannot forge a line.
+//! Anybody can cause sign-ins and denials, so each kind has a limit of lines, and the next line counts those that were left out. Allowed
+//! changes come under that limit only after the first hundred of a request. Names are written quoted and escaped, so a client cannot forge a line.
 
 use std::fmt::Display;
 
@@ -42,18 +42,24 @@ pub(crate) fn refused(broker: &Broker, context: &Context, mechanism: &str, reaso
     }
 }
 
-/// The authorizer has decided. Of what it allows, only operations that change the cluster are logged.
+/// The authorizer has decided. Of what it allows, only operations that change the cluster are logged. `before` counts the earlier
+/// decisions about the same request.
 pub(crate) fn decided(
     broker: &Broker,
     context: &Context,
     operation: Operation,
     (resource_type, name): (ResourceType, &str),
     decision: Decision<'_>,
+    before: u64,
 ) {
     use Operation::{Alter, AlterConfigs, Create, Delete};
     static LIMIT: LineLimit = LineLimit::new(LINES);
     let (verdict, suppressed) = match decision.allows() {
-        true => ("allowed", matches!(operation, Create | Delete | Alter | AlterConfigs).then_some(0)),
+        true if context.is_passed_on || !matches!(operation, Create | Delete | Alter | AlterConfigs) => {
+            return;
+        }
+        true if before < LINES => ("allowed", Some(0)),
+        true => ("allowed", LIMIT.allow(broker.clock.now_ms())),
         false => {
             broker.metrics.denied.with_label_values(&[resource_type.name()]).inc();
             ("denied", LIMIT.allow(broker.clock.now_ms()))

@@ -10,7 +10,7 @@ pub mod oauth;
 pub mod plain;
 pub mod scram;
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use replication::access::{Access, Scram};
 
@@ -91,8 +91,6 @@ pub(crate) struct SignedIn {
 pub(crate) enum Expected {
     First(Mechanism),
     Proof(Box<scram::Challenge>),
-    /// A token was refused for this reason, which the client has to acknowledge (RFC 7628, 3.2.3).
-    Acknowledgement(String),
 }
 
 /// How a sign-in goes on.
@@ -116,6 +114,7 @@ impl Sasl {
     pub(crate) async fn step(
         &self,
         access: &Access,
+        address: IpAddr,
         expected: Expected,
         message: &[u8],
     ) -> Result<(String, Next), String> {
@@ -132,17 +131,12 @@ impl Sasl {
             }
             Expected::First(Mechanism::Plain) => (
                 String::new(),
-                Next::Done(self.passwords.check(access, &self.settings.fixed_users, message).await?),
+                Next::Done(self.passwords.check(access, &self.settings.fixed_users, address, message).await?),
             ),
             Expected::First(Mechanism::OauthBearer) => {
-                match self.issuer.as_ref().ok_or("no issuer of tokens is set")?.check(message).await {
-                    Ok(signed_in) => (String::new(), Next::Done(signed_in)),
-                    Err(reason) => {
-                        (oauth::REFUSAL.to_owned(), Next::Expect(Expected::Acknowledgement(reason)))
-                    }
-                }
+                let issuer = self.issuer.as_ref().ok_or("no issuer of tokens is set")?;
+                (String::new(), Next::Done(issuer.check(message).await?))
             }
-            Expected::Acknowledgement(reason) => return Err(reason),
         })
     }
 }

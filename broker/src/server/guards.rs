@@ -68,8 +68,8 @@ pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr
             listener.name
         );
     }
-    let Security { authorizer, peer_tls, is_peer_tls_required, .. } = &config.security;
-    if authorizer.is_some() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
-        tracing::warn!("ACLs do not guard the peers' port: require TLS there with peer.ssl.*");
+    let Security { peer_tls, is_peer_tls_required, .. } = &config.security;
+    if config.is_guarded() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
+        tracing::warn!("the peers' port trusts every caller: require TLS there with peer.ssl.*");
     }
 }

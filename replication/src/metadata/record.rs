@@ -16,7 +16,8 @@
 //!  7 broker configs   0  i32 broker (-1: all of them), configs { text, text }
 //!  8 broker gone      0  directory id 16, i32 id, u64 replica of the metadata
 //!  9 features         0  i64 epoch, levels { text name, i16 level }
-//! 10 credential       0  text user, i8 mechanism, u32 iterations (0: removed, and nothing follows), bytes salt, stored key, server key
+//! 10 credential       0  text user, i8 mechanism, u32 iterations (0: removed, and nothing follows), u64 user id,
+//!                        bytes salt, stored key, server key
 //! 11 decoy key        0  bytes key
 //! 12 ACL added        0  i8 resource type, pattern, operation, permission, text name, principal, host
 //! 13 ACL removed      0  the same

@@ -81,7 +81,7 @@ impl Asker<'_> {
         self.needs_or(Create, (Topic, topic), Create)
     }
 
-    /// DeleteTopics. An unknown id is refused here, because the broker that decides may know it and checks nothing.
+    /// DeleteTopics. An unknown id is refused here, because the broker that decides may know it and have no authorizer.
     fn deletes(&self, topic: &DeleteTopicState) -> Result<(), ErrorCode> {
         let image = self.broker.node.metadata();
         let name = match (&topic.name, image.topics_by_id.get(&topic.topic_id)) {

@@ -15,7 +15,7 @@ use super::{AS_ANOTHER, SignedIn, gs2_header};
 use crate::{config::decode_text, security::tls::provider};
 
 /// The answer to a token that is refused.
-pub(super) const REFUSAL: &str = r#"{"status":"invalid_token"}"#;
+pub(crate) const REFUSAL: &str = r#"{"status":"invalid_token"}"#;
 /// The keys are read at most this often, whatever tokens come.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long the issuer may take to answer.

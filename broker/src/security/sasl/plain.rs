@@ -1,10 +1,13 @@
 //! PLAIN (RFC 4616): the client sends its password.
 //!
 //! To check it against a stored credential takes milliseconds. One blocking thread at a time does that, so wrong passwords cannot use up the
-//! processors. A password that was right is recognised the next time by a keyed hash, so its user does not queue behind the wrong ones.
+//! processors, and the clients' addresses take turns.
+//! A password that was right is recognised the next time by a keyed hash, so its user does not queue behind the wrong ones.
 
 use std::{
     collections::{BTreeMap, HashMap},
+    hash::{BuildHasher, RandomState},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -25,7 +28,7 @@ impl FixedUsers {
     /// Takes each option `user_NAME="PASSWORD"` of a JAAS line, and passes over the rest.
     ///
     /// # Errors
-    /// A quote is not closed.
+    /// A quote is not closed, or a placeholder of Kafka's config providers stands for a password.
     pub fn parse(line: &str) -> Result<Self, String> {
         let pattern = |text| Regex::new(text).map_err(|error| error.to_string());
         let option = pattern(
@@ -33,6 +36,11 @@ impl FixedUsers {
         )?;
         if option.replace_all(line, "").contains(['"', '\'', '=']) {
             return Err("it takes options such as user_NAME=\"PASSWORD\"".to_owned());
+        }
+        if pattern(r"\$\{.*\}")?.is_match(line) {
+            return Err(
+                "a placeholder is no password; a TOML file can take ${NAME} from the environment".to_owned()
+            );
         }
         let escape = pattern(r"\\(.)")?;
         let users = option.captures_iter(line).filter_map(|found| {
@@ -49,12 +57,21 @@ pub(super) struct Passwords {
     key: String,
     /// For each user, the keyed hash of the credential and the password that fitted last.
     fitted: Mutex<HashMap<Arc<str>, Vec<u8>>>,
+    /// Each address waits in one of these lines, and the first of each line waits for the turn.
+    lines: [tokio::sync::Mutex<()>; 256],
+    line_of: RandomState,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Passwords {
     pub(super) fn new() -> Self {
-        Self { key: random_text(), fitted: Mutex::default(), turn: Arc::default() }
+        Self {
+            key: random_text(),
+            fitted: Mutex::default(),
+            lines: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            line_of: RandomState::new(),
+            turn: Arc::default(),
+        }
     }
 
     fn fitted(&self) -> MutexGuard<'_, HashMap<Arc<str>, Vec<u8>>> {
@@ -66,6 +83,7 @@ impl Passwords {
         &self,
         access: &Access,
         fixed: &FixedUsers,
+        address: IpAddr,
         message: &str,
     ) -> Result<SignedIn, String> {
         let (user, password) = match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
@@ -85,6 +103,7 @@ impl Passwords {
         let (stored, is_known) = look_up(access, &user, scram);
         let mark = sign(scram, &[&stored.stored_key.0[..], &password].concat(), &self.key);
         if !self.fitted().get(&user).is_some_and(|fitted| same(fitted, &mark)) {
+            let _line = self.lines[self.line_of.hash_one(address) as usize % self.lines.len()].lock().await;
             let turn = Arc::clone(&self.turn).lock_owned().await;
             let fits = tokio::task::spawn_blocking(move || {
                 let _turn = turn;

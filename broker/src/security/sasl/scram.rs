@@ -72,9 +72,10 @@ pub fn salted(scram: Scram, password: &[u8], salt: &[u8], iterations: u32) -> Ve
     out
 }
 
-/// What a broker keeps of a salted password.
+/// What a broker keeps of a salted password; the caller fills in the user's id.
 pub(crate) fn credential(scram: Scram, salted: &[u8], salt: &[u8], iterations: u32) -> Credential {
     Credential {
+        user_id: 0,
         salt: Secret(salt.to_vec()),
         iterations,
         stored_key: Secret(hash(scram, &sign(scram, salted, "Client Key"))),
@@ -86,6 +87,7 @@ pub(crate) fn credential(scram: Scram, salted: &[u8], salt: &[u8], iterations: u
 pub(super) fn look_up(access: &Access, user: &Arc<str>, scram: Scram) -> (Credential, bool) {
     let key = Secret(vec![0; algorithms(scram).2.output_len()]);
     let decoy = Credential {
+        user_id: 0,
         salt: Secret(as_text(&sign(scram, &access.decoy_key.0, user)).into()),
         iterations: access.users.get_min().map_or(*ITERATIONS.start(), |(_, real)| real.iterations),
         stored_key: key.clone(),

@@ -26,6 +26,7 @@ pub(super) fn put(out: &mut BytesMut, change: &AccessChange) {
             put_text(out, user);
             out.put_i8(*scram as i8);
             out.put_u32(credential.as_ref().map_or(0, |credential| credential.iterations));
+            credential.iter().for_each(|it| out.put_u64(it.user_id));
             for secret in credential.iter().flat_map(|it| [&it.salt, &it.stored_key, &it.server_key]) {
                 put_bytes(out, &secret.0);
             }
@@ -81,8 +82,15 @@ pub(super) fn get(bytes: &mut &[u8], kind: u16) -> io::Result<AccessChange> {
 
 fn get_credential(bytes: &mut &[u8]) -> io::Result<Option<Credential>> {
     let iterations @ 1.. = bytes.try_get_u32()? else { return Ok(None) };
+    let user_id = bytes.try_get_u64()?;
     let mut secret = || get_bytes(bytes).map(Secret);
-    Ok(Some(Credential { iterations, salt: secret()?, stored_key: secret()?, server_key: secret()? }))
+    Ok(Some(Credential {
+        user_id,
+        iterations,
+        salt: secret()?,
+        stored_key: secret()?,
+        server_key: secret()?,
+    }))
 }
 
 fn get_acl(bytes: &mut &[u8]) -> io::Result<Acl> {
@@ -123,8 +131,13 @@ mod tests {
     #[test]
     fn records_come_back_and_outlive_a_rewrite() {
         let secret = |byte| Secret(vec![byte; 5]);
-        let credential =
-            Credential { salt: secret(1), iterations: 4096, stored_key: secret(2), server_key: secret(3) };
+        let credential = Credential {
+            user_id: 9,
+            salt: secret(1),
+            iterations: 4096,
+            stored_key: secret(2),
+            server_key: secret(3),
+        };
         let acl = |name: &str| Acl {
             resource_type: ResourceType::Group,
             pattern: Pattern::Prefixed,
