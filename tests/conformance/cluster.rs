@@ -52,7 +52,14 @@ fn all_topics(broker: &str) -> MetadataResponse {
 fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> i16 {
     let topics = vec![CreatableTopic { replication_factor: replicas, ..new_topic(name, 3, configs) }];
     let request = CreateTopicsRequest { topics, timeout_ms: 30_000, ..CreateTopicsRequest::default() };
-    Wire::open(broker).call(&request, 7).topics[0].error_code
+    let mut wire = Wire::open(broker);
+    let code = wire.call(&request, 7).topics[0].error_code;
+    // On a busy machine another replica may be elected first; it hands over within seconds.
+    eventually("the preferred replicas lead", || {
+        let partitions = describe(&mut wire, name).partitions;
+        code != 0 || partitions.iter().filter(|it| it.leader_id == it.replica_nodes[0]).count() == 3
+    });
+    code
 }
 
 /// Every broker takes requests that change the cluster, and all give the same answers afterwards.
@@ -67,9 +74,12 @@ fn every_broker_speaks_for_the_cluster() {
     }
     assert_eq!(create(&brokers[2], "of-4", 4, &[]), ErrorCode::InvalidReplicationFactor.number());
     assert_eq!(create(&brokers[1], "of-3", 3, &[]), ErrorCode::TopicAlreadyExists.number());
-    eventually("all brokers give the same answer", || {
+    eventually("all brokers name the preferred leaders", || {
         let answers: Vec<_> = brokers.iter().map(|broker| all_topics(broker)).collect();
-        answers.iter().all(|answer| *answer == answers[0])
+        let mut partitions = answers[0].topics.iter().flat_map(|topic| &topic.partitions);
+        partitions
+            .all(|it| it.leader_id == it.replica_nodes[0] && it.isr_nodes.len() == it.replica_nodes.len())
+            && answers.iter().all(|answer| *answer == answers[0])
     });
     let answer = all_topics(&brokers[0]);
     assert_eq!(answer.brokers.len(), 3);

@@ -79,7 +79,7 @@ fn a_node_on_the_wrong_directory_is_refused() {
 
     cluster.start_all(&mut Vec::new);
     let broker = cluster.nodes[2].as_ref().expect("the right directory");
-    let leader = peer::leader(&cluster.brokers(), "orders", 0).expect("a leader");
+    let leader = settled_leader(&cluster.brokers());
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     assert_eq!(peer::fetch(&mut connection, "orders", 0, 0, 0).expect("an answer").high_watermark, 100);
     drop(connect(broker));
@@ -107,6 +107,23 @@ fn any_node_lets_others_in() {
     });
 }
 
+/// Waits until the preferred replica leads `orders-0` by its own word, and returns its address. Any other leader would move within seconds.
+fn settled_leader(brokers: &str) -> String {
+    let mut leader = String::new();
+    eventually("the preferred replica leads", || {
+        leader = peer::leader(brokers, "orders", 0).unwrap_or_default();
+        let asked = peer::Connection::open(&leader)
+            .and_then(|mut it| it.call(&MetadataRequest::default().with_topics(None), 9));
+        let mut orders = asked
+            .iter()
+            .flat_map(|answer| &answer.topics)
+            .filter(|it| it.name.as_ref().is_some_and(|name| name.as_str() == "orders"));
+        orders.any(|it| it.partitions[0].leader_id == it.partitions[0].replica_nodes[0])
+            && peer::leader(&leader, "orders", 0).is_ok_and(|named| named == leader)
+    });
+    leader
+}
+
 /// One node is reached at 1 Mbit/s. The others take records as before, and their memory does not grow with what it lacks; it catches up once
 /// its link is good again.
 ///
@@ -117,7 +134,7 @@ fn a_slow_link_holds_up_nobody() {
     let brokers = cluster.brokers();
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
-    let leader = peer::leader(&brokers, "orders", 0).expect("a leader");
+    let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = peer::batch(&vec!["x".repeat(100_000); 10]);
@@ -146,7 +163,7 @@ fn a_leader_without_followers_promises_nothing() {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
-    let leader = peer::leader(&cluster.brokers(), "orders", 0).expect("a leader");
+    let leader = settled_leader(&cluster.brokers());
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = || peer::batch(&["x".to_owned()]);
@@ -169,7 +186,7 @@ fn a_leader_without_followers_promises_nothing() {
     });
 
     // it runs on its own while the others elect and write
-    let leader = peer::leader(&cluster.brokers(), "orders", 0).expect("a leader");
+    let leader = settled_leader(&cluster.brokers());
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     cluster.gates.iter().for_each(|gate| gate.shut(true));
     thread::sleep(Duration::from_secs(2));
@@ -216,7 +233,7 @@ fn damaged_replicas_are_replaced() {
     let expected = values("orders", 0..30_000);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     let leads = |cluster: &Cluster| {
-        let leader = peer::leader(&cluster.brokers(), "orders", 0).expect("a leader");
+        let leader = settled_leader(&cluster.brokers());
         cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number")
     };
     let is_whole = |cluster: &Cluster, damaged: &Path| {
@@ -280,7 +297,7 @@ fn an_old_copy_of_a_directory_is_noticed() {
     assert!(copied.success());
     cluster.start_all(&mut Vec::new);
     let at_leader = |brokers: &str| {
-        let leader = peer::leader(brokers, "orders", 0).expect("a leader");
+        let leader = settled_leader(brokers);
         peer::Connection::open(&leader).expect("a connection")
     };
     let mut connection = at_leader(&cluster.brokers());
@@ -327,7 +344,7 @@ fn a_byte_that_rots_on_most_nodes_is_said() {
     let brokers = cluster.brokers();
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 30_000, 100);
     let expected = values("orders", 0..30_000);
-    let leader = peer::leader(&brokers, "orders", 0).expect("a leader");
+    let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     rot(&cluster, leads);
     rot(&cluster, (leads + 1) % 3);
@@ -370,7 +387,7 @@ fn producers_without_a_quorum_cost_little() {
     let brokers = cluster.brokers();
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
-    let leader = peer::leader(&brokers, "orders", 0).expect("a leader");
+    let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
     others.iter().for_each(|node| cluster.end(*node, Fall::Killed));

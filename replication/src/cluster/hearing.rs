@@ -287,12 +287,19 @@ impl Node {
             .collect()
     }
 
-    /// Waits until every partition of these topics has a leader or its topic is deleted, but no longer than `patience`.
+    /// Waits until every partition of these topics is served or its topic is deleted, but no longer than `patience`.
     pub(crate) async fn led(&self, topics: &[Arc<TopicInfo>], patience: Duration) {
         let all = async {
             for topic in topics {
                 for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
-                    while self.leader(topic, partition).is_none()
+                    // a follower here knows of a new leader before that one has committed its first entry
+                    let serves = |Leader { node, epoch, .. }| {
+                        node == self.options.broker.id
+                            || topic
+                                .replica(partition, node)
+                                .is_some_and(|it| self.is_said_to_lead(node, it, epoch))
+                    };
+                    while !self.leader(topic, partition).is_some_and(serves)
                         && self.metadata().topics_by_id.contains_key(&topic.id)
                     {
                         tokio::time::sleep(Duration::from_millis(5)).await;
