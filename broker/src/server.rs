@@ -224,7 +224,7 @@ async fn serve(
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
-    say_who_gets_in(&broker.config, &sockets);
+    let open_to = say_who_gets_in(&broker.config, &sockets);
     for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
         let by_address = Arc::clone(&by_address);
@@ -246,6 +246,7 @@ async fn serve(
         admin = addresses.admin.as_deref().unwrap_or("none"),
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
+        open_to,
         "ready"
     );
     ready(&addresses);

@@ -197,16 +197,17 @@ fn unknown_requests_close_the_connection() {
     still_serves(&broker.bootstrap);
 }
 
-/// SaslHandshake, which is not served, has no flexible version: its header names the client in plain.
+/// SaslHandshake has no flexible version: its header names the client in plain, also in a version that is not served. A line break in that
+/// name begins no line of the log.
 ///
 /// Proves: W8.
 #[test]
 fn the_header_of_an_api_that_is_not_served_is_plain() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
-    wire.raw_frame(&header(17, 1, 1, Some("of old")));
+    wire.raw_frame(&header(17, 2, 1, Some("of\nold")));
     wire.assert_closed();
-    broker.wait_for_log("(key 17) version 1, client 'of old'");
+    broker.wait_for_log("(key 17) version 2, client 'of\\nold'");
 }
 
 /// Bodies that are cut off or garbled close the connection and harm no other client; what follows a body is ignored, as in Kafka.

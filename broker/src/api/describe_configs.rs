@@ -37,6 +37,8 @@ const WITHOUT_SETTINGS: [i8; 2] = [16, 32];
 /// with a value.
 const UNSET_BY_DEFAULT: [&str; 4] =
     ["log.retention.ms", "log.roll.ms", "log.roll.jitter.ms", "log.flush.interval.ms"];
+/// Settings whose default Kafka shows as an empty text, and not as unset.
+const EMPTY_BY_DEFAULT: [&str; 2] = ["authorizer.class.name", "sasl.oauthbearer.expected.audience"];
 
 /// Where a value comes from, by Kafka's numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -293,7 +295,8 @@ fn broker_entry(
         synonyms.push((Str::from_static(name), Str::from(value), Source::StaticBroker));
     }
     // What is unset by default has no default to show.
-    if !default.is_empty() {
+    let may_be_empty = EMPTY_BY_DEFAULT.contains(&name);
+    if !default.is_empty() || may_be_empty {
         synonyms.push((Str::from_static(name), Str::from_static(default), Source::Default));
     }
     let (value, source) = match synonyms.first() {
@@ -303,7 +306,7 @@ fn broker_entry(
     };
     ConfigEntry {
         name: Str::from_static(name),
-        value: (!value.is_empty()).then(|| Str::from(setting.normalize(&value))),
+        value: (!value.is_empty() || may_be_empty).then(|| Str::from(setting.normalize(&value))),
         source,
         // As `alter_configs` has it: defaults of topics can be set at run time.
         read_only: setting.topic.is_none(),

@@ -318,8 +318,8 @@ mod tests {
         assert_eq!(
             names,
             [
-                "server", "demo", "topic", "produce", "consume", "group", "cluster", "bench", "dump",
-                "doctor", "bundle", "api", "generate"
+                "server", "demo", "topic", "produce", "consume", "group", "cluster", "user", "acl", "quota",
+                "bench", "dump", "doctor", "bundle", "api", "generate"
             ]
         );
     }

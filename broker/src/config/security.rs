@@ -164,9 +164,7 @@ impl Security {
             let is_wanted = ["keystore", "truststore"]
                 .iter()
                 .any(|store| is_set(&format!("{prefix}ssl.{store}.location")));
-            let is_demanded = prefix == "peer."
-                && checked.flag("peer.ssl.required")
-                && values["peer.ssl.required"].1 != Origin::Default;
+            let is_demanded = prefix == "peer." && checked.flag("peer.ssl.required");
             (is_wanted || is_demanded).then(|| checked.tls(port, prefix, clients)).transpose()
         };
         let scrapers = if is_set("admin.ssl.truststore.location") {
@@ -179,7 +177,7 @@ impl Security {
         Ok(Self {
             authorizer,
             peer_tls: tls("the peers' port", "peer.", ClientCertificates::Required)?,
-            is_peer_tls_required: checked.flag("peer.ssl.required"),
+            is_peer_tls_required: !is_set("peer.ssl.required") || checked.flag("peer.ssl.required"),
             admin_tls: tls("the admin port", "admin.", scrapers)?,
             quota_burst: Duration::from_secs(windows * checked.number("quota.window.size.seconds")),
             connection_rate: (values[RATE].1 != Origin::Default).then(|| checked.number(RATE).max(1) as f64),

@@ -331,8 +331,9 @@ pub const SETTINGS: &[Setting] = &[
     setting(
         "peer.ssl.required",
         Kind::Bool,
-        "true",
-        "False while a running cluster changes over to TLS: a node with a certificate still talks to those without.",
+        "",
+        "False while a running cluster changes over to TLS: a node with a certificate still talks to those without. Not set: true \
+         for a node with a certificate.",
     ),
     setting(
         "peer.listen",

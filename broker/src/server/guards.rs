@@ -55,13 +55,11 @@ impl Guards {
     }
 }
 
-/// Logs that only this machine reaches the server, or which ports are open to anybody.
-pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) {
+/// Warns of ports that are open to anybody. Returns who reaches the listeners, for the line `ready`.
+pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> &'static str {
     let mut outside =
         config.listeners.iter().zip(sockets).filter(|(_, (_, bound))| !bound.ip().is_loopback()).peekable();
-    if outside.peek().is_none() {
-        tracing::info!("only clients on this machine reach the loopback address; --listen names another");
-    }
+    let open_to = if outside.peek().is_none() { "only clients on this machine" } else { "the network" };
     for (listener, _) in outside.filter(|(listener, _)| listener.security.is_open()) {
         tracing::warn!(
             "the listener {} has no TLS and no sign-in: keep it on a private network",
@@ -72,4 +70,5 @@ pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr
     if config.is_guarded() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
         tracing::warn!("the peers' port trusts every caller: require TLS there with peer.ssl.*");
     }
+    open_to
 }

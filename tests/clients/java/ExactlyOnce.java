@@ -91,6 +91,8 @@ public class ExactlyOnce {
         for (int n = 0; n < 2; n++) {
             String id = args[1] + "-" + n;
             workers.add(new Thread(() -> work(id)));
+            // Else they would keep the program running after a failed check.
+            workers.get(n).setDaemon(true);
             workers.get(n).start();
         }
         System.out.println("works");
@@ -100,9 +102,12 @@ public class ExactlyOnce {
         long end = System.nanoTime() + 120_000_000_000L;
         for (long done = 0; done < written.get(); Thread.sleep(100)) {
             if (System.nanoTime() > end) throw new AssertionError(done + " of " + written + " are committed");
+            long before = done;
             done = 0;
             for (OffsetAndMetadata offset : admin.listConsumerGroupOffsets(group).partitionsToOffsetAndMetadata().get().values())
                 if (offset != null) done += offset.offset();
+            // After a long run the workers are far behind.
+            if (done > before) end = System.nanoTime() + 120_000_000_000L;
         }
         stop.set(true);
         for (Thread worker : workers) worker.join();

@@ -57,7 +57,7 @@ impl Sealing for NodeTls {
             match stream.fill_buf().await? == [HANDSHAKE] {
                 true => Ok(Box::new(self.tls.accept(stream).await?) as Box<dyn Stream>),
                 false if self.is_required => {
-                    Err(io::Error::other("it speaks no TLS, and peer.ssl.required=true"))
+                    Err(io::Error::other("it speaks no TLS, which this node requires"))
                 }
                 false => Ok(Box::new(stream) as Box<dyn Stream>),
             }
