@@ -118,8 +118,7 @@ fn the_newest_record_of_each_key_stays() {
     // the last segment holds a few batches of five records
     settles(&mut wire, id, &newest, 20 + 100);
     assert_eq!(end_of(&mut wire, "state", 0), end);
-    let (found, _) = records(&mut wire, id);
-    let mut offset_at = |timestamp| {
+    let offset_at = |wire: &mut Wire, timestamp| {
         let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
         let request = ListOffsetsRequest {
             topics: vec![ListOffsetsTopic { name: "state".into(), partitions }],
@@ -128,19 +127,24 @@ fn the_newest_record_of_each_key_stays() {
         let answer = wire.call(&request, 5).topics.remove(0).partitions.remove(0);
         (answer.offset, answer.timestamp)
     };
-    assert_eq!(offset_at(-2).0, 0, "the log begins where it began");
-    let oldest = found.values().flatten().min().expect("records");
-    assert_eq!(offset_at(0), (oldest.0, oldest.1), "the first one that is left");
-    let metrics = http_get(&broker.admin, "/metrics");
-    let removed = "alluvium_compaction_removed_bytes_total ";
-    let removed = metrics.lines().find_map(|line| line.strip_prefix(removed)).expect("it");
-    let removed: i64 = removed.parse().expect("a number");
-    assert!(removed > 10_000, "{removed}");
-    let disk = wire.call(&DescribeLogDirsRequest { topics: None }, 4).results.remove(0);
-    let topic = disk.topics.into_iter().find(|topic| &*topic.name == "state").expect("the topic");
-    let told = &topic.partitions[0];
-    assert_eq!(told.bytes_compacted_away, removed);
-    assert!((1..=told.partition_size).contains(&told.bytes_to_compact), "{told:?}");
+    assert_eq!(offset_at(&mut wire, -2).0, 0, "the log begins where it began");
+    // A compaction may still run, and it is counted only at its end.
+    eventually("a search by time finds the first record that is left", || {
+        let oldest = records(&mut wire, id).0.into_values().flatten().min().expect("records");
+        offset_at(&mut wire, 0) == (oldest.0, oldest.1)
+    });
+    eventually("metrics and DescribeLogDirs say what was removed", || {
+        let metrics = http_get(&broker.admin, "/metrics");
+        let removed = "alluvium_compaction_removed_bytes_total ";
+        let removed = metrics.lines().find_map(|line| line.strip_prefix(removed)).expect("it");
+        let removed: i64 = removed.parse().expect("a number");
+        let disk = wire.call(&DescribeLogDirsRequest { topics: None }, 4).results.remove(0);
+        let topic = disk.topics.into_iter().find(|topic| &*topic.name == "state").expect("the topic");
+        let told = &topic.partitions[0];
+        removed > 10_000
+            && told.bytes_compacted_away == removed
+            && (1..=told.partition_size).contains(&told.bytes_to_compact)
+    });
 
     broker.kill();
     let broker = Broker::on(folder.path(), &[]);

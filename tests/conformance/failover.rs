@@ -155,7 +155,12 @@ fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let mut named = [-1; 3];
     eventually("all brokers name one coordinator", || {
         named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
-        named[0] > 0 && named == [named[0]; 3]
+        // Any other than the preferred replica would hand over within seconds.
+        let topic = describe(
+            &mut Wire::open(&cluster.bootstrap[0]),
+            ["__consumer_offsets", "__transaction_state"][key_type as usize],
+        );
+        topic.partitions.first().is_some_and(|it| named == [it.replica_nodes[0]; 3])
     });
     named[0] as usize - 1
 }
@@ -193,7 +198,10 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
     assert_eq!(producer.end(&mut wire, 5, false), 51, "the abort of the next transaction");
     cluster.start_all(&mut one_coordinator);
     assert_eq!(&*producer.ended(&mut wire).transaction_state, "CompleteCommit");
-    let mut wire = Wire::open(&peer::leader(&cluster.brokers(), "orders", 0).expect("a leader"));
+    let mut wire = Wire::open(&cluster.bootstrap[leader]);
+    eventually("the preferred replica leads again", || {
+        describe(&mut wire, "orders").partitions[0].leader_id == leader as i32 + 1
+    });
     assert_eq!(settled(&mut wire, id), ["first", "second"]);
 }
 
