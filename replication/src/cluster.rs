@@ -404,6 +404,7 @@ async fn watch_replicas(node: Weak<Node>) {
         {
             let expected = before.get(&node.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
             node.tend_metadata(&image, expected);
+            node.metadata.forget_unsent(expected);
             committed.insert(node.metadata.replica(), (upto, Instant::now()));
         }
         let mut settled = Vec::new();
@@ -430,6 +431,7 @@ async fn watch_replicas(node: Weak<Node>) {
                 settled.extend(voters.filter(|_| moves).map(|voters| (topic.id, partition.index(), voters)));
             }
             let expected = expected.unwrap_or(0);
+            partition.forget_unsent(expected);
             let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
             let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index))
             else {

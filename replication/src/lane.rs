@@ -13,11 +13,15 @@
 
 use std::sync::{Arc, Mutex};
 
-use tokio::{runtime::Handle, sync::Notify};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, Semaphore},
+};
 
 use crate::{
     flusher::{Finished, Queue, Work},
     lock,
+    partition::unsent::UNSENT_BYTES,
 };
 
 /// From so many bytes on, the lane hands over without waiting for the other cores that are ready, so that the disk can work
@@ -36,6 +40,7 @@ pub(crate) struct Lane {
     hand_over: Notify,
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
+    unsent_room: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +63,7 @@ impl Lane {
             hand_over: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
+            unsent_room: Arc::new(Semaphore::new(UNSENT_BYTES)),
         });
         runtime.spawn(Arc::clone(&lane).run_hand_over());
         runtime.spawn(Arc::clone(&lane).run_completions());
@@ -67,6 +73,11 @@ impl Lane {
     /// The runtime that the lane belongs to.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
+    }
+
+    /// The bytes that leaders on this lane may still keep in memory for their followers.
+    pub(crate) fn unsent_room(&self) -> &Arc<Semaphore> {
+        &self.unsent_room
     }
 
     /// Queues work of a group. The work of one group stays in order.

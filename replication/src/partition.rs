@@ -16,6 +16,7 @@ mod aborted;
 mod any_role;
 mod recover;
 mod replica;
+pub(crate) mod unsent;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,7 +53,7 @@ use crate::{
     invariants::Invariants,
     lane::Lane,
     lock,
-    partition::aborted::ClosedSegments,
+    partition::{aborted::ClosedSegments, unsent::Unsent},
     producers::{Admission, Producers, Question},
     snapshot::{Members, SnapshotContents},
     space::Space,
@@ -244,6 +245,7 @@ pub struct Partition {
     waiters: Mutex<Vec<Weak<FetchWaiter>>>,
     /// Appends with `acks=1` that wait for this disk, by index.
     local: Mutex<VecDeque<(u64, Appended, Ticket)>>,
+    unsent: Mutex<Unsent>,
     /// What readers of committed records have to know of closed segments.
     closed: ClosedSegments,
     /// Start offsets of segments that have no applied batch yet. When their first batch is applied, the producer state is

@@ -517,12 +517,13 @@ impl Wire {
         }
     }
 
+    /// Rare requests are boxed, so that the task of each append is small.
     async fn answer(&self, request: Request) -> Result<Pieces, Failure> {
         let Request { kind, replica, body, .. } = request;
         let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
         if let Some(question) = Question::of(kind) {
             return match self.node.get().and_then(Weak::upgrade) {
-                Some(node) => node.answer(question, body).await.map(|answer| vec![answer]),
+                Some(node) => Box::pin(node.answer(question, body)).await.map(|answer| vec![answer]),
                 // it is there, and leads nothing yet
                 None if question == Question::Pulse => Ok(Vec::new()),
                 None => Err(Failure::Unreachable("this node is starting".to_owned())),
@@ -542,16 +543,16 @@ impl Wire {
             }
             VOTE | PRE_VOTE => {
                 let request = codec::get_vote_request(body).map_err(malformed)?;
-                let voted = replicas.vote(replica, request, kind == PRE_VOTE).await;
+                let voted = Box::pin(replicas.vote(replica, request, kind == PRE_VOTE)).await;
                 voted.map(|it| codec::put_voted(&it)).map_err(unreachable)
             }
             HAND_OVER => {
                 let request = codec::get_hand_over(body).map_err(malformed)?;
-                replicas.hand_over(replica, request).await.map(|()| Vec::new()).map_err(unreachable)
+                Box::pin(replicas.hand_over(replica, request)).await.map(|()| Vec::new()).map_err(unreachable)
             }
             SNAPSHOT => {
                 let (vote, snapshot) = codec::get_snapshot(body).map_err(malformed)?;
-                let installed = replicas.install(replica, vote, snapshot).await;
+                let installed = Box::pin(replicas.install(replica, vote, snapshot)).await;
                 installed.map(|it| codec::put_installed(&it)).map_err(unreachable)
             }
             kind => Err(Failure::Unreachable(format!("this node knows no request of kind {kind}"))),

@@ -37,6 +37,9 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: u64 = 1 << 20;
+/// The same if the read does not continue the one before. A new leader finds the end of each follower's log by bisection, with
+/// entries that the follower most likely has.
+const PROBE_BYTES: u64 = 16 << 10;
 /// Number of headers that one read for apply loads into memory.
 const APPLY_HEADS: u64 = 256;
 
@@ -44,6 +47,8 @@ const APPLY_HEADS: u64 = 256;
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     partition: Arc<Partition>,
+    /// Where the last read for replication ended. openraft has a reader for each follower.
+    read_upto: u64,
     /// Stores blank entries as one-record batches, so that openraft's suite also tests the code for batches.
     #[cfg(test)]
     pub(crate) blank_as_batch: bool,
@@ -56,6 +61,7 @@ impl RaftLog {
     pub(crate) fn new(partition: Arc<Partition>) -> Self {
         Self {
             partition,
+            read_upto: 0,
             #[cfg(test)]
             blank_as_batch: false,
             #[cfg(test)]
@@ -169,11 +175,18 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         if range.is_empty() || is_purged() {
             return Ok(Vec::new());
         }
-        let entries = match log.entries(range, REPLICATION_BYTES) {
+        let max_bytes = if start == self.read_upto { REPLICATION_BYTES } else { PROBE_BYTES };
+        let unsent = self.partition.take_unsent(range.clone(), max_bytes);
+        let entries = match unsent.is_empty() {
+            true => log.entries(range, max_bytes),
+            false => Ok(unsent.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect()),
+        };
+        let entries = match entries {
             // the files were removed while they were read
             Err(_) if is_purged() => return Ok(Vec::new()),
             entries => entries.map_err(|error| self.failed(error))?,
         };
+        self.read_upto = start + entries.len() as u64;
         entries
             .into_iter()
             .map(|entry| {

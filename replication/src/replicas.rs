@@ -192,6 +192,12 @@ impl Replicas {
         &self.lanes
     }
 
+    /// What holds back entries for replicas that are far behind.
+    #[cfg(test)]
+    pub(crate) fn throttle(&self) -> &Throttle {
+        &self.throttle
+    }
+
     /// The pool of open segments.
     #[cfg(test)]
     pub(crate) fn pool(&self) -> &Arc<SegmentPool> {

@@ -13,7 +13,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, Stream, future::BoxFuture, stream::BoxStream};
+use futures_util::{
+    FutureExt, Stream, StreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use log_store::ReplicaId;
 use openraft::{
     AnyError, EmptyNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
@@ -25,10 +29,16 @@ use openraft::{
     },
     type_config::alias::{SnapshotOf, VoteOf},
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use crate::{Partition, entry::TypeConfig, lock, metadata::MetadataImage, snapshot::SnapshotContents};
+use crate::{
+    Partition,
+    entry::TypeConfig,
+    lock,
+    metadata::{METADATA_TOPIC_ID, MetadataImage},
+    snapshot::SnapshotContents,
+};
 
 /// The answer of a peer, or the reason why it cannot be reached.
 pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T, Unreachable<TypeConfig>>>;
@@ -175,6 +185,8 @@ pub(crate) struct Peer {
     throttle: Arc<Throttle>,
     own: Weak<Partition>,
     target: Target,
+    /// Whether the next request is the first of its stream. openraft begins a stream for each probe of where the peer's log ends.
+    is_first: bool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -184,12 +196,32 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
         let Self { transport, throttle, own, topic, partition } = self;
         let target = Target { topic: *topic, partition: *partition, replica: ReplicaId(target) };
         let (transport, throttle) = (Arc::clone(transport), Arc::clone(throttle));
-        Peer { transport, throttle, own: Weak::clone(own), target }
+        Peer { transport, throttle, own: Weak::clone(own), target, is_first: true }
     }
 }
 
 /// How soon it is looked again whether an absent node is back.
 const ABSENT: Duration = Duration::from_millis(200);
+
+/// How long a request that only says what is committed waits for one with entries, which says that too. Consumers that read from a
+/// follower get the last records before a pause so much later.
+const NOTICE_WAITS: Duration = Duration::from_millis(2);
+
+/// Leaves out requests without entries if another request follows soon. The first one goes at once: it may be a heartbeat.
+fn without_needless_notices(
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
+        let mut request = requests.next().await?;
+        if !is_first
+            && request.entries.is_empty()
+            && let Ok(Some(next)) = timeout(NOTICE_WAITS, requests.next()).await
+        {
+            request = next;
+        }
+        Some((request, (requests, false)))
+    })
+}
 
 type Streamed<'a> =
     Result<BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>;
@@ -204,6 +236,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         if self.transport.is_there(self.target) {
+            self.is_first = true;
+            // all nodes answer from their replicas of the metadata, so these hear of each commit at once
+            let is_metadata = self.target.topic == METADATA_TOPIC_ID;
+            let input = if is_metadata { input.boxed() } else { without_needless_notices(input).boxed() };
             return stream_append_sequential(self, input, option);
         }
         async {
@@ -221,6 +257,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = request.prev_log_id.map_or(0, |last| last.index);
+        // a new leader serves only after its probes, so they do not wait for the throttle
+        let may_probe = std::mem::take(&mut self.is_first);
         if let Some(own) = self.own.upgrade() {
             if own.is_held_up_by(last) {
                 let error =
@@ -228,7 +266,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 return Err(RPCError::Unreachable(Unreachable::new(&error)));
             }
             let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
-            if bytes > 0 && own.log().bytes_after(last) > FAR_BEHIND {
+            if bytes > 0 && !may_probe && own.log().bytes_after(last) > FAR_BEHIND {
                 drop(own);
                 self.throttle.take(bytes).await;
             }

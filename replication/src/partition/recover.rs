@@ -67,6 +67,7 @@ impl Partition {
             marks: Mutex::new(marks),
             waiters: Mutex::default(),
             local: Mutex::default(),
+            unsent: Mutex::default(),
             segment_starts: Mutex::default(),
             closed: Mutex::default(),
             files,

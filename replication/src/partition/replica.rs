@@ -1,7 +1,10 @@
 //! The calls by which the group's storage and state machine report to the partition: votes, entries, durability, commits,
 //! snapshots, and the group's end.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use log_store::{
@@ -171,6 +174,10 @@ impl Partition {
         let log_start = {
             let mut marks = lock(&self.marks);
             marks.invariants.entry(log_id, batch.header().crc)?;
+            if !marks.alone && marks.leading == Some(log_id.term) {
+                let followers = marks.membership.nodes().count().saturating_sub(1);
+                lock(&self.unsent).keep(log_id, batch, followers, self.lane.unsent_room());
+            }
             marks.log_start
         };
         let Some(ticket) = ticket else { return Ok(()) };
@@ -184,6 +191,17 @@ impl Partition {
             Acks::Leader | Acks::All => self.await_durable(log_id, appended, ticket),
         }
         Ok(())
+    }
+
+    /// The batches at the start of `indexes` that this leader still has in memory for its followers.
+    pub(crate) fn take_unsent(&self, indexes: Range<u64>, max_bytes: u64) -> Vec<(LogId, RecordBatch)> {
+        let Some(term) = lock(&self.marks).leading else { return Vec::new() };
+        lock(&self.unsent).take(term, indexes, max_bytes)
+    }
+
+    /// Drops the batches up to an index from memory: followers that are this far behind get them from the files.
+    pub(crate) fn forget_unsent(&self, upto: u64) {
+        lock(&self.unsent).forget(upto);
     }
 
     /// Answers an append once it is on this disk. If the replica no longer serves, the append fails at once: the core may
@@ -271,6 +289,8 @@ impl Partition {
                 results.push(match payload {
                     Payload::Blank => Applied::Nothing,
                     Payload::Membership(membership) => {
+                        // they may be kept for a follower that has left
+                        self.forget_unsent(log_id.index);
                         removed =
                             marks.leading.is_some() && !membership.voter_ids().any(|it| it == self.replica.0);
                         marks.alone = membership.voter_ids().all(|voter| voter == self.replica.0);
@@ -418,6 +438,7 @@ impl Partition {
             marks.role = role;
             marks.leading = None;
         }
+        self.forget_unsent(u64::MAX);
         let local = std::mem::take(&mut *lock(&self.local));
         for (_, _, ticket) in local {
             ticket.fail(&error);

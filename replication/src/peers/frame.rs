@@ -42,8 +42,8 @@ pub(super) const APPEND: u8 = 1;
 const LARGEST_HELLO: usize = 64 << 10;
 /// Most bytes of a message: more than the largest batch, which fits into a file of the write-ahead log.
 const LARGEST: usize = (1 << 30) + (64 << 20);
-/// Bytes that are read at once while no message is cut.
-const READ_BYTES: usize = 64 << 10;
+/// A new buffer has so much room behind the message that is cut, so that one read brings several messages.
+const READ_BYTES: usize = 256 << 10;
 /// Bytes of a request in front of its body, without its length.
 const REQUEST_HEAD: usize = 21;
 /// Bytes of an answer in front of its body, without its length.
@@ -216,9 +216,11 @@ impl Messages {
                     }
                     4 + len - self.0.len()
                 }
-                None => READ_BYTES,
+                None => 4,
             };
-            self.0.reserve(missing);
+            if self.0.capacity() - self.0.len() < missing {
+                self.0.reserve(missing + READ_BYTES);
+            }
             if stream.read_buf(&mut self.0).await? == 0 {
                 return if self.0.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
             }

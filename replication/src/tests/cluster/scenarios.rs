@@ -555,3 +555,42 @@ fn a_node_that_comes_late_begins_no_group() {
         cluster.end().await;
     });
 }
+
+/// A new leader probes its followers with old entries. It must not take them for far behind, and wait for the throttle.
+#[test]
+fn a_long_log_does_not_delay_a_new_leader() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::start(1, 3).await;
+        let leader = cluster.led(0).await;
+        for _ in 0..400 {
+            leader.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
+        }
+        pass(1000).await;
+        cluster.members.iter().flat_map(|it| &it.node).for_each(|node| node.replicas.throttle().set(1000));
+        let at = cluster.node_of(&leader);
+        drop(leader);
+        cluster.end_node(at, Fall::Killed).await;
+        let appended = cluster.led(0).await.append_committed(batch(&["next"])).await.unwrap();
+        assert_eq!(appended.base_offset, 400);
+        cluster.end().await;
+    });
+}
+
+/// Followers hear what is committed with the next entries, and by a request of its own only before a pause.
+#[test]
+fn an_append_costs_one_request_for_each_follower() {
+    on_virtual_time(async {
+        let cluster = Cluster::start(1, 3).await;
+        let leader = cluster.led(0).await;
+        let before = cluster.network.requests();
+        append(&leader, 1, 0..200).await;
+        let requests = cluster.network.requests() - before;
+        assert!(requests < 450, "{requests} requests, heartbeats included");
+        pass(200).await;
+        for replica in cluster.network.replicas(leader.topic_id()) {
+            assert_eq!(replica.applied_offsets().unwrap(), Some(0..200));
+        }
+        drop(leader);
+        cluster.end().await;
+    });
+}

@@ -1,0 +1,106 @@
+//! Keeps a leader's newest batches in memory until each follower has got them.
+//!
+//! The log drops a batch from memory once it is in its segment, usually before the followers have answered the append before it.
+//! Each follower would then cost a read of the file, a checksum and a copy. A batch that is not here is read from the log.
+
+use std::{collections::VecDeque, ops::Range, sync::Arc};
+
+use log_store::{LogId, RecordBatch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Most bytes that all partitions of a lane keep.
+pub(crate) const UNSENT_BYTES: usize = 32 << 20;
+/// A batch keeps the buffer in which it arrived, so it counts as at least so many bytes.
+const LEAST_BYTES: usize = 16 << 10;
+
+/// The batches of one partition, in the order of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Unsent(VecDeque<Kept>);
+
+#[derive(Debug)]
+struct Kept {
+    log_id: LogId,
+    batch: RecordBatch,
+    /// How many followers have not taken it.
+    followers: usize,
+    _room: OwnedSemaphorePermit,
+}
+
+impl Unsent {
+    /// Keeps a batch for so many followers. If `room` is used up, older batches make way, or this one is not kept.
+    pub(crate) fn keep(
+        &mut self,
+        log_id: LogId,
+        batch: &RecordBatch,
+        followers: usize,
+        room: &Arc<Semaphore>,
+    ) {
+        // a leader never replaces an entry of its own term, but those of its earlier terms may have been replaced since
+        if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
+            self.0.clear();
+        }
+        let bytes = u32::try_from(batch.size().max(LEAST_BYTES)).unwrap_or(u32::MAX);
+        loop {
+            if let Ok(_room) = Arc::clone(room).try_acquire_many_owned(bytes) {
+                return self.0.push_back(Kept { log_id, batch: batch.clone(), followers, _room });
+            }
+            if self.0.pop_front().is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Takes batches of `term` for one follower: the first of `indexes` and those that follow it, as far as they fit `max_bytes`.
+    pub(crate) fn take(
+        &mut self,
+        term: u64,
+        indexes: Range<u64>,
+        max_bytes: u64,
+    ) -> Vec<(LogId, RecordBatch)> {
+        let first = self.0.partition_point(|kept| kept.log_id.index < indexes.start);
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        for (kept, index) in self.0.range_mut(first..).zip(indexes) {
+            bytes += kept.batch.size() as u64;
+            if kept.log_id != (LogId { term, index }) || bytes > max_bytes && !taken.is_empty() {
+                break;
+            }
+            kept.followers = kept.followers.saturating_sub(1);
+            taken.push((kept.log_id, kept.batch.clone()));
+        }
+        while self.0.pop_front_if(|kept| kept.followers == 0).is_some() {}
+        taken
+    }
+
+    /// Drops the batches up to an index, although a follower lacks them.
+    pub(crate) fn forget(&mut self, upto: u64) {
+        while self.0.pop_front_if(|kept| kept.log_id.index <= upto).is_some() {}
+        if self.0.is_empty() {
+            self.0.shrink_to_fit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::one_record_batch;
+
+    #[test]
+    fn batches_stay_until_all_have_them_or_room_is_needed() {
+        let room = Arc::new(Semaphore::new(3 * LEAST_BYTES));
+        let mut unsent = Unsent::default();
+        for index in [1, 2, 3, 5] {
+            unsent.keep(LogId { term: 7, index }, &one_record_batch(), 2, &room);
+        }
+        let mut take = |term, start, max_bytes| -> Vec<u64> {
+            unsent.take(term, start..9, max_bytes).iter().map(|(id, _)| id.index).collect()
+        };
+        assert!(take(7, 1, 1000).is_empty(), "it made way");
+        assert!(take(8, 2, 1000).is_empty(), "a later leader may have other entries there");
+        assert_eq!(take(7, 2, 1000), [2, 3], "no entry is left out");
+        assert_eq!(take(7, 2, 1), [2]);
+        assert_eq!(room.available_permits(), LEAST_BYTES, "both followers have taken one");
+        unsent.forget(5);
+        assert_eq!(room.available_permits(), 3 * LEAST_BYTES);
+    }
+}
