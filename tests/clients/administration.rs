@@ -61,7 +61,9 @@ fn kafka_configs() {
     assert!(described.contains(shown), "{described}");
     assert!(describe(&of_all).contains("  log.retention.ms=7200000 sensitive=false"));
     let everything = configs(&[&["--describe", "--all"], &of_topic[..]].concat());
-    assert!(everything.contains("  retention.ms=7300000 sensitive=false"), "{everything}");
+    let has = |ms: u32| everything.contains(&format!("  retention.ms={ms} sensitive=false"));
+    // in a cluster the tool may ask a broker without a setting of its own
+    assert!(has(7_300_000) || !target.ours && has(7_200_000), "{everything}");
     alter(&of_broker, ["--delete-config", "log.retention.ms"]);
     alter(&of_all, ["--delete-config", "log.retention.ms"]);
     assert!(!describe(&of_broker).contains("log.retention.ms"));

@@ -163,7 +163,7 @@ fn cluster_run(test: &str, disk: Disk, trouble: Trouble) {
     };
     let brokers = cluster.brokers();
     // a long run has to fit the disk
-    let pause = Duration::from_millis(if rounds() > 200 { 20 } else { 0 });
+    let pause = Duration::from_millis(if rounds() > 200 { 40 } else { 0 });
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
     // a stop in good order takes longer than the others
     let rounds = match trouble {
