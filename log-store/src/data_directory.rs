@@ -7,6 +7,7 @@
 //!                      several gets its cluster_id a moment later, when it has met the others
 //!   <wal.dir>/owner    the directory_id, so that no node uses the write-ahead log of another data directory
 //!   <data>/<topic>-<n>/partition.metadata   Kafka's: the topic id
+//!   <data>/<topic>-<n>/producers.raft       a cache: the producers' state as of a checkpoint
 //!   <data>/last-round  what the write-ahead log must reach, see `last_round`
 //!   <data>/promises    in a cluster: how much other nodes have said that they wrote
 //!   <data>/unclaimed/  directories that no durable record names, see `unclaimed`
@@ -21,7 +22,7 @@ use std::{
 
 use uuid::Uuid;
 
-pub use crate::partition_files::kafka_uuid;
+pub use crate::partition_files::{SAVED_PRODUCERS, kafka_uuid};
 use crate::{
     LogStoreError,
     checkpoint::{CHECKPOINT, CHECKPOINT_COPY},

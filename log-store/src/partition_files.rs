@@ -13,6 +13,9 @@ use crate::{
 /// Kafka's file with the topic id.
 const PARTITION_METADATA: &str = "partition.metadata";
 
+/// The file in which `replication` saves the producers' state with checkpoints.
+pub const SAVED_PRODUCERS: &str = "producers.raft";
+
 /// The extensions of a segment's files.
 pub(crate) const EXTENSIONS: [&str; 6] = ["log", "index", "timeindex", "txnindex", "snapshot", "raft"];
 

@@ -25,6 +25,7 @@ use std::{
 use crate::{
     BatchHeader, GroupState, LogEnd, LogId, LogStoreError, TermStart, Vote,
     batch::{self, HEADER_BYTES},
+    data_directory::SAVED_PRODUCERS,
     disk::{Access, Disk, DiskFile, temporary_name, write_file_atomically},
     partition_files::{is_missing, parse_name},
 };
@@ -241,7 +242,10 @@ impl Remains {
         // makes them again
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let path = dir.join(&entry.name);
-            if let Some((_, "index" | "timeindex" | "raft")) = parse_name(&entry.name.to_string_lossy()) {
+            let name = entry.name.to_string_lossy();
+            if name == SAVED_PRODUCERS
+                || matches!(parse_name(&name), Some((_, "index" | "timeindex" | "raft")))
+            {
                 disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
             }
         }

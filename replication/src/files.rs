@@ -328,10 +328,19 @@ impl Files {
         self.job.notify_one();
     }
 
+    /// Reads a cache in a partition's directory; an unreadable one counts as missing.
+    pub(crate) fn read(&self, directory: &str, name: &str) -> Option<Vec<u8>> {
+        self.disk.open(&self.data_dir.join(directory).join(name), Access::Read).ok()?.read_all().ok()
+    }
+
+    /// Replaces a file in a partition's directory, so that a power cut leaves the old or the new one.
+    pub(crate) fn replace(&self, directory: &str, name: &str, bytes: &[u8]) -> std::io::Result<()> {
+        write_file_atomically(&*self.disk, &self.data_dir.join(directory).join(name), bytes)
+    }
+
     /// Reads the producer state at the start of a segment; `None` if it was not written.
     pub(crate) fn producer_snapshot(&self, directory: &str, base_offset: i64) -> Option<Vec<u8>> {
-        // it is a cache: an unreadable one counts as missing
-        self.disk.open(&self.snapshot_path(directory, base_offset), Access::Read).ok()?.read_all().ok()
+        self.read(directory, &snapshot_name(base_offset))
     }
 
     /// Has the worker write the producer state at the start of a segment.
@@ -364,7 +373,7 @@ impl Files {
     }
 
     pub(crate) fn snapshot_path(&self, directory: &str, base_offset: i64) -> PathBuf {
-        self.data_dir.join(directory).join(format!("{base_offset:020}.snapshot"))
+        self.data_dir.join(directory).join(snapshot_name(base_offset))
     }
 
     /// Notes that segments became dirty, and that `bytes` were written.
@@ -674,6 +683,10 @@ impl Files {
             Job::Run(run) => run(&*self.disk),
         }
     }
+}
+
+fn snapshot_name(base_offset: i64) -> String {
+    format!("{base_offset:020}.snapshot")
 }
 
 pub(crate) fn write_indexes(partition: &Partition) {

@@ -970,11 +970,13 @@ impl Flusher {
         let position = durable.wal.position();
         let salt = durable.wal.salt();
         let mut states = durable.shadow.clone();
-        let mut touched = Vec::new();
+        let (mut touched, mut saves) = (Vec::new(), Vec::new());
         {
             let partitions = lock(&self.partitions);
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
+                    // first this, so that the checkpoint has at least as much committed
+                    saves.extend(partition.save_producers(state.end.last));
                     let (committed, log_start) = partition.checkpoint_marks();
                     #[cfg(test)]
                     if self.faults.mutation == Mutation::CheckpointUnclamped {
@@ -1002,6 +1004,7 @@ impl Flusher {
         self.files.checkpoint(salt, position, states, touched, soon, move |written| {
             if written {
                 ends.into_iter().for_each(|(partition, segment)| partition.covered(segment));
+                saves.into_iter().for_each(|job| this.files.add(job));
             }
             let mut durable = lock(&this.durable);
             durable.checkpointing = false;

@@ -16,6 +16,7 @@ mod aborted;
 mod any_role;
 mod recover;
 mod replica;
+mod saved_producers;
 pub(crate) mod unsent;
 
 use std::{
@@ -183,6 +184,8 @@ struct Marks {
     /// The same of the release before, if a follower still holds it up: openraft purges no entries that it may have to send.
     held_up: u64,
     snapshot: Option<SnapshotContents>,
+    /// The entry as of which `saved_producers` last saved the state.
+    producers_saved: u64,
     invariants: Invariants,
 }
 
@@ -894,6 +897,7 @@ impl Marks {
             unneeded: 0,
             held_up: 0,
             snapshot: None,
+            producers_saved: 0,
             invariants: Invariants::new(state.vote, applied, applied),
         }
     }

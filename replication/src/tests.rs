@@ -118,7 +118,7 @@ pub(crate) fn batch(values: &[&str]) -> RecordBatch {
     builder.build()
 }
 
-fn sequenced(producer: i64, epoch: i16, sequence: i32, values: &[&str]) -> RecordBatch {
+pub(crate) fn sequenced(producer: i64, epoch: i16, sequence: i32, values: &[&str]) -> RecordBatch {
     let mut builder = BatchBuilder::new(Codec::None).producer(producer, epoch, sequence);
     for value in values {
         builder.append(1_700_000_000_000, None, Some(value.as_bytes()), &[]);

@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use log_store::{GroupState, Log, LogId, log::EntryHead, producer_state::ProducerState};
 use openraft::StoredMembership;
 
-use super::{Boundary, Marks, Partition, PartitionSetup, Role, aborted::marker_at};
+use super::{Boundary, Marks, Partition, PartitionSetup, Role, aborted::marker_at, saved_producers};
 use crate::{
     ReplicationError,
     entry::{Payload, to_raft},
@@ -134,7 +134,7 @@ fn recovered(
     marks.high_watermark = match (applied, state.floor) {
         (Some(applied), _) if Some(applied) == state.end.last => state.end.next_offset,
         (Some(applied), Some((floor, offset))) if applied == floor => offset,
-        (Some(applied), _) => offset_behind(log, applied)?,
+        (Some(applied), _) => boundary_at(log, applied.index)?.next_offset,
         (None, _) => 0,
     };
     marks.log_start = marks.log_start.min(marks.high_watermark);
@@ -144,7 +144,16 @@ fn recovered(
     let producers = match applied {
         Some(applied) => {
             let at = Boundary { log_id: applied, next_offset: marks.high_watermark };
-            producers_at(at, &state.directory(), log, files, now_ms)?
+            // the file at the start of a later segment is newer
+            let begun = log.segments().iter().map(|it| it.base_offset).rfind(|base| *base <= at.next_offset);
+            let saved = saved_producers::read(state, log, files, (floor.max(covered), applied), now_ms);
+            match saved.filter(|(saved, _)| Some(saved.next_offset) > begun) {
+                Some((saved, producers)) => {
+                    marks.producers_saved = saved.log_id.index;
+                    replayed(producers, log, saved.log_id.index + 1, applied, now_ms)?
+                }
+                None => producers_at(at, &state.directory(), log, files, now_ms)?,
+            }
         }
         None => ProducerState::default(),
     };
@@ -152,12 +161,14 @@ fn recovered(
     Ok((marks, Producers::from_committed(producers)))
 }
 
-/// The offset after an entry.
-fn offset_behind(log: &Log, log_id: LogId) -> Result<i64, ReplicationError> {
-    match log.heads(log_id.index..log_id.index + 1)?.first() {
-        Some(EntryHead::Control { offset, .. }) => Ok(*offset),
-        Some(EntryHead::Batch { header, .. }) => Ok(header.next_offset()),
-        None => Err(ReplicationError::Storage(format!("the committed entry {log_id:?} is not in the log"))),
+/// The id of an entry, and the offset after it.
+pub(super) fn boundary_at(log: &Log, index: u64) -> Result<Boundary, ReplicationError> {
+    match log.heads(index..index + 1)?.pop() {
+        Some(EntryHead::Control { log_id, offset, .. }) => Ok(Boundary { log_id, next_offset: offset }),
+        Some(EntryHead::Batch { log_id, header }) => {
+            Ok(Boundary { log_id, next_offset: header.next_offset() })
+        }
+        None => Err(ReplicationError::Storage(format!("the committed entry {index} is not in the log"))),
     }
 }
 
@@ -196,6 +207,17 @@ pub(super) fn producers_at(
             break;
         }
     }
+    replayed(producers, log, next, applied, now_ms)
+}
+
+/// The state after the entries from `next` to `applied`.
+fn replayed(
+    mut producers: ProducerState,
+    log: &Log,
+    mut next: u64,
+    applied: LogId,
+    now_ms: i64,
+) -> Result<ProducerState, ReplicationError> {
     while next <= applied.index {
         let heads = log.heads(next..(applied.index + 1).min(next + HEADS_AT_A_TIME))?;
         let count = heads.len() as u64;

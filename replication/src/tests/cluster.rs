@@ -556,6 +556,12 @@ async fn produce(
 
 /// Runs one history, and checks it. Returns what happened in it.
 async fn simulate(seed: u64, mutation: Mutation) -> String {
+    // producers would wait for ever for a partition that a bug took offline
+    let ended = tokio::time::timeout(Duration::from_secs(300), history(seed, mutation)).await;
+    ended.unwrap_or_else(|_| panic!("seed {seed}: the history does not end"))
+}
+
+async fn history(seed: u64, mutation: Mutation) -> String {
     let nodes = if seed % 4 == 3 { 5 } else { 3 };
     let mut cluster = match seed % 2 {
         0 => Cluster::start_with(seed, nodes, mutation).await,

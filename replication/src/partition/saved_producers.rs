@@ -1,0 +1,127 @@
+//! Saves the producers' state with checkpoints, so that a start need not read the header of each batch in the active segment. With an
+//! empty page cache each of these is a read of the disk, and a segment has tens of thousands.
+//!
+//! ```text
+//!  producers.raft   u64 replica | u64 term | u64 index | i64 next offset | a `.snapshot` | u32 CRC-32C of all before
+//! ```
+//! The file is a cache: a start passes over one that is damaged or does not fit the log. Earlier programs do not read it, and know
+//! by its extension that they may remove it with the partition.
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut};
+use log_store::{
+    GroupState, Log, LogId, batch::crc32c, data_directory::SAVED_PRODUCERS, producer_state::ProducerState,
+};
+
+use super::{Boundary, Partition, Role, recover::boundary_at};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{
+    files::{Files, Job},
+    lock,
+};
+
+/// The state is saved again once the log has grown by so many entries and so many bytes.
+const ENTRIES: u64 = if cfg!(test) { 8 } else { 256 };
+const BYTES: u64 = if cfg!(test) { 0 } else { 1 << 20 };
+
+impl Partition {
+    /// A job that saves the present state, if that is due. It runs after a checkpoint in which the log ends at `end`.
+    pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>) -> Option<Job> {
+        #[cfg(test)]
+        if planted::has(Bug::ProducersNotKept) {
+            return None;
+        }
+        let mut marks = lock(&self.marks);
+        let applied = marks.applied.filter(|applied| Some(*applied) <= end)?;
+        // after a failure, entries may count as applied that the state lacks
+        let is_whole =
+            matches!(marks.role, Role::Serving | Role::Waiting | Role::Stopping) && !self.is_broken();
+        let saved = marks.producers_saved;
+        if !is_whole || applied.index < saved + ENTRIES || !(BYTES..).contains(&self.log().bytes_after(saved))
+        {
+            return None;
+        }
+        marks.producers_saved = applied.index;
+        let mut bytes = Vec::new();
+        [self.replica.0, applied.term, applied.index].into_iter().for_each(|number| bytes.put_u64(number));
+        bytes.put_i64(marks.high_watermark);
+        bytes.extend(lock(&self.producers).to_snapshot());
+        let this = Arc::clone(self);
+        Some(Job::Run(Box::new(move |_| {
+            bytes.put_u32(crc32c(&bytes));
+            if let Some(Err(error)) =
+                this.in_directory(|_| this.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes))
+            {
+                tracing::debug!(%error, partition = ?this, "producer state is rebuilt from headers");
+            }
+        })))
+    }
+}
+
+/// The saved state and its place, if the log has that entry, and it lies behind `purged` and not behind `applied`.
+pub(super) fn read(
+    state: &GroupState,
+    log: &Log,
+    files: &Files,
+    (purged, applied): (Option<LogId>, LogId),
+    now_ms: i64,
+) -> Option<(Boundary, ProducerState)> {
+    let bytes = files.read(&state.directory(), SAVED_PRODUCERS)?;
+    let (mut bytes, crc) = bytes.split_last_chunk()?;
+    if crc32c(bytes) != u32::from_be_bytes(*crc) || bytes.try_get_u64() != Ok(state.replica.0) {
+        return None;
+    }
+    let log_id = LogId { term: bytes.try_get_u64().ok()?, index: bytes.try_get_u64().ok()? };
+    let at = Boundary { log_id, next_offset: bytes.try_get_i64().ok()? };
+    let fits = purged.is_none_or(|purged| purged.index < log_id.index) && log_id.index <= applied.index;
+    if !fits || boundary_at(log, log_id.index).ok()? != at {
+        return None;
+    }
+    Some((at, ProducerState::from_snapshot(bytes, now_ms).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use log_store::disk::RealDisk;
+
+    use super::*;
+    use crate::{
+        Node,
+        tests::{Clock, options_on, partition, sequenced},
+    };
+
+    /// A start takes the file if it is whole, and knows the producers either way: also by batches that came after it was saved.
+    #[tokio::test]
+    async fn a_start_goes_on_from_the_saved_producers() {
+        let dir = tempfile::tempdir().unwrap();
+        let start =
+            async || Node::start(options_on(Arc::new(RealDisk), dir.path(), &Clock::new())).await.unwrap();
+        let send = async |to: &Arc<Partition>, producer, sequence| {
+            to.append_committed(sequenced(producer, 0, sequence, &["value"])).await.unwrap().base_offset
+        };
+        let node = start().await;
+        let first = partition(&node, "orders").await;
+        for sequence in 0..20 {
+            send(&first, 1, sequence).await;
+        }
+        let (topic, saved) = (first.topic_id(), first.applied().0.unwrap().index);
+        node.shutdown().await;
+        drop((first, node));
+        let path = dir.path().join("orders-0").join(SAVED_PRODUCERS);
+        let whole = std::fs::read(&path).unwrap();
+        let mut damaged = whole.clone();
+        damaged[23] ^= 1;
+        for (bytes, taken) in
+            [(&whole[..], saved), (&whole, saved), (&damaged, 0), (&whole[..9], 0), (&[], 0)]
+        {
+            std::fs::write(&path, bytes).unwrap();
+            let node = start().await;
+            let again = node.partition(topic, 0).unwrap();
+            assert_eq!(lock(&again.marks).producers_saved, taken);
+            assert_eq!((send(&again, 1, 17).await, send(&again, 2, 0).await), (17, 20));
+            node.shutdown().await;
+        }
+    }
+}

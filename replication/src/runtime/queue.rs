@@ -1,0 +1,195 @@
+//! The channel with many senders and one receiver for openraft.
+//!
+//! A group has four. tokio's channel allocates 32 slots at a time and moves through all of them, which made 36 KB for a group that
+//! rests. This one has as many slots as messages have waited at once.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    mem,
+    sync::{Arc, Mutex},
+    task::{Poll, Waker},
+};
+
+use openraft::{
+    OptionalSend,
+    async_runtime::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError},
+};
+use tokio::{sync::Semaphore, task::coop::cooperative};
+
+use crate::lock;
+
+/// A receiver that waits keeps at most so many slots.
+const KEPT_SLOTS: usize = 16;
+
+/// See the module.
+pub(crate) struct LeanQueue;
+
+struct Shared<T> {
+    state: Mutex<State<T>>,
+    /// A permit for each message that still fits. Closed once the receiver is dropped.
+    room: Semaphore,
+}
+
+struct State<T> {
+    messages: VecDeque<T>,
+    senders: usize,
+    receiver: Option<Waker>,
+}
+
+/// Sends messages, and keeps the channel open.
+pub(crate) struct Sender<T>(Arc<Shared<T>>);
+/// Makes a sender as long as there is another one.
+pub(crate) struct WeakSender<T>(Arc<Shared<T>>);
+/// Takes the messages in their order.
+pub(crate) struct Receiver<T>(Arc<Shared<T>>);
+
+impl Mpsc for LeanQueue {
+    type Receiver<T: OptionalSend> = Receiver<T>;
+    type Sender<T: OptionalSend> = Sender<T>;
+    type WeakSender<T: OptionalSend> = WeakSender<T>;
+
+    fn channel<T: OptionalSend>(buffer: usize) -> (Sender<T>, Receiver<T>) {
+        let state = Mutex::new(State { messages: VecDeque::new(), senders: 1, receiver: None });
+        let shared = Arc::new(Shared { state, room: Semaphore::new(buffer) });
+        (Sender(Arc::clone(&shared)), Receiver(shared))
+    }
+}
+
+impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
+    async fn send(&self, message: T) -> Result<(), SendError<T>> {
+        let Ok(room) = self.0.room.acquire().await else { return Err(SendError(message)) };
+        room.forget();
+        let mut state = lock(&self.0.state);
+        if self.0.room.is_closed() {
+            return Err(SendError(message));
+        }
+        if state.messages.capacity() == 0 {
+            state.messages.reserve_exact(1);
+        }
+        state.messages.push_back(message);
+        let receiver = state.receiver.take();
+        drop(state);
+        receiver.into_iter().for_each(Waker::wake);
+        Ok(())
+    }
+
+    fn downgrade(&self) -> WeakSender<T> {
+        WeakSender(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Clone for Sender<T> {
+    fn clone(&self) -> Self {
+        lock(&self.0.state).senders += 1;
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Drop for Sender<T> {
+    fn drop(&mut self) {
+        let mut state = lock(&self.0.state);
+        state.senders -= 1;
+        let receiver = if state.senders == 0 { state.receiver.take() } else { None };
+        drop(state);
+        receiver.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<T: OptionalSend> MpscWeakSender<LeanQueue, T> for WeakSender<T> {
+    fn upgrade(&self) -> Option<Sender<T>> {
+        let mut state = lock(&self.0.state);
+        (state.senders > 0).then(|| {
+            state.senders += 1;
+            Sender(Arc::clone(&self.0))
+        })
+    }
+}
+
+impl<T> Clone for WeakSender<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Receiver<T> {
+    /// The next message. If there is none yet, it wakes `waker` when it comes.
+    fn next(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
+        let mut state = lock(&self.0.state);
+        if let Some(message) = state.messages.pop_front() {
+            drop(state);
+            self.0.room.add_permits(1);
+            return Ok(message);
+        }
+        if state.senders == 0 {
+            return Err(TryRecvError::Disconnected);
+        }
+        if let Some(waker) = waker {
+            state.receiver.get_or_insert_with(|| waker.clone()).clone_from(waker);
+            state.messages.shrink_to(KEPT_SLOTS);
+        }
+        Err(TryRecvError::Empty)
+    }
+}
+
+impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
+    fn recv(&mut self) -> impl Future<Output = Option<T>> + OptionalSend {
+        cooperative(poll_fn(|context| match self.next(Some(context.waker())) {
+            Err(TryRecvError::Empty) => Poll::Pending,
+            next => Poll::Ready(next.ok()),
+        }))
+    }
+
+    fn try_recv(&mut self) -> Result<T, TryRecvError> {
+        self.next(None)
+    }
+}
+
+impl<T> Drop for Receiver<T> {
+    fn drop(&mut self) {
+        self.0.room.close();
+        let mut state = lock(&self.0.state);
+        let left = (mem::take(&mut state.messages), state.receiver.take());
+        drop(state);
+        // not under the lock: a message that is dropped answers its caller
+        drop(left);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Appends count on this: a core that ends drops their tickets.
+    #[tokio::test]
+    async fn the_end_of_the_receiver_drops_messages_and_ends_waits() {
+        let (sender, receiver) = LeanQueue::channel(1);
+        let message = Arc::new(());
+        assert!(sender.send(Arc::clone(&message)).await.is_ok());
+        let mut second = Box::pin(sender.send(Arc::new(())));
+        assert!(second.as_mut().now_or_never().is_none(), "the channel is full");
+        drop(receiver);
+        assert_eq!(Arc::strong_count(&message), 1);
+        assert!(second.await.is_err());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn messages_of_several_threads_arrive_in_order() {
+        let (sender, mut receiver) = LeanQueue::channel(2);
+        for (from, sender) in vec![sender; 3].into_iter().enumerate() {
+            tokio::spawn(async move {
+                for number in 0..5000 {
+                    assert!(sender.send((from, number)).await.is_ok());
+                }
+            });
+        }
+        let mut next = [0; 3];
+        while let Some((from, number)) = receiver.recv().await {
+            assert_eq!(number, next[from]);
+            next[from] += 1;
+        }
+        assert_eq!(next, [5000; 3]);
+    }
+}
