@@ -428,7 +428,7 @@ async fn watch_replicas(node: Weak<Node>) {
             if is_compared {
                 let wanted = topic.wanted(partition.index());
                 let voters = node.tend_partition(&partition, wanted, expected.unwrap_or(u64::MAX));
-                settled.extend(voters.filter(|_| moves).map(|voters| (topic.id, partition.index(), voters)));
+                settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));
             }
             let expected = expected.unwrap_or(0);
             partition.forget_unsent(expected);
@@ -446,7 +446,7 @@ async fn watch_replicas(node: Weak<Node>) {
         }
         if !settled.is_empty() {
             let node = Arc::clone(&node);
-            tokio::spawn(async move { node.tell_settled(settled).await });
+            tokio::spawn(async move { node.tell_settled(settled, image.next_offset).await });
         }
     }
 }

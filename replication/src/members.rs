@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::future::join_all;
 use log_store::{EntryHead, ReplicaId};
 use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use uuid::Uuid;
@@ -133,6 +134,13 @@ pub struct QuorumReplica {
 
 /// A partition whose group is as the metadata wants it, with its voters.
 pub(crate) type Settled = (Uuid, i32, BTreeSet<u64>);
+
+/// Reports groups that are as an image wants them; `as_of` is that image's next offset. It stands in an entry of no topic, which
+/// earlier programs pass over.
+pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
+    settled.push((Uuid::nil(), -1, BTreeSet::from([as_of.unsigned_abs()])));
+    put_settled(&settled)
+}
 
 fn put_settled(settled: &[Settled]) -> Bytes {
     let mut out = BytesMut::new();
@@ -349,22 +357,39 @@ impl Node {
         image.brokers.values().find(has).map(|broker| broker.id)
     }
 
-    /// Has the leader of the metadata forget moves that are done.
-    pub(crate) async fn tell_settled(&self, settled: Vec<Settled>) {
+    /// Has the leader of the metadata forget moves that are done according to the image that ends at `as_of`.
+    pub(crate) async fn tell_settled(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
+        // a leader that was replaced unawares does not know its group's voters
+        let confirmed = settled.into_iter().map(async |(partition, voters): (Arc<Partition>, _)| {
+            partition.confirm_leadership().await.ok()?;
+            (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
+        });
+        let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
         let told = match self.leads_metadata() {
-            true => self.forget_moves(put_settled(&settled)).await,
-            false => self.insist(Question::Settled, put_settled(&settled), PATIENCE).await.map(drop),
+            true => self.forget_moves(settled).await,
+            false => self.insist(Question::Settled, settled, PATIENCE).await.map(drop),
         };
         if let Err(error) = told {
             tracing::debug!(%error, "moves that are done are told again");
         }
     }
 
-    /// Forgets moves that are done.
+    /// Forgets moves that are done. A report counts only if its topic has not changed since it was made: the group may have moved on
+    /// and be wanted back, and then its only voters would be removed. Leaders report again at their next look.
     pub(crate) async fn forget_moves(&self, settled: Bytes) -> Result<(), ReplicationError> {
-        let settled = get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
+        let mut settled =
+            get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
+        let seen = self.metadata();
+        let as_of = settled.iter().find(|(topic, ..)| topic.is_nil()).and_then(|(.., as_of)| as_of.first());
+        if as_of.is_some_and(|as_of| *as_of < seen.next_offset.unsigned_abs()) {
+            return Ok(());
+        }
         let turn = self.turn().await?;
         let image = self.metadata();
+        settled.retain(|(topic, ..)| {
+            let both = seen.topics_by_id.get(topic).zip(image.topics_by_id.get(topic));
+            both.is_some_and(|(seen, now)| Arc::ptr_eq(seen, now))
+        });
         let mut topics: BTreeMap<Uuid, Vec<&Settled>> = BTreeMap::new();
         settled.iter().for_each(|one| topics.entry(one.0).or_default().push(one));
         let records: Vec<_> =

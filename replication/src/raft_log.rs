@@ -14,7 +14,7 @@ use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc};
 
 use futures_util::stream::{self, Stream};
 use log_store::{
-    Entry, LogId, Vote,
+    Entry, LogId, LogStoreError, Vote,
     compaction::follow,
     log::{EntryHead, QueuedWrite},
     wal::WalRecord,
@@ -40,6 +40,8 @@ const REPLICATION_BYTES: u64 = 1 << 20;
 /// The same if the read does not continue the one before. A new leader finds the end of each follower's log by bisection, with
 /// entries that the follower most likely has.
 const PROBE_BYTES: u64 = 16 << 10;
+/// Entries with so many bytes behind them may have left the page cache.
+const OLD_BYTES: u64 = 8 << 20;
 /// Number of headers that one read for apply loads into memory.
 const APPLY_HEADS: u64 = 256;
 
@@ -126,6 +128,20 @@ impl RaftLog {
         start..end.min(behind).max(start)
     }
 
+    /// Reads entries for a follower. Old ones are read on another thread: while this one waits for the disk, the node answers no
+    /// client, and the other nodes may take it for gone.
+    async fn read(&self, range: std::ops::Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
+        let log = self.partition.log();
+        // only committed entries cannot be cut off meanwhile
+        let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
+        if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
+            let read = tokio::task::spawn_blocking(move || log.entries(range.start..end, max_bytes));
+            // the runtime is ending
+            return read.await.unwrap_or(Ok(Vec::new()));
+        }
+        log.entries(range, max_bytes)
+    }
+
     fn heads(&self, range: std::ops::Range<u64>) -> io::Result<Vec<RaftEntry>> {
         if range.is_empty() {
             return Ok(Vec::new());
@@ -178,12 +194,12 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         let max_bytes = if start == self.read_upto { REPLICATION_BYTES } else { PROBE_BYTES };
         let unsent = self.partition.take_unsent(range.clone(), max_bytes);
         let entries = match unsent.is_empty() {
-            true => log.entries(range, max_bytes),
+            true => self.read(range, max_bytes).await,
             false => Ok(unsent.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect()),
         };
         let entries = match entries {
             // the files were removed while they were read
-            Err(_) if is_purged() => return Ok(Vec::new()),
+            _ if is_purged() => return Ok(Vec::new()),
             entries => entries.map_err(|error| self.failed(error))?,
         };
         self.read_upto = start + entries.len() as u64;

@@ -698,8 +698,8 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 #[test]
 fn a_cluster_loses_nothing() {
     // the last ones found: a hand-over that nobody took up, producers forgotten after a power cut, replicas without a vote that stood for
-    // election, a follower that never heard what was committed
-    let found = [200_075, 200_279, 201_523, 208_297]
+    // election, a follower that never heard what was committed, a late report that ended another move
+    let found = [200_075, 200_279, 201_523, 208_297, 509_211]
         .into_iter()
         .filter(|_| std::env::var_os("ALLUVIUM_SEEDS").is_none());
     for seed in seeds(0..200).chain(found) {

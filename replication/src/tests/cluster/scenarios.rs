@@ -594,3 +594,24 @@ fn an_append_costs_one_request_for_each_follower() {
         cluster.end().await;
     });
 }
+
+/// A report that a group has certain voters comes so late that the group has left them, and is wanted back. It must not end that move:
+/// the replicas with the records would be removed.
+///
+/// Proves: fault R06, fault R09.
+#[test]
+fn a_late_report_ends_no_later_move() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        let (node, topic) = (cluster.controller().unwrap(), cluster.topics[0].id);
+        let before = node.metadata().next_offset;
+        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![2]) }]).await.remove(0).unwrap();
+        let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
+        node.forget_moves(crate::members::report(vec![(topic, 0, voters)], before)).await.unwrap();
+        assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);
+        pass(10_000).await;
+        assert_eq!(node.metadata().topics_by_id[&topic].partitions[0], [2]);
+        drop(node);
+        cluster.end().await;
+    });
+}
