@@ -253,14 +253,14 @@ fn nodes_of_two_versions_work_together() {
     cluster_run("nodes_of_two_versions_work_together", Disk::Real, Trouble::Upgrades);
 }
 
-/// A feature's level rises once all nodes know it. From then on a node of the last version is refused; until then it can come back.
+/// A feature's level rises once all nodes know it. From then on a node that does not is refused; until then it can come back.
 ///
 /// Proves: A18, V12.
 #[test]
 fn nodes_of_two_versions_until_a_level_is_raised() {
-    let Some(earlier) = earlier() else {
+    let Some(earlier) = std::env::var_os("ALLUVIUM_PROGRAM_BEFORE_LEVELS").map(PathBuf::from) else {
         println!(
-            "SKIPPED nodes_of_two_versions_until_a_level_is_raised: ALLUVIUM_EARLIER_PROGRAM names no program"
+            "SKIPPED nodes_of_two_versions_until_a_level_is_raised: ALLUVIUM_PROGRAM_BEFORE_LEVELS names no program"
         );
         return;
     };
