@@ -27,10 +27,11 @@ def fill_page_cache(dir):
     Returns the file in `dir` that fills it."""
     free = int(re.search(r"^MemFree: +(\d+)", open("/proc/meminfo").read(), re.M).group(1)) >> 10
     filled = f"{dir}/fill"
-    with open(filled, "wb") as file:
-        for _ in range(free):
-            file.write(bytes(1 << 20))
-        os.fsync(file)
+    # A hole takes page cache when it is read, and neither space nor time of the disk.
+    with open(filled, "w+b") as file, open(os.devnull, "wb") as nowhere:
+        file.truncate(free << 20)
+        for mib in range(free):
+            os.sendfile(nowhere.fileno(), file.fileno(), mib << 20, 1 << 20)
     return filled
 
 
