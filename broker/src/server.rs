@@ -116,13 +116,13 @@ pub fn run_until(
         .enable_all()
         .max_blocking_threads(16)
         .thread_name("blocking")
-        .on_thread_start(yield_to_commits)
+        .on_thread_start(|| yield_to_commits(READER_NICE))
         .build()
         .context("could not start the runtime")?;
-    let admin = SideThread::start("admin").context("could not start the admin thread")?;
+    let admin = SideThread::start("admin", READER_NICE).context("could not start the admin thread")?;
     let is_guarded = config.listeners.iter().any(|listener| !listener.security.is_open());
     let sign_in = is_guarded
-        .then(|| SideThread::start("sign-in"))
+        .then(|| SideThread::start("sign-in", PASSWORD_NICE))
         .transpose()
         .context("could not start the sign-in thread")?;
     let stopping = Arc::new(Stopping::default());
@@ -279,13 +279,15 @@ async fn serve(
     }
 }
 
-/// Niceness of the blocking threads, which read from the disk for consumers and check passwords.
+/// Niceness of the blocking threads, which read from the disk for consumers and followers.
 const READER_NICE: i32 = 10;
+/// Niceness of those that check passwords: anybody can keep them busy.
+const PASSWORD_NICE: i32 = 19;
 
 /// Lowers the priority of such a thread, so that commits get the processor first.
-fn yield_to_commits() {
+fn yield_to_commits(nice: i32) {
     // On Linux this sets the niceness of the calling thread alone. If it is refused, producers only see more latency.
-    _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), READER_NICE);
+    _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);
 }
 
 /// Deletes old segments and forgets idle producers, at intervals.
@@ -543,13 +545,13 @@ struct SideThread {
 }
 
 impl SideThread {
-    fn start(name: &str) -> std::io::Result<Self> {
+    fn start(name: &str, blocking_nice: i32) -> std::io::Result<Self> {
         let (told, handle) = mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             match runtime::Builder::new_current_thread()
                 .enable_all()
-                .on_thread_start(yield_to_commits)
+                .on_thread_start(move || yield_to_commits(blocking_nice))
                 .build()
             {
                 Ok(runtime) => {
