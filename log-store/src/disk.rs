@@ -529,17 +529,7 @@ impl DiskFile for RealFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        // Only the size: once somebody has asked for a file's times, Linux 6.13 and later journal new ones with the next write.
-        match rustix::fs::statx(
-            &self.file,
-            c"",
-            rustix::fs::AtFlags::EMPTY_PATH,
-            rustix::fs::StatxFlags::SIZE,
-        ) {
-            Ok(known) => Ok(known.stx_size),
-            // some sandboxes refuse this call
-            Err(_) => Ok(self.file.metadata()?.len()),
-        }
+        Ok(self.file.metadata()?.len())
     }
 
     fn map(&self, range: Range<u64>) -> io::Result<Option<Bytes>> {
