@@ -1,20 +1,26 @@
 //! SASL on the wire.
 
 use std::{
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use alluvium::api::APIS;
+use rustls::{
+    ServerConfig, ServerConnection, StreamOwned,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
 use serde_json::json;
 
 use crate::{
     Doors, PASSWORD, eventually, fails,
     requests::{handshake, metadata, say, sign_in},
     start,
-    support::{tokens::Issuer, wire::Wire},
+    support::{broker::Broker, tokens::Issuer, wire::Wire},
+    tls::certificates,
     well,
 };
 
@@ -36,6 +42,10 @@ pub(crate) fn check_order(doors: &Doors) {
         );
         assert!(is_served(&mut wire));
     }
+    let (mut wire, versions) = (open(), make!(api_versions::ApiVersionsRequest {}));
+    // Version 3 has to name the client's software.
+    assert_eq!([3, 3, 3, 2].map(|version| wire.call(&versions, version).error_code), [42, 42, 42, 0]);
+    assert!(wire.try_call(&versions, 2).is_none());
     let mut bare = open();
     assert_eq!(handshake(&mut bare, "PLAIN", 0), 0);
     bare.raw_frame(message.as_bytes());
@@ -129,10 +139,8 @@ fn tokens_are_checked() {
     );
     let keys = [first.keys(), second.keys()];
     let server = thread::spawn(move || {
-        for (keys, mut stream) in keys.iter().zip(server.incoming().flatten()) {
-            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len())
-                .expect("answering");
+        for (keys, stream) in keys.iter().zip(server.incoming().flatten()) {
+            send_keys(stream, keys).expect("answering");
         }
     });
     let (broker, doors) = start(&[
@@ -164,4 +172,50 @@ fn tokens_are_checked() {
     });
     server.join().expect("the issuer");
     assert!(!broker.log().contains("eyJ"), "a token is in the log");
+}
+
+fn send_keys(mut stream: impl Read + Write, keys: &str) -> std::io::Result<()> {
+    BufReader::new(&mut stream).lines().map_while(Result::ok).find(String::is_empty);
+    write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len())?;
+    stream.flush()
+}
+
+/// An issuer with an RSA key behind HTTPS, as most are. Its keys count only if the broker trusts its certificate.
+#[test]
+fn keys_come_by_https() {
+    let ((_own, certs), (_other, others)) = (certificates(), certificates());
+    let pem = format!("{certs}/broker.pem");
+    let chain = CertificateDer::pem_file_iter(&pem).expect("the file").flatten().collect();
+    let key = PrivateKeyDer::from_pem_file(&pem).expect("its key");
+    let tls = Arc::new(
+        ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .expect("a certificate"),
+    );
+    let issuer = Issuer::rsa("only");
+    let line = format!("topic list -X token={}", issuer.token(&json!({"sub": "ann", "exp": 1_u64 << 34})));
+    for trusted in [&certs, &others] {
+        let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!(
+            "--set=sasl.oauthbearer.jwks.endpoint.url=https://{}/keys",
+            server.local_addr().expect("its address")
+        );
+        let arguments =
+            ["--listen", "SASL_PLAINTEXT://127.0.0.1:0", "--set=sasl.enabled.mechanisms=OAUTHBEARER", &url];
+        let broker = Broker::ephemeral_behind(&format!("export SSL_CERT_FILE={trusted}/ca.pem"), &arguments);
+        let (stream, _) = server.accept().expect("the broker asks");
+        drop(server);
+        let connection = ServerConnection::new(Arc::clone(&tls)).expect("a connection");
+        let sent = send_keys(StreamOwned::new(connection, stream), &issuer.keys());
+        if *trusted == certs {
+            sent.expect("answering");
+            well(&broker.bootstrap, &line);
+        } else {
+            broker.wait_for_log("invalid peer certificate");
+            fails(&broker.bootstrap, &line, 5, "cannot sign in");
+        }
+    }
 }

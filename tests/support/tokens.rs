@@ -2,34 +2,58 @@
 
 use aws_lc_rs::{
     rand::SystemRandom,
-    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair},
+    rsa::{KeySize, PublicKeyComponents},
+    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RSA_PKCS1_SHA256, RsaKeyPair},
 };
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use serde_json::{Value, json};
 
 /// A new key with this id.
-pub(crate) struct Issuer(&'static str, EcdsaKeyPair);
+pub(crate) struct Issuer(&'static str, Key);
+
+enum Key {
+    Curve(EcdsaKeyPair),
+    Rsa(RsaKeyPair),
+}
 
 impl Issuer {
     pub(crate) fn new(id: &'static str) -> Self {
-        Self(id, EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"))
+        Self(id, Key::Curve(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key")))
+    }
+
+    pub(crate) fn rsa(id: &'static str) -> Self {
+        Self(id, Key::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).expect("a key")))
     }
 
     /// The JWKS.
     pub(crate) fn keys(&self) -> String {
-        let (x, y) = self.1.public_key().as_ref()[1..].split_at(32);
-        let key =
-            json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": BASE64.encode(x), "y": BASE64.encode(y)});
+        let key = match &self.1 {
+            Key::Curve(pair) => {
+                let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
+                json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": BASE64.encode(x), "y": BASE64.encode(y)})
+            }
+            Key::Rsa(pair) => {
+                let PublicKeyComponents::<Vec<u8>> { n, e } = pair.public_key().into();
+                json!({"kty": "RSA", "use": "sig", "kid": self.0, "n": BASE64.encode(n), "e": BASE64.encode(e)})
+            }
+        };
         json!({"keys": [{"kty": "unknown"}, key]}).to_string()
     }
 
     pub(crate) fn token(&self, claims: &Value) -> String {
-        let signed = [&json!({"alg": "ES256", "kid": self.0}), claims]
+        let algorithm = if matches!(self.1, Key::Rsa(_)) { "RS256" } else { "ES256" };
+        let signed = [&json!({"alg": algorithm, "kid": self.0}), claims]
             .map(|part| BASE64.encode(part.to_string()))
             .join(".");
-        format!(
-            "{signed}.{}",
-            BASE64.encode(self.1.sign(&SystemRandom::new(), signed.as_bytes()).expect("a signature"))
-        )
+        let (random, message) = (SystemRandom::new(), signed.as_bytes());
+        let signature = match &self.1 {
+            Key::Curve(pair) => pair.sign(&random, message).expect("a signature").as_ref().to_vec(),
+            Key::Rsa(pair) => {
+                let mut signature = vec![0; pair.public_modulus_len()];
+                pair.sign(&RSA_PKCS1_SHA256, &random, message, &mut signature).expect("a signature");
+                signature
+            }
+        };
+        format!("{signed}.{}", BASE64.encode(signature))
     }
 }

@@ -23,7 +23,7 @@ use crate::{
         ErrorCode, Piece, Request, RequestHeader, Str, decode_request, encode_response,
         header::key_and_version,
         messages::{
-            api_versions::ApiVersionsRequest,
+            api_versions::{self, ApiVersionsRequest},
             sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse},
             sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse},
         },
@@ -39,8 +39,6 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A client signs in again at most this often.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How often a client may ask for ApiVersions first: it repeats that if its version is refused.
-const VERSION_REQUESTS: usize = 3;
 
 /// A client that has signed in.
 #[derive(Debug)]
@@ -83,14 +81,15 @@ impl SignIn<'_> {
     pub(super) async fn first(mut self) -> Result<Session, Close> {
         in_time(async {
             let mut frame = self.frame().await?;
-            for _ in 0..VERSION_REQUESTS {
-                if !matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
-                    break;
-                }
+            // A client may ask for the versions until it has got them.
+            let mut has_versions = false;
+            while !has_versions && matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
                 if let Started::Task { future, .. } =
                     api::start(self.broker, self.context, frame, 0, &Arc::default())?
                 {
-                    self.send(future.await?.pieces).await?;
+                    let answer = api::joined(future.await?.pieces);
+                    has_versions = api_versions::is_granted(&answer);
+                    self.socket.send(&answer).await?;
                 }
                 frame = self.frame().await?;
             }

@@ -58,3 +58,8 @@ message! {
         min_version_level: i16 = ..;
     }
 }
+
+/// Whether the frame of a response has no error. In every version the code follows the length and the correlation id.
+pub fn is_granted(frame: &[u8]) -> bool {
+    frame.get(8..10) == Some(&[0, 0])
+}
