@@ -356,6 +356,26 @@ fn a_stop_finishes_what_it_has_taken() {
     assert!((0..10).any(|_| stopped_in_a_slow_sync()), "this machine is too slow to look in between");
 }
 
+/// While a sync takes seconds, a produce runs into its timeout. Metadata and fetches are answered before the sync ends.
+///
+/// Proves: R8.
+#[test]
+fn a_slow_disk_holds_up_only_writes() {
+    let answers_meanwhile = |_| {
+        let data = tempfile::tempdir().expect("a data directory");
+        let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
+        let (mut writer, mut reader) = (Wire::open(&broker.bootstrap), Wire::open(&broker.bootstrap));
+        let id = create(&mut writer, "slow", 1, &[]);
+        begin_slow_sync(&mut writer, "slow", id);
+        writer.send(&produce_to("slow", id, 0, batch(&["waits"])), 9);
+        let partition = crate::requests::describe(&mut reader, "slow").partitions.remove(0);
+        assert_eq!((partition.error_code, partition.leader_id), (0, partition.replica_nodes[0]));
+        assert_eq!(crate::requests::fetch_all(&mut reader, id, 0).error_code, 0);
+        !writer.has_something()
+    };
+    assert!((0..10).any(answers_meanwhile), "the sync always ended first");
+}
+
 fn stopped_in_a_slow_sync() -> bool {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);

@@ -19,6 +19,7 @@ use alluvium::protocol::{
         init_producer_id::InitProducerIdRequest,
         list_transactions::ListTransactionsRequest,
         offset_fetch::{OffsetFetchRequest, OffsetFetchRequestTopic},
+        produce::ProduceRequest,
         txn_offset_commit::{
             TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
         },
@@ -32,7 +33,7 @@ use uuid::Uuid;
 use crate::{
     batches::{now, values},
     cluster::eventually,
-    requests::{create, fetch_from, fresh, produce_to, shared},
+    requests::{begin_slow_sync, create, fetch_from, fresh, produce_to, shared},
     support::{broker::Broker, wire::Wire},
 };
 
@@ -377,6 +378,33 @@ fn leaders_ask_about_several_transactions() {
         let codes: Vec<_> = partitions.map(|it| it.partition_error_code).collect();
         assert_eq!(codes, [0, missing, 49, 49, 90, 90]);
     }
+}
+
+/// Three first batches of one transactional id wait for its coordinator together. That of an earlier epoch is fenced. A batch and its
+/// repetition are both answered, and stored once.
+///
+/// Proves: U13.
+#[test]
+fn batches_of_one_id_wait_for_its_coordinator_together() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let broker = Broker::on(
+        data.path(),
+        &["--simulate-power-cuts", "slow-sync=200", "--set=transaction.state.log.num.partitions=1"],
+    );
+    let mut wire = Wire::open(&broker.bootstrap);
+    let [id, slow] = ["orders", "slow"].map(|topic| create(&mut wire, topic, 1, &[]));
+    let [old, mut new] = ["writer"; 2].map(|id| Transactional::begin(&mut wire, id));
+    begin_slow_sync(&mut wire, "slow", slow);
+    let asked = [&new, &old, &new].map(|producer| {
+        let mut request = produce_to("orders", id, 0, producer.batch(producer.epoch, None, "once"));
+        request.transactional_id = Some("writer".into());
+        let mut wire = Wire::open(&broker.bootstrap);
+        (wire.send(&request, 12), wire)
+    });
+    let answers = asked.map(|(sent, mut wire)| wire.receive::<ProduceRequest>(12, sent));
+    assert_eq!(answers.map(|answer| answer.responses[0].partitions[0].error_code), [0, 47, 0]);
+    assert_eq!(new.end(&mut wire, 5, true), 0);
+    assert_eq!(settled(&mut wire, id), ["once"]);
 }
 
 /// An operator ends a transaction that its coordinator has forgotten; an older coordinator or producer ends none.

@@ -3,7 +3,7 @@
 use std::{io::Write, path::PathBuf, process::Command};
 
 use kafka_protocol::{
-    messages::{DeleteTopicsRequest, TopicName},
+    messages::{DeleteTopicsRequest, FindCoordinatorRequest, InitProducerIdRequest, TopicName},
     protocol::StrBytes,
 };
 
@@ -271,4 +271,42 @@ fn recovery_works_on_a_full_disk() {
     let broker = Broker::on(&data, &arguments);
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..20_000));
     assert_eq!(produce_until_refused(&mut connect(&broker), 20_000), (20_000, 56));
+}
+
+/// Coordinators whose partitions meet the end of the disk answer with the codes of coordinators, and serve again once there is room.
+///
+/// Proves: T20.
+#[test]
+fn coordinators_on_a_full_disk_answer_as_coordinators() {
+    let Some(disk) = SmallDisk::mount(160) else { return };
+    let arguments = [
+        "--set=wal.file.bytes=4194304",
+        "--set=offsets.topic.num.partitions=1",
+        "--set=transaction.state.log.num.partitions=1",
+    ];
+    let broker = Broker::on(&disk.path().join("data"), &arguments);
+    let mut connection = connect(&broker);
+    assert_eq!(peer::create_topic(&mut connection, TOPIC, 1).expect("an answer"), 0);
+    // A long name makes large records.
+    let name = StrBytes::from_string("n".repeat(30_000));
+    let init = InitProducerIdRequest::default()
+        .with_transactional_id(Some(name.clone().into()))
+        .with_transaction_timeout_ms(60_000);
+    let mut write = |key_type: i8| {
+        let find = FindCoordinatorRequest::default().with_key(name.clone()).with_key_type(key_type);
+        connection.call(&find, 2).expect("an answer");
+        let code = match key_type {
+            0 => peer::commit(&mut connection, &name, TOPIC, 1).expect("an answer"),
+            _ => connection.call(&init, 4).expect("an answer").error_code,
+        };
+        assert!([0, 14, 15, 16].contains(&code), "error {code} of coordinator {key_type}");
+        code == 0
+    };
+    eventually("both serve", || write(0) && write(1));
+    disk.fill("ballast");
+    for key_type in [0, 1] {
+        assert!((0..5000).any(|_| !write(key_type)), "the disk is never full");
+    }
+    std::fs::remove_file(disk.path().join("ballast")).expect("freeing");
+    eventually("both serve again", || write(0) && write(1));
 }
