@@ -113,6 +113,15 @@ pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Re
     }
 }
 
+/// Gives the free pages of the heap back to the system. By itself glibc returns only those at the heap's end.
+pub fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes a number alone, and any thread may make it at any time.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Installs a handler for SIGBUS, which the process gets when it touches a mapped byte that is no longer in its file,
 /// because another program cut the file or the disk cannot read it. The handler prints the file's name to standard error
 /// and ends the process. Without the handler the process ends silently.

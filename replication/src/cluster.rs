@@ -45,6 +45,10 @@ use crate::{
 
 /// How often the leader looks at which replicas are in sync.
 const SYNC_CHECK: Duration = Duration::from_millis(500);
+/// A follower rests when it had nothing to do for so long, or up to twice as long. In simulations that is to happen all the time.
+const REST_AFTER: Duration = Duration::from_millis(if cfg!(test) { 200 } else { 10_000 });
+/// When so many have gone to rest, their memory is given back to the system.
+const MANY_RESTED: usize = 100;
 /// How soon a replica is created again that could not be.
 const CREATED_AGAIN: Duration = Duration::from_secs(10);
 /// After so many of these looks it also compares groups without moves with the metadata.
@@ -447,6 +451,17 @@ async fn watch_replicas(node: Weak<Node>) {
         if !settled.is_empty() {
             let node = Arc::clone(&node);
             tokio::spawn(async move { node.tell_settled(settled, image.next_offset).await });
+        }
+    }
+}
+
+/// Lets idle followers rest, as long as the node exists.
+async fn rest_followers(node: Weak<Node>) {
+    loop {
+        tokio::time::sleep(REST_AFTER).await;
+        let Some(replicas) = node.upgrade().map(|node| Arc::clone(&node.replicas)) else { return };
+        if replicas.rest_idle().await >= MANY_RESTED {
+            tokio::task::spawn_blocking(log_store::sys::return_free_memory);
         }
     }
 }

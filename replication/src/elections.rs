@@ -56,8 +56,8 @@ const FAREWELL: Duration = Duration::from_millis(300);
 
 impl Partition {
     /// Stands for election.
-    async fn stand(&self) {
-        if let Some(core) = self.core() {
+    async fn stand(self: &Arc<Self>) {
+        if let Some(core) = self.awake().await {
             tracing::debug!(partition = ?self, replica = %self.replica(), "stands for election");
             // a core that ended has no vote
             let _ = core.trigger().elect(false).await;
@@ -65,7 +65,7 @@ impl Partition {
     }
 
     /// Gives up its lead and stands for election.
-    async fn lead_anew(&self) {
+    async fn lead_anew(self: &Arc<Self>) {
         let (Some(core), Some(vote)) = (self.core(), self.vote()) else { return };
         // openraft lets no leader stand: a vote for nobody in the next term ends its lead. Replicas vote only for those that have no
         // fewer entries, and an entry of that term comes after all of this log.

@@ -16,6 +16,7 @@ mod aborted;
 mod any_role;
 mod recover;
 mod replica;
+pub(crate) mod rest;
 mod saved_producers;
 pub(crate) mod unsent;
 
@@ -54,7 +55,7 @@ use crate::{
     invariants::Invariants,
     lane::Lane,
     lock,
-    partition::{aborted::ClosedSegments, unsent::Unsent},
+    partition::{aborted::ClosedSegments, rest::Rest, unsent::Unsent},
     producers::{Admission, Producers, Question},
     snapshot::{Members, SnapshotContents},
     space::Space,
@@ -243,6 +244,7 @@ pub struct Partition {
     submit: Mutex<Option<Core>>,
     /// The core, as long as it exists.
     core: Mutex<Option<Core>>,
+    rest: Rest,
     producers: Arc<Mutex<Producers>>,
     marks: Mutex<Marks>,
     waiters: Mutex<Vec<Weak<FetchWaiter>>>,
@@ -787,8 +789,11 @@ impl Partition {
     /// Removes the whole segments below the log start: takes a snapshot at their end, which makes openraft purge them, and
     /// a worker then unlinks them.
     pub(crate) async fn release(self: &Arc<Self>) {
-        let Some(core) = self.core() else { return };
+        if !self.is_online() {
+            return;
+        }
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
+        let Some(core) = self.awake().await else { return };
         if let Err(error) = self.keep_producers(boundary, None).await {
             // free space is worth more than to know producers again that were idle until a power cut
             tracing::debug!(%error, partition = ?self, "the producers' state at the log's start is not durable");
@@ -800,8 +805,12 @@ impl Partition {
             marks.held_up = if floor < marks.unneeded { marks.unneeded } else { 0 };
             marks.unneeded = boundary.log_id.index;
         }
-        // If the core stops meanwhile, the next run of retention finds the segments again. If it leads, has to wait for a follower, and
-        // loses its leadership, openraft frees them with the next ones.
+        // A leader that has to wait for a follower and loses its lead forgets to purge. It frees the segments with the next ones, or
+        // here, once it has rested and so has a new core.
+        if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
+            let _ = core.trigger().purge_log(boundary.log_id.index).await;
+        }
+        // If the core stops meanwhile, the next run of retention finds the segments again.
         let _ = core.trigger().snapshot().await;
     }
 

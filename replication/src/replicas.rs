@@ -35,11 +35,11 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 pub(crate) use self::{
-    core::end_cores,
+    core::{CoreSetup, end_cores},
     leaving::{End, Fate},
 };
 use self::{
-    core::{Timers, begin, of_metadata, open_core, settled, unwatched, watched},
+    core::{Timers, begin, of_metadata, settled, unwatched, watched},
     leaving::Leaving,
 };
 use crate::{
@@ -211,7 +211,7 @@ impl Replicas {
 
     /// The partition of a replica.
     pub(crate) fn by_replica(&self, replica: ReplicaId) -> Option<Arc<Partition>> {
-        read(&self.partitions).values().find(|partition| partition.replica() == replica).cloned()
+        self.flusher.partition(replica)
     }
 
     /// Counts the changes that other nodes have to hear of.
@@ -503,11 +503,26 @@ impl Replicas {
         &self,
         partition: Arc<Partition>,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + 'static {
+        let setup = self.core_setup(&partition);
+        async move { setup.open(&partition).await }
+    }
+
+    fn core_setup(&self, partition: &Arc<Partition>) -> CoreSetup {
         let (transport, topic) = (Arc::clone(&self.transport), partition.topic_id());
-        let (throttle, own) = (Arc::clone(&self.throttle), Arc::downgrade(&partition));
+        let (throttle, own) = (Arc::clone(&self.throttle), Arc::downgrade(partition));
         let peers = Peers { transport, throttle, own, topic, partition: partition.index() };
-        let timers = self.timers_of(&partition);
-        async move { open_core(&partition, timers, peers).await }
+        CoreSetup { timers: self.timers_of(partition), peers }
+    }
+
+    /// Lets the followers rest that had nothing to do since the last call. Returns how many.
+    pub(crate) async fn rest_idle(&self) -> usize {
+        let mut idle = self.partitions();
+        idle.retain(|partition| partition.was_idle());
+        // a few at a time, so that clients are served in between
+        for some in idle.chunks(32) {
+            join_all(some.iter().map(|partition| partition.rest(self.core_setup(partition)))).await;
+        }
+        idle.len()
     }
 
     /// Whether `elections` decides when this replica stands, and not openraft's timers.
@@ -531,10 +546,8 @@ impl Replicas {
         if !partition.revival_begins() {
             return Ok(());
         }
-        if let Some(core) = partition.detach() {
-            // the flusher drops what the core still queues
-            let _ = core.shutdown().await;
-        }
+        // the flusher drops what the core still queues
+        partition.end_core().await;
         let (sender, drained) = oneshot::channel();
         partition.lane().push(Work::barrier(sender));
         drained.await.map_err(|_| ReplicationError::Stopping)?;

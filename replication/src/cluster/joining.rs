@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::{
     Cluster, NO_REPLICA, PATIENCE, RETRY, follow,
     hearing::{PULSE, take_pulses},
-    unreachable, watch_replicas,
+    rest_followers, unreachable, watch_replicas,
 };
 use crate::{
     FetchWaiter, Node, ReplicationError,
@@ -179,6 +179,7 @@ impl Node {
         runtime.spawn(watch_replicas(Arc::downgrade(self)));
         runtime.spawn(watch_leaders(Arc::downgrade(self)));
         runtime.spawn(balance_leaders(Arc::downgrade(self)));
+        runtime.spawn(rest_followers(Arc::downgrade(self)));
         runtime.spawn(place(Arc::downgrade(self)));
         runtime.spawn(mend_replicas(Arc::downgrade(self)));
         Ok(())

@@ -171,7 +171,10 @@ impl Partition {
 
     /// The sets of replicas of which a leader needs a majority each: two while the voters change, else one.
     pub(crate) fn electorates(&self) -> Vec<BTreeSet<u64>> {
-        let Some(core) = self.core() else { return Vec::new() };
+        let Some(core) = self.core() else {
+            // a replica that rests has applied its whole log
+            return lock(&self.marks).membership.membership().get_joint_config().clone();
+        };
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()

@@ -63,6 +63,7 @@ impl Partition {
             revive,
             submit: Mutex::new(None),
             core: Mutex::new(None),
+            rest: Default::default(),
             producers: Arc::new(Mutex::new(producers)),
             marks: Mutex::new(marks),
             waiters: Mutex::default(),

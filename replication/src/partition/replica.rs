@@ -540,11 +540,6 @@ impl Partition {
         self.leave(Role::Stopping);
     }
 
-    /// Takes the core out of the partition, so that the caller can shut it down.
-    pub(crate) fn detach(&self) -> Option<Core> {
-        lock(&self.core).take()
-    }
-
     /// Takes a snapshot at the requested boundary; `None` if there is none. openraft asks once for each of several releases
     /// that run at the same time, and the first call uses the boundary. Another snapshot would end at a later entry, and
     /// openraft would purge everything up to there.

@@ -28,25 +28,31 @@ pub(super) struct Timers {
     run: bool,
 }
 
-/// Starts the core of a group. A voter without peers elects itself at once, because it need not wait for anybody.
-pub(super) async fn open_core(
-    partition: &Arc<Partition>,
-    Timers { config, run }: Timers,
-    peers: Peers,
-) -> Result<(), ReplicationError> {
-    let replica = partition.replica().0;
-    let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
-    let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
-    let core = Raft::new(replica, config, peers, log, machine)
-        .await
-        .map_err(|error| failed("opening the group", error.to_string()))?;
-    partition.attach(core.clone());
-    if partition.is_alone() {
-        core.trigger().elect(false).await.map_err(|error| failed("electing", error.to_string()))?;
-    } else if run {
-        core.runtime_config().tick(true);
+/// What a core is started with.
+#[derive(Clone, Debug)]
+pub(crate) struct CoreSetup {
+    pub(super) timers: Timers,
+    pub(super) peers: Peers,
+}
+
+impl CoreSetup {
+    /// Starts the core of a group. A voter without peers elects itself at once, because it need not wait for anybody.
+    pub(crate) async fn open(self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
+        let Self { timers: Timers { config, run }, peers } = self;
+        let replica = partition.replica().0;
+        let failed = |what: &str, error: String| ReplicationError::Storage(format!("{what}: {error}"));
+        let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
+        let core = Raft::new(replica, config, peers, log, machine)
+            .await
+            .map_err(|error| failed("opening the group", error.to_string()))?;
+        partition.attach(core.clone());
+        if partition.is_alone() {
+            core.trigger().elect(false).await.map_err(|error| failed("electing", error.to_string()))?;
+        } else if run {
+            core.runtime_config().tick(true);
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Begins a group with an empty log: writes the first entry, which names its `voters`. The entry is the same whichever of
@@ -109,9 +115,7 @@ pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationErro
 
 /// Ends the cores of partitions that no longer serve.
 pub(crate) async fn end_cores(partitions: &[Arc<Partition>]) {
-    let cores = partitions.iter().filter_map(|partition| partition.detach());
-    // a core that ended before needs no shutdown
-    join_all(cores.map(|core| async move { core.shutdown().await })).await;
+    join_all(partitions.iter().map(|partition| partition.end_core())).await;
 }
 
 /// Longer than any group exists. While such a lease runs, a leader takes writes without asking its peers first, however long it

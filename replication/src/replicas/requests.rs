@@ -1,6 +1,6 @@
 //! Answers the Raft requests of other nodes for the replicas on this node.
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use log_store::ReplicaId;
 use openraft::{
@@ -15,9 +15,10 @@ use openraft::{
 
 use super::Replicas;
 use crate::{
+    Partition,
     entry::{TypeConfig, to_raft, vote_to_raft},
     lock,
-    partition::Core,
+    partition::rest::Awake,
     snapshot::SnapshotContents,
 };
 
@@ -32,15 +33,12 @@ impl Replicas {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
         self.wait_for(replica).await;
-        let core = self.asked(replica, &request.vote)?;
-        if request.entries.iter().any(|entry| entry.payload.is_batch())
-            && let Some(partition) = self.flusher.partition(replica)
-            && !partition.is_internal()
-        {
+        let partition = self.asked(replica, &request.vote)?;
+        if request.entries.iter().any(|entry| entry.payload.is_batch()) && !partition.is_internal() {
             // the reserve is for what the node needs itself
             self.space.admit().map_err(ended)?;
         }
-        core.append_entries(request).await.map_err(ended)
+        core(&partition).await?.append_entries(request).await.map_err(ended)
     }
 
     /// Votes for a candidate. With `before`, only says whether it would.
@@ -51,10 +49,9 @@ impl Replicas {
         before: bool,
     ) -> Reply<VoteResponse<TypeConfig>> {
         self.wait_for(replica).await;
-        let core = self.asked(replica, &request.vote)?;
-        if self.is_watched(replica)
-            && let Some(partition) = self.flusher.partition(replica)
-        {
+        let partition = self.asked(replica, &request.vote)?;
+        let core = core(&partition).await?;
+        if self.is_watched(replica) {
             let last = partition.log().last_log_id().map(to_raft);
             let may_lead = request.last_log_id >= last;
             if before {
@@ -77,7 +74,7 @@ impl Replicas {
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> Reply<SnapshotResponse<TypeConfig>> {
-        self.asked(replica, &vote)?.install_full_snapshot(vote, snapshot).await.map_err(ended)
+        core(&self.asked(replica, &vote)?).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
     }
 
     /// Hands this replica the leadership, or notes that another one gets it.
@@ -86,8 +83,8 @@ impl Replicas {
         replica: ReplicaId,
         request: TransferLeaderRequest<TypeConfig>,
     ) -> Reply<()> {
-        let core = self.asked(replica, request.from_leader())?;
-        match core.handle_transfer_leader(request).await.map_err(ended)? {
+        let partition = self.asked(replica, request.from_leader())?;
+        match core(&partition).await?.handle_transfer_leader(request).await.map_err(ended)? {
             Ok(()) => Ok(()),
             Err(error) => Err(refused(error.to_string())),
         }
@@ -103,17 +100,23 @@ impl Replicas {
         }
     }
 
-    /// The core of the replica that a peer asks. A replica that is offline has none, and does not answer: it must neither
+    /// The replica that a peer asks. A replica that is offline does not answer: it must neither
     /// vote nor confirm entries. A term that is no leader epoch would end the core, so the request is refused before it.
-    fn asked(&self, replica: ReplicaId, vote: &VoteOf<TypeConfig>) -> Reply<Core> {
+    fn asked(&self, replica: ReplicaId, vote: &VoteOf<TypeConfig>) -> Reply<Arc<Partition>> {
         let term = vote.leader_id.term;
         if i32::try_from(term).is_err() {
             return Err(refused(format!("term {term} is no leader epoch")));
         }
-        let partition = self.flusher.partition(replica);
-        let core = partition.filter(|partition| partition.is_online()).and_then(|partition| partition.core());
-        core.ok_or_else(|| refused(format!("replica {replica} is not open here")))
+        self.by_replica(replica).filter(|partition| partition.is_online()).ok_or_else(|| not_open(replica))
     }
+}
+
+async fn core(partition: &Arc<Partition>) -> Reply<Awake<'_>> {
+    partition.awake().await.ok_or_else(|| not_open(partition.replica()))
+}
+
+fn not_open(replica: ReplicaId) -> Unreachable<TypeConfig> {
+    refused(format!("replica {replica} is not open here"))
 }
 
 fn refused(reason: String) -> Unreachable<TypeConfig> {

@@ -665,7 +665,8 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         tokio::time::sleep(Duration::from_secs(1)).await;
         send(&cluster.network, topic.id, 900, 70).await;
     }
-    // what a leader could not free before it lost its lead is freed when retention runs next
+    // what a leader could not free before it lost its lead is freed when it has rested and retention runs
+    tokio::time::sleep(Duration::from_secs(2)).await;
     for member in &cluster.members {
         member.node.as_ref().unwrap().retention(1_700_000_100_000, i64::MAX).await;
     }

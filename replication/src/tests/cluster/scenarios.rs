@@ -63,7 +63,7 @@ fn a_contested_election_ends_nobody() {
         for _ in 0..20 {
             let replicas = cluster.network.replicas(cluster.topics[0].id);
             for replica in &replicas[..2] {
-                replica.core().unwrap().trigger().elect(false).await.unwrap();
+                replica.awake().await.unwrap().trigger().elect(false).await.unwrap();
             }
             pass(1000).await;
             cluster.led(0).await.append_committed(batch(&["x"])).await.unwrap();
@@ -75,6 +75,26 @@ fn a_contested_election_ends_nobody() {
         cluster.heal().await;
         let leader = cluster.led(0).await;
         assert_eq!(contents(&leader).len(), 20);
+        cluster.end().await;
+    });
+}
+
+/// The followers of an idle group end their cores. They store the next record all the same, and elect a leader when theirs is gone.
+#[test]
+fn idle_followers_rest_until_they_are_needed() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::start(1, 3).await;
+        for sequence in 0..2 {
+            append(&cluster.led(0).await, 7, sequence..sequence + 1).await;
+            pass(3000).await;
+            let replicas = cluster.network.replicas(cluster.topics[0].id);
+            assert_eq!(replicas.iter().filter(|replica| replica.core().is_none()).count(), 2);
+        }
+        let at = cluster.node_of(&*cluster.led(0).await);
+        cluster.end_node(at, Fall::PowerCut).await;
+        let leader = cluster.led(0).await;
+        append(&leader, 7, 1..3).await;
+        assert_eq!(contents(&leader).len(), 3);
         cluster.end().await;
     });
 }
