@@ -27,7 +27,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, future::BoxFuture};
-use log_store::ReplicaId;
+use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -381,15 +381,16 @@ async fn follow(node: Weak<Node>) {
 impl Node {
     /// Tells the replicas of a group what is committed, if one of them may not have heard of it: the message with that comes only once,
     /// and a follower that missed it would keep the last records from its readers until there are more. `since` then it is committed.
-    async fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) {
+    /// Returns whether one was told.
+    async fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
-        if nodes.any(|node| self.is_alive(node))
-            && let Some(core) = partition.core()
-        {
+        let is_needed = nodes.any(|node| self.is_alive(node));
+        if is_needed && let Some(core) = partition.core() {
             // it fails if the core has ended, which is noticed elsewhere
             let _ = core.trigger().heartbeat().await;
         }
+        is_needed
     }
 }
 
@@ -398,21 +399,38 @@ impl Node {
 async fn watch_replicas(node: Weak<Node>) {
     // the last committed entry of each group, and when it was first seen
     let mut committed: HashMap<ReplicaId, (u64, Instant)> = HashMap::new();
+    // groups whose living replicas had everything at their last look, with their last entry then
+    let mut calm: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
+    let mut seen = None;
+    let mut led = Vec::new();
     for round in 0_u64.. {
         tokio::time::sleep(SYNC_CHECK).await;
         let Some(node) = node.upgrade() else { return };
         let image = node.metadata();
-        let before = std::mem::take(&mut committed);
+        let now = Some((image.next_offset, node.leaders_version(), node.life_signs()));
+        if seen != now || round.is_multiple_of(COMPARED_EVERY) {
+            seen = now;
+            calm.clear();
+            let all = node.replicas.partitions();
+            led = all.iter().filter(|partition| partition.offsets().is_ok()).map(Arc::downgrade).collect();
+            committed.retain(|replica, _| {
+                node.replicas.by_replica(*replica).is_some_and(|it| it.offsets().is_ok())
+            });
+        }
         if node.leads_metadata()
             && let Some((_, upto)) = node.metadata.progress()
         {
-            let expected = before.get(&node.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
+            let expected = committed.get(&node.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
             node.tend_metadata(&image, expected);
             node.metadata.forget_unsent(expected);
             committed.insert(node.metadata.replica(), (upto, Instant::now()));
         }
         let mut settled = Vec::new();
-        for partition in node.replicas.partitions() {
+        for partition in led.iter().filter_map(Weak::upgrade) {
+            let end = partition.log().last_log_id();
+            if calm.get(&partition.replica()) == Some(&end) {
+                continue;
+            }
             let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
             let moves = topic.is_moving(partition.index());
             let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
@@ -422,12 +440,20 @@ async fn watch_replicas(node: Weak<Node>) {
                 continue;
             }
             let Some((progress, upto)) = partition.progress() else { continue };
-            let last = before.get(&partition.replica()).copied();
+            let last = committed.get(&partition.replica()).copied();
             let expected = last.map(|(upto, _)| upto);
             let since = last.filter(|(before, _)| *before == upto).map(|(_, since)| since);
             committed.insert(partition.replica(), (upto, since.unwrap_or_else(Instant::now)));
-            if let Some(since) = since {
-                node.remind(&partition, topic, since).await;
+            let has_all = |(replica, index): &(ReplicaId, u64)| {
+                end.is_some_and(|end| end.index == upto && upto == *index)
+                    || topic.node_of(partition.index(), *replica).is_some_and(|it| !node.is_alive(it))
+            };
+            if let Some(since) = since
+                && !node.remind(&partition, topic, since).await
+                && !moves
+                && progress.iter().all(has_all)
+            {
+                calm.insert(partition.replica(), end);
             }
             if is_compared {
                 let wanted = topic.wanted(partition.index());

@@ -16,8 +16,8 @@
 //! would only use up the term in which another one can. That two replicas stand at the same time does no harm, because Raft's votes decide.
 
 use std::{
-    collections::{BTreeSet, HashMap},
-    sync::{Arc, Weak, atomic::Ordering},
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::{Arc, Mutex, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -25,12 +25,13 @@ use bytes::{BufMut, BytesMut};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use log_store::{LogId, ReplicaId, Vote};
 use openraft::raft::VoteRequest;
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     Node, Partition,
     cluster::NO_REPLICA,
     entry::{to_raft, vote_to_raft},
+    lock,
     metadata::{MetadataImage, TopicInfo},
     peers::Question,
     placement::NodeState,
@@ -43,6 +44,8 @@ const LOOK: Duration = Duration::from_millis(50);
 const NEXT_IN_LINE: Duration = Duration::from_millis(150);
 /// How long a group may have no leader although all its nodes are there: an election may be under way.
 const LEADERLESS: Duration = Duration::from_millis(600);
+/// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
+const ELECTIONS_AT_ONCE: usize = 256;
 /// How often leaders that are not the first of their placement are looked for.
 const BALANCE: Duration = Duration::from_secs(5);
 /// Most leaders that a node moves at once for balance.
@@ -286,13 +289,43 @@ impl Node {
     }
 }
 
+/// The replicas of a node that are to stand for election.
+struct Line {
+    waiting: Mutex<HashSet<ReplicaId>>,
+    turns: Semaphore,
+}
+
+impl Line {
+    /// Has a replica stand in its turn, unless it has voted since or its leader is back. Returns it if it stood.
+    async fn stand(
+        &self,
+        node: &Node,
+        partition: Arc<Partition>,
+        vote: Option<Vote>,
+        nodes: Vec<i32>,
+    ) -> Option<Arc<Partition>> {
+        let _turn = self.turns.acquire().await;
+        lock(&self.waiting).remove(&partition.replica());
+        let is_needed = || partition.vote() == vote && node.needs_election(&partition, &nodes).is_some();
+        if !(is_needed() && partition.could_win(&*node.cluster.as_ref()?.wire).await && is_needed()) {
+            return None;
+        }
+        partition.stand().await;
+        let _ = tokio::time::timeout(LEADERLESS, partition.serving()).await;
+        Some(partition)
+    }
+}
+
 /// Finds groups here that need a leader, and has their replicas stand for election, as long as the node exists.
 pub(crate) async fn watch_leaders(node: Weak<Node>) {
     // since when a group needs an election, and whom this replica had voted for then
     let mut needs: HashMap<ReplicaId, (Instant, Need, Option<Vote>)> = HashMap::new();
     let mut seen = None;
+    let line = Arc::new(Line { waiting: Mutex::default(), turns: Semaphore::new(ELECTIONS_AT_ONCE) });
     loop {
-        tokio::time::sleep(LOOK).await;
+        // a look at thousands of groups takes time from their elections
+        let ahead = lock(&line.waiting).len() / ELECTIONS_AT_ONCE;
+        tokio::time::sleep(LOOK * ahead.clamp(1, 10) as u32).await;
         let Some(node) = node.upgrade() else { return };
         let now = (node.leaders_version(), node.views());
         if needs.is_empty() && seen.as_ref() == Some(&now) {
@@ -322,8 +355,9 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             };
             let patience =
                 NEXT_IN_LINE * place + if need == Need::Gone { Duration::ZERO } else { LEADERLESS };
-            if since.elapsed() >= patience {
-                stand.push(Arc::clone(&partition));
+            let is_in_line = lock(&line.waiting).contains(&partition.replica());
+            if since.elapsed() >= patience || is_in_line {
+                stand.extend((!is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
                 // after an election without a winner the next one comes later
                 needs.insert(partition.replica(), (Instant::now() + LEADERLESS, need, vote));
             } else {
@@ -333,15 +367,11 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
         if stand.is_empty() {
             continue;
         }
+        lock(&line.waiting).extend(stand.iter().map(|(partition, ..)| partition.replica()));
+        let line = Arc::clone(&line);
         tokio::spawn(async move {
-            let Some(cluster) = &node.cluster else { return };
-            let standing = stand.into_iter().map(async |partition| {
-                let could_win = partition.could_win(&*cluster.wire).await;
-                if could_win {
-                    partition.stand().await;
-                }
-                could_win.then_some(partition)
-            });
+            let standing =
+                stand.into_iter().map(|(partition, vote, nodes)| line.stand(&node, partition, vote, nodes));
             let stood: Vec<_> = join_all(standing).await.into_iter().flatten().collect();
             if !stood.is_empty() {
                 node.note(

@@ -29,7 +29,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use log_store::ReplicaId;
 use openraft::{
     AnyError,
@@ -67,6 +67,8 @@ use crate::{
 
 /// How long a greeting may take.
 const GREETING: Duration = Duration::from_secs(2);
+/// How soon a replica is looked for again whose node is not known.
+const UNKNOWN: Duration = Duration::from_millis(200);
 /// How long a vote, a heartbeat or a question to another node may take.
 const SHORT: Duration = Duration::from_millis(1000);
 /// How long a node may take to write entries.
@@ -625,9 +627,11 @@ impl Transport for Wire {
         self.book.learn(image);
     }
 
-    fn is_there(&self, peer: Target) -> bool {
-        let address = self.book.address_of(peer);
-        address.and_then(|address| self.links(&address).ok()).is_some_and(|links| !links.hurried.is_down())
+    fn absence(&self, peer: Target) -> Option<BoxFuture<'static, ()>> {
+        match self.book.address_of(peer).and_then(|address| self.links(&address).ok()) {
+            Some(links) => links.hurried.is_down().then(|| links.hurried.reached().boxed()),
+            None => Some(tokio::time::sleep(UNKNOWN).boxed()),
+        }
     }
 
     fn append(

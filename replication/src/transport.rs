@@ -74,9 +74,9 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
         before: bool,
     ) -> Answer<'_, VoteResponse<TypeConfig>>;
 
-    /// Whether the peer's node may answer: the last try to reach it did not fail.
-    fn is_there(&self, _peer: Target) -> bool {
-        true
+    /// If the last try to reach the peer's node failed: a future that ends when it is worth another try.
+    fn absence(&self, _peer: Target) -> Option<BoxFuture<'static, ()>> {
+        None
     }
 
     /// Tells the peer that this leader hands over.
@@ -200,8 +200,8 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     }
 }
 
-/// How soon it is looked again whether an absent node is back.
-const ABSENT: Duration = Duration::from_millis(200);
+/// How long a group waits for an absent node before it tells openraft, which purges no entries that wait to be sent.
+const ABSENT: Duration = Duration::from_secs(5);
 
 /// How long a request that only says what is committed waits for one with entries, which says that too. Consumers that read from a
 /// follower get the last records before a pause so much later.
@@ -235,15 +235,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.transport.is_there(self.target) {
+        let Some(absence) = self.transport.absence(self.target) else {
             self.is_first = true;
             // all nodes answer from their replicas of the metadata, so these hear of each commit at once
             let is_metadata = self.target.topic == METADATA_TOPIC_ID;
             let input = if is_metadata { input.boxed() } else { without_needless_notices(input).boxed() };
             return stream_append_sequential(self, input, option);
-        }
+        };
         async {
-            tokio::time::sleep(ABSENT).await;
+            let _ = timeout(ABSENT, absence).await;
             let error =
                 AnyError::error(format!("the node of replica {} does not answer", self.target.replica));
             Err(RPCError::Unreachable(Unreachable::new(&error)))

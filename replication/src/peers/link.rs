@@ -9,7 +9,7 @@ use std::{
     io,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use log_store::ReplicaId;
 use tokio::{
     io::AsyncWriteExt,
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -49,7 +49,7 @@ pub(super) struct Link {
     queue: mpsc::UnboundedSender<Asked>,
     room: Arc<Semaphore>,
     /// The last try to reach the node failed.
-    down: Arc<AtomicBool>,
+    down: watch::Receiver<bool>,
 }
 
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl Link {
         runtime: &tokio::runtime::Handle,
     ) -> Self {
         let (queue, asked) = mpsc::unbounded_channel();
-        let down = Arc::new(AtomicBool::new(false));
+        let (is_down, down) = watch::channel(false);
         let connection = Connection {
             address,
             book,
@@ -93,14 +93,20 @@ impl Link {
             asked,
             next: AtomicU64::new(0),
             waiting: Mutex::default(),
-            down: Arc::clone(&down),
+            down: is_down,
         };
         runtime.spawn(connection.run());
         Self { queue, room: Arc::new(Semaphore::new(ROOM)), down }
     }
 
     pub(super) fn is_down(&self) -> bool {
-        self.down.load(Ordering::Relaxed)
+        *self.down.borrow()
+    }
+
+    /// Waits until the node was reached, or this one stops.
+    pub(super) fn reached(&self) -> impl Future<Output = ()> + use<> {
+        let mut down = self.down.clone();
+        async move { _ = down.wait_for(|is_down| !is_down).await }
     }
 
     /// Asks the node, and waits no longer than `patience`.
@@ -129,7 +135,7 @@ struct Connection {
     asked: mpsc::UnboundedReceiver<Asked>,
     next: AtomicU64,
     waiting: Mutex<HashMap<u64, Waiting>>,
-    down: Arc<AtomicBool>,
+    down: watch::Sender<bool>,
 }
 
 impl Connection {
@@ -138,7 +144,7 @@ impl Connection {
             let connected = timeout(CONNECT, self.connect()).await;
             let connected =
                 connected.unwrap_or_else(|_| Err(Failure::Unreachable("it does not answer".to_owned())));
-            self.down.store(connected.is_err(), Ordering::Relaxed);
+            self.down.send_if_modified(|is_down| std::mem::replace(is_down, connected.is_err()) != *is_down);
             let failure = match connected {
                 Ok(stream) => match self.carry(stream, first).await {
                     Ok(()) => return,

@@ -83,7 +83,7 @@ fn a_contested_election_ends_nobody() {
 #[test]
 fn idle_followers_rest_until_they_are_needed() {
     on_virtual_time(async {
-        let mut cluster = Cluster::start(1, 3).await;
+        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
         for sequence in 0..2 {
             append(&cluster.led(0).await, 7, sequence..sequence + 1).await;
             pass(3000).await;
