@@ -87,6 +87,7 @@ pub struct Addresses {
 /// # Errors
 /// It could not start.
 pub fn run(options: ServerOptions) -> anyhow::Result<()> {
+    log_store::sys::keep_free_memory();
     log_to_stderr(&options.config)?;
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncWriteExt, ReadBuf},
+    io::{AsyncRead, AsyncWriteExt, BufReader, ReadBuf},
     net::TcpStream,
 };
 use tokio_rustls::server::TlsStream;
@@ -16,8 +16,8 @@ use tokio_rustls::server::TlsStream;
 pub enum Socket {
     /// Bytes go as they are.
     Plain(TcpStream),
-    /// Bytes are sealed.
-    Tls(Box<TlsStream<TcpStream>>),
+    /// Bytes are sealed. Without the buffer, rustls would ask the system for 4 KiB at a time.
+    Tls(Box<TlsStream<BufReader<TcpStream>>>),
 }
 
 impl Socket {

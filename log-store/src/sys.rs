@@ -113,6 +113,16 @@ pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Re
     }
 }
 
+/// Has the heap keep some free memory. Else glibc returns the buffers of one request, and the next request faults them in again.
+pub fn keep_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the calls take numbers alone, and lock the heap.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
+    }
+}
+
 /// Gives the free pages of the heap back to the system. By itself glibc returns only those at the heap's end.
 pub fn return_free_memory() {
     #[cfg(target_env = "gnu")]

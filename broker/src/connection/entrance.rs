@@ -92,6 +92,7 @@ impl Entrance {
             audit::refused(broker, context, "SSL", &reason);
             Close::Handshake(reason)
         };
+        let stream = tokio::io::BufReader::with_capacity(32 << 10, stream);
         let stream = match timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             // Load balancers connect and leave, to see whether the port is open.

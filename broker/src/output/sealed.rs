@@ -10,7 +10,10 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use log_store::{LogSlice, disk::Advice, sys::copy_mapped};
-use tokio::{io::AsyncWrite, net::TcpStream};
+use tokio::{
+    io::{AsyncWrite, BufReader},
+    net::TcpStream,
+};
 use tokio_rustls::server::TlsStream;
 
 use super::{Ahead, Output, PIECE_BYTES, TURN_BYTES, prepare};
@@ -23,7 +26,7 @@ impl Output {
     /// As [`Output::poll_write`].
     pub(super) fn poll_seal(
         &mut self,
-        stream: &mut TlsStream<TcpStream>,
+        stream: &mut TlsStream<BufReader<TcpStream>>,
         context: &mut Context<'_>,
         rounds: u64,
         written: &mut u64,
