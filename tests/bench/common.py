@@ -1,5 +1,6 @@
 """What the benchmarks of one server share: the server itself, the load generator of tests/peers, the machine's memory."""
 import argparse, importlib.machinery, importlib.util, json, mmap, os, re, signal, socket, statistics, struct, subprocess, time, urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -138,3 +139,29 @@ class Server:
 
     def rss_mb(self):
         return measure.status([self.pid], "VmRSS")
+
+
+def three_nodes(stack: ExitStack, binary: str, folder: str, *args: str) -> list[Server]:
+    """A cluster that is killed when `stack` ends."""
+    peers = free_addresses(3)
+
+    def start(at: int) -> Server:
+        node = Server(binary, "--node-id", str(at + 1), "--peer-listen", peers[at], "--seeds", ",".join(peers), *args, data=f"{folder}/{at}")
+        stack.callback(node.end, signal.SIGKILL)
+        return node
+
+    with ThreadPoolExecutor(3) as pool:
+        nodes = list(pool.map(start, range(3)))
+    nodes[0].command("cluster", "health", "--wait")
+    return nodes
+
+
+def connect_when_ready(address: str) -> socket.socket:
+    """A connection to a server that is starting."""
+    host, port = address.split(":")
+    for _ in range(1200):
+        try:
+            return socket.create_connection((host, int(port)))
+        except ConnectionRefusedError:
+            time.sleep(0.1)
+    raise RuntimeError(f"nothing listens on {address}")
