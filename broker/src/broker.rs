@@ -17,6 +17,7 @@ use crate::{
     metrics::Metrics,
     partitions::Partitions,
     protocol::Str,
+    queues::Queues,
     security::{Principal, StoredUser, quotas::Quotas},
     stopping::Stopping,
     transactions::Transactions,
@@ -47,6 +48,8 @@ pub struct Broker {
     pub stopping: Arc<Stopping>,
     /// The consumer groups that this node coordinates.
     pub groups: Groups,
+    /// The queues of the partitions that this node leads.
+    pub(crate) queues: Queues,
     /// The transactions that this node coordinates.
     pub transactions: Transactions,
     /// The runtime of handlers and coordinators.
@@ -79,6 +82,7 @@ impl Broker {
             budget: Budget::new(config.queued_max_bytes),
             creations: tokio::sync::Mutex::default(),
             groups: Groups::new(&config, &clock, &node),
+            queues: Queues::default(),
             transactions: Transactions::new(&config),
             runtime: tokio::runtime::Handle::current(),
             fetch_sessions: Sessions::new(config.fetch_session_slots),

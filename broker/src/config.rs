@@ -748,8 +748,20 @@ fn check_rest(values: &Values) -> Vec<ConfigError> {
     if text("wal.file.bytes").parse::<usize>().is_ok_and(|bytes| bytes % DIRECT_ALIGNMENT != 0) {
         wrong.push(("wal.file.bytes", format!("it takes a multiple of {DIRECT_ALIGNMENT}")));
     }
-    if !text("admin.listen").is_empty() && !has_port(text("admin.listen")) {
-        wrong.push(("admin.listen", "it takes HOST:PORT, or nothing".to_owned()));
+    for name in ["admin.listen", "http.listen"] {
+        if !text(name).is_empty() && !has_port(text(name)) {
+            wrong.push((name, "it takes HOST:PORT, or nothing".to_owned()));
+        }
+    }
+    let like = text("http.listener.name");
+    let mut listeners = text("listeners").split(',').filter_map(|listener| listener.trim().split_once("://"));
+    if !like.is_empty() && !listeners.any(|(name, _)| name.eq_ignore_ascii_case(like)) {
+        wrong.push(("http.listener.name", "no listener has this name".to_owned()));
+    }
+    let (policy, policies) =
+        ("group.consumer.migration.policy", ["bidirectional", "upgrade", "downgrade", "disabled"]);
+    if !policies.iter().any(|known| known.eq_ignore_ascii_case(text(policy))) {
+        wrong.push((policy, format!("it takes one of {}", policies.join(", "))));
     }
     wrong.extend(log_filter(text("log.level")).err().map(|reason| ("log.level", reason)));
     wrong.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()

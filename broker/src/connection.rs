@@ -19,6 +19,7 @@
 
 mod close;
 mod entrance;
+pub(crate) mod place;
 mod sign_in;
 
 use std::{
@@ -132,6 +133,7 @@ async fn serve_requests(broker: &Arc<Broker>, admitted: Admitted, sasl: Option<&
         }
     };
     quotas::charge_time(broker, &mut connection.context);
+    broker.queues.disconnected(broker, &connection.context);
     drop(connection);
     _ = timeout(END, socket.end()).await;
     close

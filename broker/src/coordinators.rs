@@ -31,10 +31,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
 use consumer_groups::{Outcome, Record, Token, partition_for};
 use log_store::{
-    LogSlice, Marker, RecordBatch,
+    Marker, RecordBatch,
     batch::{BatchBuilder, TRANSACTIONAL_BIT},
     compression::Inflater,
     log::Waiting,
@@ -48,7 +47,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, clock::Clock, partitions::Lookup};
+use crate::{broker::Broker, clock::Clock, partitions::Lookup, records::joined};
 
 /// Most bytes of records in one batch; one record may be larger.
 const BATCH_BYTES: usize = 512 << 10;
@@ -307,8 +306,8 @@ struct Append<R> {
     token: u64,
     begun: Instant,
     answers: Vec<(oneshot::Sender<R>, R)>,
-    /// Who waits for the end of a transaction, if this is its marker.
-    ended: Option<oneshot::Sender<()>>,
+    /// Callers that have their result, and wait for its commit.
+    waiting: Vec<oneshot::Sender<()>>,
     /// Whether this is the first batch of a rewrite: once it is committed, the log is trimmed to it.
     begins_rewrite: bool,
 }
@@ -347,7 +346,7 @@ impl<M: StateMachine> Active<M> {
                 token,
                 begun: Instant::now(),
                 answers: Vec::new(),
-                ended: None,
+                waiting: Vec::new(),
                 begins_rewrite,
             });
             begins_rewrite = false;
@@ -374,7 +373,7 @@ impl<M: StateMachine> Active<M> {
         for append in &mut self.appends {
             match COMMIT_TIMEOUT.checked_sub(append.begun.elapsed()) {
                 Some(left) => return Some(left),
-                None => append.answers.clear(),
+                None => (append.answers, append.waiting) = Default::default(),
             }
         }
         None
@@ -438,12 +437,7 @@ impl<M: StateMachine> Host<M> {
         asked: Option<Question>,
     ) -> Result<oneshot::Receiver<M::Response>, Refusal> {
         let mut state = self.current_state();
-        let active = match &mut *state {
-            State::Serving(active) => active,
-            State::Loading { .. } if self.partition.is_led_elsewhere() => return Err(Refusal::Elsewhere),
-            State::Loading { .. } => return Err(Refusal::Loading),
-            State::Unreadable => return Err(Refusal::Unavailable),
-        };
+        let active = self.serving(&mut state)?;
         let token = Token(active.next_token);
         active.next_token += 1;
         let (asker, answer) = oneshot::channel();
@@ -454,6 +448,40 @@ impl<M: StateMachine> Host<M> {
         drop(state);
         self.changed.notify_one();
         Ok(answer)
+    }
+
+    /// Calls `act` with the state and the time. Returns its result once all records up to its own are committed.
+    ///
+    /// # Errors
+    /// As [`Host::ask`]; [`Refusal::Elsewhere`] if the records may be lost.
+    pub async fn act<T>(
+        &self,
+        act: impl FnOnce(&mut M, i64, &mut Outcome<M::Response>) -> T,
+    ) -> Result<T, Refusal> {
+        let (sender, committed) = oneshot::channel();
+        let result = {
+            let mut state = self.current_state();
+            let active = self.serving(&mut state)?;
+            let (now_ms, mut outcome) = (active.now_ms(&self.clock), Outcome::default());
+            let result = act(&mut active.machine, now_ms, &mut outcome);
+            active.take(self, outcome, None);
+            match active.appends.back_mut() {
+                Some(append) => append.waiting.push(sender),
+                None => _ = sender.send(()),
+            }
+            result
+        };
+        self.changed.notify_one();
+        committed.await.map(|()| result).map_err(|_| Refusal::Elsewhere)
+    }
+
+    fn serving<'a>(&self, state: &'a mut State<M>) -> Result<&'a mut Active<M>, Refusal> {
+        match state {
+            State::Serving(active) => Ok(active),
+            State::Loading { .. } if self.partition.is_led_elsewhere() => Err(Refusal::Elsewhere),
+            State::Loading { .. } => Err(Refusal::Loading),
+            State::Unreadable => Err(Refusal::Unavailable),
+        }
     }
 
     /// Which partition of the topic it coordinates.
@@ -493,7 +521,7 @@ impl<M: StateMachine> Host<M> {
             token,
             begun: Instant::now(),
             answers,
-            ended: Some(sender),
+            waiting: vec![sender],
             begins_rewrite: false,
         });
         let now_ms = active.now_ms(&self.clock);
@@ -721,9 +749,9 @@ impl<M: StateMachine> Host<M> {
         let failed = match result {
             Ok(appended) if place == 0 => {
                 let Some(append) = active.appends.pop_front() else { return };
-                if let Some(ended) = append.ended {
+                for waiting in append.waiting {
                     // nobody may wait for it any more
-                    let _ = ended.send(());
+                    let _ = waiting.send(());
                 }
                 for (asker, response) in append.answers {
                     drop(asker.send(response));
@@ -757,22 +785,6 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Copies the bytes of all slices into one buffer.
-fn joined(slices: &[LogSlice]) -> std::io::Result<Bytes> {
-    let mut all = BytesMut::new();
-    for slice in slices {
-        match slice {
-            LogSlice::Bytes(bytes) => all.extend_from_slice(bytes),
-            LogSlice::File { file, position, len } => {
-                let begin = all.len();
-                all.resize(begin + len, 0);
-                file.read_exact_at(&mut all[begin..], *position)?;
-            }
-        }
-    }
-    Ok(all.freeze())
-}
-
 /// Records as batches of no more than [`BATCH_BYTES`], those of a transaction in batches of their own.
 fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
     let mut batches = Vec::new();
@@ -800,6 +812,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     /// A state machine whose one deadline is the time of its last tick.

@@ -33,12 +33,20 @@ pub(crate) async fn pass_on<R: Request>(
     request: &R,
     patience: Duration,
 ) -> Result<R::Response, ReplicationError> {
+    let frame = encode_request(request, context.version, 0, &client_id_for(context)?).slice(4..);
+    decode::<R>(broker.node.pass_on(frame, patience).await?, context.version)
+}
+
+/// The client id from which [`context_of`] learns who asks.
+pub(crate) fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
+    if context.is_of_a_broker {
+        return Ok(Str::from_static(BROKER));
+    }
     let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
     let client_id = Str::from(format!("{FOR}{} {id} {}", context.peer, context.principal.name()));
     // No header has room for a longer one.
     i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
-    let frame = encode_request(request, context.version, 0, &client_id).slice(4..);
-    decode::<R>(broker.node.pass_on(frame, patience).await?, context.version)
+    Ok(client_id)
 }
 
 /// Asks the broker that decides about the cluster's metadata, and waits until this one knows of the change.
@@ -70,7 +78,10 @@ pub(crate) async fn ask_node<R: Request>(
     decode::<R>(broker.node.ask_node(node, frame, patience).await?, version)
 }
 
-fn decode<R: Request>(answer: bytes::Bytes, version: i16) -> Result<R::Response, ReplicationError> {
+pub(crate) fn decode<R: Request>(
+    answer: bytes::Bytes,
+    version: i16,
+) -> Result<R::Response, ReplicationError> {
     let body = answer.get(4..).map(|body| answer.slice_ref(body)).ok_or(ReplicationError::NotLeader)?;
     let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
     Ok(decoded.1)

@@ -4,6 +4,8 @@
 //! The state machine of `consumer-groups` knows neither the broker's topics nor its settings. This file adds what depends on
 //! them: it removes the offsets of deleted topics, and refuses a commit for a topic that was deleted in the meantime.
 
+pub(crate) mod settings;
+
 use std::{
     sync::{
         Arc, Weak,
@@ -59,10 +61,11 @@ impl Groups {
     pub fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
         let max_batch_bytes = config.wal_file_bytes.saturating_sub(AROUND_A_BATCH);
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
+        let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
         let config = group_config(config);
         let (of_each, clock, node) = (config.clone(), clock.clone(), Arc::downgrade(node));
         let empty = move || PartitionGroups {
-            coordinator: Coordinator::new(of_each.clone()),
+            coordinator: Coordinator::with_catalog(of_each.clone(), catalog.clone()),
             clock: clock.clone(),
             node: Weak::clone(&node),
             node_id,
@@ -100,6 +103,18 @@ impl Groups {
         let answer = host.ask(request)?;
         // The sender is dropped when the state is thrown away.
         answer.await.map_err(|_| GroupError::NotCoordinator)
+    }
+
+    /// Calls `act` with the coordinator of a group and the time. Returns its result once that is committed.
+    pub(crate) async fn act<T>(
+        &self,
+        broker: &Broker,
+        group_id: &str,
+        act: impl FnOnce(&mut Coordinator, i64, &mut Outcome) -> Result<T, GroupError>,
+    ) -> Result<T, GroupError> {
+        let host = self.coordinators.of(broker, group_id)?;
+        host.wait_until_loaded(self.patience).await;
+        host.act(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
     }
 
     /// Has a group store offsets with the transaction of a producer. `join` asks the transaction's coordinator about the partition of

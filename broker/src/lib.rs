@@ -20,6 +20,7 @@
 //! ```
 //! A request of a group goes `api/join_group.rs` (and its like) --> `groups.rs` --> `coordinators.rs`, the host of a state
 //! machine of `consumer-groups`, whose records are appended to `__consumer_offsets` like any produce. Transactions: `transactions.rs`.
+//! Share groups: `queues.rs`. HTTP for programs and the console: `gateway.rs`.
 //!
 //! Invariants: answers leave a connection in the order of its requests; no allocation is sized by a number that a client
 //! sent; a client's mistake ends at most its own connection.
@@ -30,12 +31,15 @@
 pub mod api;
 pub mod broker;
 pub mod budget;
+mod caller;
 pub mod clock;
 pub mod config;
 pub mod connection;
 pub mod coordinators;
 mod elsewhere;
 pub mod ephemeral;
+mod features;
+mod gateway;
 pub mod groups;
 pub mod http;
 mod lag;
@@ -44,6 +48,8 @@ pub mod metrics;
 pub mod output;
 pub mod partitions;
 pub mod protocol;
+mod queues;
+mod records;
 pub mod security;
 pub mod server;
 pub mod socket;

@@ -47,6 +47,12 @@ pub struct Metrics {
     pub connections: IntGauge,
     /// Connections accepted.
     pub connections_accepted: IntCounter,
+    /// Records given to members of share groups.
+    pub queue_deliveries: IntCounter,
+    /// Dead letters written.
+    pub dead_letters: IntCounter,
+    /// Requests by HTTP, by the status of their answers.
+    pub http_requests: IntCounterVec,
     /// Connections closed by us, by reason.
     pub connections_closed: IntCounterVec,
     /// Sign-ins, by mechanism and result.
@@ -151,6 +157,15 @@ impl Metrics {
                 "alluvium_connections_accepted_total",
                 "Connections accepted from clients",
             )?,
+            queue_deliveries: counter(
+                "alluvium_queue_deliveries_total",
+                "Records given to members of share groups",
+            )?,
+            dead_letters: counter(
+                "alluvium_dead_letters_total",
+                "Records that share groups wrote to their dead letters",
+            )?,
+            http_requests: counters("alluvium_http_requests_total", "Requests at http.listen", &["status"])?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
                 "Connections closed by the broker",

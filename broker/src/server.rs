@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! thread "main"    one runtime: sockets of clients, Raft cores, request handlers
-//! thread "admin"   one runtime: HTTP, signals, the clock's correction, housekeeping
+//! thread "admin"   one runtime: metrics, signals, the clock's correction, housekeeping
+//! thread "http"    one runtime: `gateway`, if it is served
 //! thread "sign-in" one runtime: handshakes of TLS and SASL, if a listener has them
 //! threads of `replication`: the flusher's        threads of tokio: reads that wait for the disk
 //! ```
@@ -13,11 +14,10 @@
 mod guards;
 
 use std::{
-    collections::HashMap,
     io::Write as _,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, mpsc},
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
@@ -38,8 +38,10 @@ use crate::{
     broker::{Broker, Endpoint},
     clock::{CORRECTION_INTERVAL, Clock, entropy},
     config::{Config, Origin, Peers, log_filter},
+    connection::place::{ByAddress, Place},
     connection::{self, Entrance},
     ephemeral::Ephemeral,
+    gateway::Port,
     groups,
     http::{self, Admin},
     limits::{Limits, Seldom},
@@ -78,6 +80,8 @@ pub struct Addresses {
     pub bootstrap: String,
     /// The admin port, if there is one.
     pub admin: Option<String>,
+    /// The URL of HTTP and the console, if they are served.
+    pub http: Option<String>,
     /// Node id.
     pub node_id: i32,
 }
@@ -146,6 +150,7 @@ pub fn run_until(
             let line = json!({
                 "bootstrap": addresses.bootstrap,
                 "admin": addresses.admin,
+                "http": addresses.http,
                 "pid": std::process::id(),
                 "node_id": addresses.node_id,
             });
@@ -203,6 +208,7 @@ async fn serve(
         Some(address) => Some(admin_thread.serve(address, admin.clone(), admin_tls).await?),
         None => None,
     };
+    let http = Port::bind(&config, &entrances)?;
     let options = node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let node = Node::start(options)
@@ -211,6 +217,7 @@ async fn serve(
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
         admin: admin_address.map(|address| address.to_string()),
+        http: http.as_ref().map(Port::url),
         node_id: config.node_id,
     };
     let broker =
@@ -225,6 +232,12 @@ async fn serve(
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
+    let mut http_thread = None;
+    if let Some(port) = http {
+        let thread = http_thread
+            .insert(SideThread::start("http", READER_NICE).context("could not start the HTTP thread")?);
+        accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
+    }
     let open_to = say_who_gets_in(&broker.config, &sockets);
     for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
@@ -245,6 +258,7 @@ async fn serve(
         node_id = addresses.node_id,
         bootstrap = %addresses.bootstrap,
         admin = addresses.admin.as_deref().unwrap_or("none"),
+        http = addresses.http.as_deref().unwrap_or("none"),
         data_dir = %broker.config.data_dir.display(),
         descriptors = limits.descriptors,
         open_to,
@@ -272,6 +286,7 @@ async fn serve(
         task.abort();
     }
     drain(&broker).await;
+    http_thread.into_iter().for_each(SideThread::stop);
     node.shutdown().await;
     tracing::info!("stopped");
     match disowned {
@@ -393,9 +408,6 @@ fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Re
         .collect())
 }
 
-/// Connections of each client address, over all listeners.
-type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
-
 /// Accepts the clients of one listener, within the limits that [`Place::take`] checks.
 async fn accept(
     broker: Arc<Broker>,
@@ -437,58 +449,6 @@ async fn accept(
             let _place = place;
             connection::serve(broker, stream, peer, index, entrance).await;
         });
-    }
-}
-
-/// Counts one open connection, for its client's address and for the whole server, until it is dropped.
-struct Place {
-    broker: Arc<Broker>,
-    by_address: ByAddress,
-    address: IpAddr,
-}
-
-impl Place {
-    /// Counts a connection in. The error names the limit that is reached, and the setting to change.
-    fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
-        let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
-        let most = broker.config.max_connections;
-        if open >= most {
-            return Err(format!("max.connections={most} are open"));
-        }
-        let by_descriptors = broker.limits.connections();
-        if open as u64 >= by_descriptors {
-            return Err(format!(
-                "{by_descriptors} are open, which is the part of clients of this process's {} descriptors; raise `ulimit -n` \
-                 (LimitNOFILE of a systemd unit)",
-                broker.limits.descriptors
-            ));
-        }
-        let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = counts.entry(address).or_default();
-        let most = broker.config.max_connections_per_ip;
-        if *count >= most {
-            return Err(format!("max.connections.per.ip={most} of this address are open"));
-        }
-        *count += 1;
-        broker.metrics.connections.inc();
-        Ok(Self { broker: Arc::clone(broker), by_address: Arc::clone(by_address), address })
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        // This also runs after a panic of the connection's task, so that its place is free again.
-        if std::thread::panicking() {
-            self.broker.metrics.connections_closed.with_label_values(&["panic"]).inc();
-        }
-        self.broker.metrics.connections.dec();
-        let mut counts = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = counts.get_mut(&self.address) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.address);
-            }
-        }
     }
 }
 

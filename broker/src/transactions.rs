@@ -24,7 +24,6 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
-use replication::features::FeatureChange;
 
 pub(crate) use joining::{Joins, add, join, join_here};
 
@@ -32,11 +31,8 @@ use crate::{
     broker::Broker,
     config::Config,
     coordinators::{Coordinators, Host, Refusal, StateMachine},
-    elsewhere::ask_decider,
-    protocol::{
-        ErrorCode, Str,
-        messages::update_features::{FeatureUpdate, UpdateFeaturesRequest},
-    },
+    features,
+    protocol::ErrorCode,
     topics::{self, TRANSACTION_STATE},
 };
 
@@ -48,8 +44,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(500);
 /// Kafka's feature, and the level that programs of Kafka 4 use.
 const FEATURE: (&str, i16) = ("transaction.version", 2);
-/// How long the raising of the feature's level may take.
-const RAISE: Duration = Duration::from_secs(10);
 
 /// The coordinators of transactions.
 #[derive(Debug)]
@@ -184,7 +178,7 @@ impl Transactions {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
         }
-        let begun = match raise_level(broker).await {
+        let begun = match features::raise(broker, FEATURE).await.map_err(|refused| refused.reason) {
             Ok(()) => {
                 topics::create_with_defaults(broker, TRANSACTION_STATE).await.map_err(|it| it.to_string())
             }
@@ -204,28 +198,6 @@ impl Transactions {
                 Err((ErrorCode::CoordinatorNotAvailable, reason))
             }
         }
-    }
-}
-
-async fn raise_level(broker: &Broker) -> Result<(), String> {
-    let (name, level) = FEATURE;
-    if broker.node.metadata().features.levels.get(name).is_some_and(|known| *known >= level) {
-        return Ok(());
-    }
-    if broker.node.decides() {
-        let change = FeatureChange { name: name.to_owned(), level, lowers: false };
-        return broker.node.change_features(vec![change], false).await.map_err(|error| error.to_string());
-    }
-    let update = FeatureUpdate {
-        feature: Str::from_static(name),
-        max_version_level: level,
-        ..FeatureUpdate::default()
-    };
-    let request = UpdateFeaturesRequest { feature_updates: vec![update], ..UpdateFeaturesRequest::default() };
-    let answer = ask_decider(broker, &request, 2, RAISE).await.map_err(|error| error.to_string())?;
-    match answer.error_code {
-        0 => Ok(()),
-        _ => Err(answer.error_message.unwrap_or_default().to_string()),
     }
 }
 

@@ -26,7 +26,8 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    GroupConfig, GroupError, Outcome,
+    GroupConfig, GroupError, Outcome, State,
+    assigned::Catalog,
     deadlines::{Deadline, Deadlines},
     record::{GroupMetadata, Key, MemberMetadata, Record, subscribed_topics},
     request::{
@@ -35,52 +36,17 @@ use crate::{
     },
 };
 
-/// How many rebalances are remembered per group.
-const REBALANCES_KEPT: usize = 50;
 /// All protocols of a member are kept in memory, though only the chosen one is stored. Together they may be this many times as
 /// large as the largest record; nothing else limits them.
 const LARGE_PROTOCOLS: usize = 4;
 /// If nobody joined, the group waits at least this long before it looks again: clients may set a rebalance timeout of zero.
 const SHORTEST_WAIT_MS: i64 = 1_000;
 
-/// The state of a group; displayed as Kafka writes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// No members; perhaps offsets.
-    Empty,
-    /// Members are asked to join the next generation.
-    PreparingRebalance,
-    /// The generation is fixed; its leader works out the assignment.
-    CompletingRebalance,
-    /// Every member has, or can ask for, its assignment.
-    Stable,
-    /// The group does not exist.
-    Dead,
-}
-
-impl State {
-    /// The name in Kafka's protocol.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Empty => "Empty",
-            Self::PreparingRebalance => "PreparingRebalance",
-            Self::CompletingRebalance => "CompletingRebalance",
-            Self::Stable => "Stable",
-            Self::Dead => "Dead",
-        }
-    }
-}
-
-impl std::fmt::Display for State {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
 /// What a group may use and change of the coordinator while it handles something.
 pub(crate) struct Turn<'a> {
     pub(crate) now_ms: i64,
     pub(crate) config: &'a GroupConfig,
+    pub(crate) catalog: &'a dyn Catalog,
     pub(crate) deadlines: &'a mut Deadlines,
     pub(crate) outcome: &'a mut Outcome,
 }
@@ -229,6 +195,31 @@ impl ClassicGroup {
         }
     }
 
+    /// Starts a group that was a consumer group. Its members rebalance, so that one of them leads and watches the topics.
+    pub(crate) fn take_over(&mut self, turn: &mut Turn<'_>) {
+        self.loaded(turn);
+        self.rebalance_or_complete(RebalanceCause::ProtocolChanged, turn);
+    }
+
+    /// Empties a group that becomes a consumer group. Members that wait are told to join again.
+    pub(crate) fn end(&mut self, turn: &mut Turn<'_>) {
+        self.cancel_deadlines(turn.deadlines);
+        self.cancel_syncs(&GroupError::RebalanceInProgress, turn);
+        for token in self.members.values().filter_map(|member| member.awaiting_join) {
+            turn.joined(token, Err(GroupError::RebalanceInProgress));
+        }
+        if self.stored.is_some() {
+            turn.outcome
+                .records
+                .push(Record::new(Key::Group { group_id: self.group_id.clone() }.encode(), None));
+        }
+        *self = Self::new(self.group_id.clone(), turn.now_ms);
+    }
+
+    pub(crate) fn protocols_of(&self, member_id: &str) -> &[(Arc<str>, Bytes)] {
+        self.members.get(member_id).map_or(&[], |member| &member.protocols)
+    }
+
     pub(crate) fn state(&self) -> State {
         self.state
     }
@@ -341,7 +332,9 @@ impl ClassicGroup {
                 self.update(&member_id, request, token, turn);
                 self.rebalance_or_complete(cause, turn);
             }
-            State::Empty | State::Dead => turn.joined(token, Err(GroupError::UnknownMember)),
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => {
+                turn.joined(token, Err(GroupError::UnknownMember))
+            }
         }
     }
 
@@ -379,7 +372,9 @@ impl ClassicGroup {
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
             State::CompletingRebalance | State::Stable => Ok(()),
-            State::Empty | State::Dead => Err(GroupError::UnknownMember),
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => {
+                Err(GroupError::UnknownMember)
+            }
         }
     }
 
@@ -426,7 +421,9 @@ impl ClassicGroup {
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
             State::CompletingRebalance | State::Stable => Ok(()),
-            State::Empty | State::Dead => Err(GroupError::UnknownMember),
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => {
+                Err(GroupError::UnknownMember)
+            }
         }
     }
 
@@ -502,7 +499,7 @@ impl ClassicGroup {
                 self.restart_session(member_id, turn);
                 Ok(())
             }
-            State::Empty | State::Dead => Ok(()),
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => Ok(()),
         }
     }
 
@@ -642,7 +639,7 @@ impl ClassicGroup {
     /// Whether a member may join, as far as the group's size allows.
     fn accepts(&self, member_id: &Arc<str>, max_size: usize) -> bool {
         match self.state {
-            State::Empty | State::Dead => true,
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => true,
             // Members count in the order in which they joined, so that a group that is too large loses its slowest members.
             State::PreparingRebalance => {
                 self.awaiting_join < max_size
@@ -803,7 +800,7 @@ impl ClassicGroup {
             // The leader may already be working with the old id, so the new one would get no assignment.
             State::CompletingRebalance => self.prepare_rebalance(cause, turn),
             State::PreparingRebalance => self.complete_join_if_ready(turn),
-            State::Empty | State::Dead => {
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => {
                 unreachable!("group {} has a member and is {}", self.group_id, self.state)
             }
         }
@@ -844,7 +841,9 @@ impl ClassicGroup {
         match self.state {
             State::PreparingRebalance => self.complete_join_if_ready(turn),
             State::Empty | State::CompletingRebalance | State::Stable => self.prepare_rebalance(cause, turn),
-            State::Dead => unreachable!("a group in memory is never dead"),
+            State::Dead | State::Assigning | State::Reconciling => {
+                unreachable!("a group in memory is never dead")
+            }
         }
     }
 
@@ -854,10 +853,8 @@ impl ClassicGroup {
         }
         self.pending_sync.clear();
         turn.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
-        if self.rebalances.len() == REBALANCES_KEPT {
-            self.rebalances.pop_front();
-        }
-        self.rebalances.push_back(Rebalance { started_ms: turn.now_ms, generation: self.generation, cause });
+        Rebalance { started_ms: turn.now_ms, generation: self.generation, cause }
+            .keep_in(&mut self.rebalances);
 
         let first = self.state == State::Empty;
         self.transition(State::PreparingRebalance, turn);
@@ -1032,14 +1029,14 @@ impl ClassicGroup {
             State::Empty | State::CompletingRebalance => self.state == State::PreparingRebalance,
             State::PreparingRebalance => self.state != State::PreparingRebalance && self.state != State::Dead,
             State::Stable => self.state == State::CompletingRebalance,
-            State::Dead => false,
+            State::Dead | State::Assigning | State::Reconciling => false,
         };
         assert!(allowed, "group {} cannot go from {} to {to}", self.group_id, self.state);
         self.state = to;
         self.state_timestamp_ms = Some(turn.now_ms);
     }
 
-    fn metadata(&self) -> GroupMetadata {
+    pub(crate) fn metadata(&self) -> GroupMetadata {
         let protocol = self.protocol.clone().unwrap_or_default();
         GroupMetadata {
             protocol_type: self.protocol_type.clone().unwrap_or_default(),
@@ -1137,7 +1134,7 @@ impl ClassicGroup {
             State::PreparingRebalance => assert!(has(Deadline::Join { group_id: self.group_id.clone() })),
             State::CompletingRebalance => assert!(has(Deadline::Sync { group_id: self.group_id.clone() })),
             State::Stable => assert!(!self.members.is_empty()),
-            State::Dead => panic!("a dead group in memory"),
+            State::Dead | State::Assigning | State::Reconciling => panic!("a dead group in memory"),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The groups and offsets of one partition of `__consumer_offsets`.
 
+mod assigned;
+mod group;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
@@ -8,17 +11,22 @@ use std::{
 use bytes::Bytes;
 use uuid::Uuid;
 
+pub(crate) use self::group::Group;
 use crate::{
-    classic::{ClassicGroup, State, Turn},
+    State,
+    assigned::{Catalog, Kind, NoTopics},
+    classic::{ClassicGroup, Turn},
     deadlines::{Deadline, Deadlines},
     error::{GroupError, RecordError},
     offsets,
+    own_record::KEY_VERSION,
     pending::{Pending, Place},
     record::{GroupMetadata, Key, Record},
     request::{
         CommittedOffset, JoinGroup, ListGroups, ListedGroup, OffsetCommit, OffsetDelete, OffsetFetch,
-        OffsetsByTopic, Rebalance, Request, Response, Token,
+        OffsetsByTopic, Rebalance, RebalanceCause, Request, Response, Token,
     },
+    share::ledger::Ledger,
     transactions::Partitions,
 };
 
@@ -148,12 +156,6 @@ fn place(stored: StoredOffset<'_>) -> Place {
     (stored.group_id.clone(), stored.topic.clone(), stored.partition)
 }
 
-#[derive(Debug)]
-struct Group {
-    classic: ClassicGroup,
-    offsets: OffsetsByTopic,
-}
-
 /// The state machine of one partition of `__consumer_offsets`.
 ///
 /// Every change takes effect at once, in memory. The caller appends the records of each [`Outcome`] in order and sends the
@@ -162,7 +164,9 @@ struct Group {
 #[derive(Debug)]
 pub struct Coordinator {
     config: GroupConfig,
+    catalog: Arc<dyn Catalog>,
     groups: BTreeMap<Arc<str>, Group>,
+    ledger: Ledger,
     /// The groups with offsets of a topic, by topic.
     readers: HashMap<Arc<str>, BTreeSet<Arc<str>>>,
     deadlines: Deadlines,
@@ -180,7 +184,9 @@ impl Coordinator {
     pub fn new(config: GroupConfig) -> Self {
         Self {
             config,
+            catalog: Arc::new(NoTopics),
             groups: BTreeMap::new(),
+            ledger: Ledger::default(),
             readers: HashMap::new(),
             deadlines: Deadlines::default(),
             pending: Pending::default(),
@@ -189,6 +195,11 @@ impl Coordinator {
             #[cfg(test)]
             looked_at: Default::default(),
         }
+    }
+
+    /// The same, with the topics whose partitions it assigns.
+    pub fn with_catalog(config: GroupConfig, catalog: Arc<dyn Catalog>) -> Self {
+        Self { catalog, ..Self::new(config) }
     }
 
     /// The clock was set: moves all deadlines by `by_ms`, so that timeouts keep their length.
@@ -234,6 +245,7 @@ impl Coordinator {
                     self.forget_if_unused(&group_id);
                 }
             },
+            Key::Unknown { version: KEY_VERSION } => self.replay_own(key, value)?,
             Key::Unknown { .. } => {}
         }
         Ok(())
@@ -274,10 +286,16 @@ impl Coordinator {
     /// Starts the timeouts once the whole partition was replayed.
     pub fn loaded(&mut self, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
-        let turn =
-            &mut Turn { now_ms, config: &self.config, deadlines: &mut self.deadlines, outcome: &mut outcome };
+        let turn = &mut Turn {
+            now_ms,
+            config: &self.config,
+            catalog: &*self.catalog,
+            deadlines: &mut self.deadlines,
+            outcome: &mut outcome,
+        };
         for group in self.groups.values_mut() {
             group.classic.loaded(turn);
+            group.assigned.iter_mut().for_each(|group| group.loaded(turn));
         }
         self.schedule_expiry(now_ms);
         outcome
@@ -286,8 +304,9 @@ impl Coordinator {
     /// Handles a request. `entropy` makes the member id of a new member.
     pub fn handle(&mut self, request: Request, token: Token, entropy: u128, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
-        if let Some(refusal) = request.refusal(&self.config) {
-            outcome.replies.push((token, refusal));
+        let refusal = request.refusal(&self.config);
+        if let Some(answer) = refusal.or_else(|| self.answer_classic_member(&request, now_ms, &mut outcome)) {
+            outcome.replies.push((token, answer));
             return outcome;
         }
         let response = match request {
@@ -342,7 +361,10 @@ impl Coordinator {
                 Some(Response::OffsetFetch(self.fetch_offsets(&fetch), unstable))
             }
             Request::DescribeGroup(group_id) => Some(Response::DescribeGroup(
-                self.groups.get(&group_id).map(|group| group.classic.describe()),
+                self.groups
+                    .get(&group_id)
+                    .filter(|group| group.assigned.is_none())
+                    .map(|group| group.classic.describe()),
             )),
             Request::ListGroups(filter) => Some(Response::ListGroups(self.list(&filter))),
             Request::DeleteGroup(group_id) => {
@@ -367,7 +389,17 @@ impl Coordinator {
         let mut outcome = Outcome::default();
         while let Some(deadline) = self.deadlines.pop(now_ms) {
             match deadline {
+                Deadline::Revocation { group_id, member_id } => {
+                    let cause = RebalanceCause::RevocationExpired { member_id: member_id.clone() };
+                    self.assigned_turn(&group_id, now_ms, &mut outcome, |group, turn| {
+                        group.expel(&member_id, cause, turn)
+                    });
+                }
                 Deadline::Session { group_id, member_id } => {
+                    let cause = RebalanceCause::SessionExpired { member_id: member_id.clone() };
+                    self.assigned_turn(&group_id, now_ms, &mut outcome, |group, turn| {
+                        group.expel(&member_id, cause, turn)
+                    });
                     self.turn(&group_id, now_ms, &mut outcome, |group, turn| {
                         group.session_expired(&member_id, turn)
                     });
@@ -399,7 +431,7 @@ impl Coordinator {
             deleted.extend(stored.filter(|stored| stored.committed.topic_id == id).map(place));
         }
         deleted.extend(self.pending_of(|known| known == id));
-        self.remove_offsets(deleted)
+        self.remove_offsets(deleted, |known| known == id)
     }
 
     /// Removes the offsets of all topics that were deleted, which are recognised by the topic's id at the commit. Offsets whose
@@ -409,7 +441,7 @@ impl Coordinator {
         let mut deleted: Vec<Place> =
             known.filter(|stored| is_deleted(stored.committed.topic_id)).map(place).collect();
         deleted.extend(self.pending_of(|id| !id.is_nil() && is_deleted(id)));
-        self.remove_offsets(deleted)
+        self.remove_offsets(deleted, is_deleted)
     }
 
     /// The places of offsets of open transactions, by the ids of their topics.
@@ -442,19 +474,19 @@ impl Coordinator {
 
     /// Each group's number of members.
     pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, usize)> {
-        self.groups.iter().map(|(group_id, group)| (group_id, group.classic.members()))
+        self.groups.iter().map(|(group_id, group)| (group_id, group.members()))
     }
 
     /// The last rebalances of each group, oldest first.
     pub fn rebalances(&self) -> impl Iterator<Item = (&Arc<str>, &Rebalance)> {
         let groups = self.groups.iter();
-        groups.flat_map(|(group_id, group)| group.classic.rebalances().map(move |it| (group_id, it)))
+        groups.flat_map(|(group_id, group)| group.rebalances().map(move |it| (group_id, it)))
     }
 
     /// Bytes of keys and values that [`Coordinator::snapshot_records`] would give: what a partition without any
     /// superseded record would hold.
     pub fn live_bytes(&self) -> usize {
-        self.live_bytes
+        self.live_bytes + self.ledger.bytes()
     }
 
     /// The whole state as records: replayed into an empty coordinator they give what a replay of the partition gives.
@@ -463,11 +495,14 @@ impl Coordinator {
             let value = group.classic.stored()?.clone();
             Some(Record::new(Key::Group { group_id: group_id.clone() }.encode(), Some(value)))
         });
-        let stored = groups.chain(self.offsets().map(|stored| {
-            let (group_id, topic) = (stored.group_id.clone(), stored.topic.clone());
-            let key = Key::Offset { group_id, topic, partition: stored.partition }.encode();
-            Record::new(key, Some(stored.committed.encode()))
-        }));
+        let assigned =
+            self.groups.values().flat_map(|group| &group.assigned).flat_map(|group| group.records());
+        let stored =
+            groups.chain(assigned).chain(self.ledger.records()).chain(self.offsets().map(|stored| {
+                let (group_id, topic) = (stored.group_id.clone(), stored.topic.clone());
+                let key = Key::Offset { group_id, topic, partition: stored.partition }.encode();
+                Record::new(key, Some(stored.committed.encode()))
+            }));
         stored.chain(self.pending.all().into_iter().map(|(producer, place, committed)| {
             let (group_id, topic, partition) = place.clone();
             let key = Key::Offset { group_id, topic, partition }.encode();
@@ -497,11 +532,20 @@ impl Coordinator {
             if !join.member_id.is_empty() {
                 return Err(GroupError::UnknownMember);
             }
-            let classic = ClassicGroup::new(join.group_id.clone(), now_ms);
-            self.groups.insert(join.group_id.clone(), Group { classic, offsets: OffsetsByTopic::new() });
+            self.groups.insert(join.group_id.clone(), Group::new(&join.group_id, now_ms));
         }
         let group_id = join.group_id.clone();
         let new_member_id = member_id(join.instance_id.as_ref().unwrap_or(&join.client_id), entropy);
+        if self.assigned(&group_id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
+            self.end_assigned(&group_id, outcome);
+        }
+        let joined = self.assigned_turn(&group_id, now_ms, outcome, |group, turn| {
+            group.classic_join(&join, new_member_id.clone(), turn)
+        });
+        if let Some(joined) = joined {
+            outcome.replies.push((token, Response::JoinGroup(joined)));
+            return Ok(());
+        }
         self.turn(&group_id, now_ms, outcome, |group, turn| group.join(join, token, new_member_id, turn));
         self.forget_if_unused(&group_id);
         Ok(())
@@ -513,7 +557,9 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        if self.groups.contains_key(&commit.group_id) {
+        if let Some(Group { assigned: Some(group), .. }) = self.groups.get(&commit.group_id) {
+            group.check_commit(commit, false)?;
+        } else if self.groups.contains_key(&commit.group_id) {
             let (member_id, instance_id) = (&commit.member_id, commit.instance_id.as_ref());
             let mut allowed = Ok(());
             self.turn(&commit.group_id, now_ms, outcome, |group, turn| {
@@ -537,6 +583,7 @@ impl Coordinator {
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         match self.groups.get(&commit.group_id) {
+            Some(Group { assigned: Some(group), .. }) => group.check_commit(commit, true)?,
             Some(group) => group.classic.check_transactional_commit(
                 &commit.member_id,
                 commit.instance_id.as_ref(),
@@ -633,22 +680,15 @@ impl Coordinator {
         let passes = |filter: &[Arc<str>], name: &str| {
             filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(name))
         };
-        if !passes(&filter.types, "classic") {
-            return Vec::new();
-        }
-        let passing =
-            self.groups.iter().filter(|(_, group)| passes(&filter.states, group.classic.state().name()));
-        let listed = passing.map(|(group_id, group)| ListedGroup {
-            group_id: group_id.clone(),
-            protocol_type: group.classic.protocol_type().cloned().unwrap_or_default(),
-            state: group.classic.state(),
-        });
-        listed.collect()
+        let listed = self.groups.iter().map(|(id, group)| group.listed(id));
+        listed
+            .filter(|it| passes(&filter.types, it.kind) && passes(&filter.states, it.state.name()))
+            .collect()
     }
 
     fn delete(&mut self, group_id: &Arc<str>, outcome: &mut Outcome) -> Result<(), GroupError> {
         let group = self.groups.get(group_id).ok_or(GroupError::GroupNotFound)?;
-        if group.classic.state() != State::Empty {
+        if group.state() != State::Empty {
             return Err(GroupError::NonEmptyGroup);
         }
         let stored: Vec<_> = group
@@ -681,7 +721,7 @@ impl Coordinator {
         let mut results = Vec::with_capacity(delete.offsets.len());
         let mut deleted = BTreeSet::new();
         for (topic, partition) in &delete.offsets {
-            let is_read = group.classic.is_subscribed_to(topic);
+            let is_read = group.is_subscribed_to(topic);
             results.push(if is_read { Err(GroupError::SubscribedToTopic) } else { Ok(()) });
             if !is_read && group.offsets.get(topic).is_some_and(|stored| stored.contains_key(partition)) {
                 deleted.insert((topic.clone(), *partition));
@@ -698,10 +738,9 @@ impl Coordinator {
         let mut expired = Vec::new();
         let mut unused = Vec::new();
         for (group_id, group) in &self.groups {
-            let gone =
-                offsets::expired(&group.classic, &group.offsets, now_ms, self.config.offsets_retention_ms);
+            let gone = offsets::expired(group, &group.offsets, now_ms, self.config.offsets_retention_ms);
             let stored: usize = group.offsets.values().map(BTreeMap::len).sum();
-            if gone.len() == stored && group.classic.is_forgettable() {
+            if gone.len() == stored && group.is_forgettable() {
                 unused.push(group_id.clone());
             }
             expired.extend(gone.into_iter().map(|(topic, partition)| (group_id.clone(), topic, partition)));
@@ -737,7 +776,13 @@ impl Coordinator {
     ) {
         let Some(group) = self.groups.get_mut(group_id) else { return };
         let before = stored_bytes(&group.classic);
-        let turn = &mut Turn { now_ms, config: &self.config, deadlines: &mut self.deadlines, outcome };
+        let turn = &mut Turn {
+            now_ms,
+            config: &self.config,
+            catalog: &*self.catalog,
+            deadlines: &mut self.deadlines,
+            outcome,
+        };
         act(&mut group.classic, turn);
         self.live_bytes = self.live_bytes - before + stored_bytes(&group.classic);
     }
@@ -751,7 +796,7 @@ impl Coordinator {
                 group.classic = classic;
             }
             None => {
-                self.groups.insert(group_id.clone(), Group { classic, offsets: OffsetsByTopic::new() });
+                self.groups.insert(group_id.clone(), Group { classic, ..Group::new(group_id, 0) });
             }
         }
     }
@@ -775,10 +820,7 @@ impl Coordinator {
         committed: CommittedOffset,
         now_ms: i64,
     ) {
-        let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group {
-            classic: ClassicGroup::new(group_id.clone(), now_ms),
-            offsets: OffsetsByTopic::new(),
-        });
+        let group = self.groups.entry(group_id.clone()).or_insert_with(|| Group::new(group_id, now_ms));
         let key_bytes = offsets::key_bytes(group_id, topic);
         self.live_bytes += key_bytes + committed.encoded_len();
         let partitions = group.offsets.entry(topic.clone()).or_default();
@@ -807,8 +849,10 @@ impl Coordinator {
         }
     }
 
-    fn remove_offsets(&mut self, places: Vec<Place>) -> Outcome {
+    /// Removes offsets, and the progress of queues over deleted topics.
+    fn remove_offsets(&mut self, places: Vec<Place>, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let mut outcome = Outcome::default();
+        self.ledger.forget_topics(is_deleted, &mut outcome.records);
         for (group_id, topic, partition) in places {
             self.remove_offset(&group_id, &topic, partition, &mut outcome);
         }
@@ -828,6 +872,7 @@ impl Coordinator {
     }
 
     fn remove_group(&mut self, group_id: &Arc<str>, outcome: &mut Outcome) {
+        self.end_assigned(group_id, outcome);
         let Some(group) = self.groups.remove(group_id) else { return };
         assert!(group.offsets.is_empty(), "group {group_id} is removed before its offsets");
         group.classic.cancel_deadlines(&mut self.deadlines);
@@ -839,7 +884,9 @@ impl Coordinator {
 
     /// Removes a group that never had a member that joined, and has no offsets.
     fn forget_if_unused(&mut self, group_id: &Arc<str>) {
-        let unused = |group: &Group| group.offsets.is_empty() && group.classic.is_untouched();
+        let unused = |group: &Group| {
+            group.offsets.is_empty() && group.assigned.is_none() && group.classic.is_untouched()
+        };
         if self.groups.get(group_id).is_some_and(unused)
             && let Some(group) = self.groups.remove(group_id)
         {
@@ -863,7 +910,7 @@ impl Coordinator {
         }
         assert_eq!(readers, self.readers, "groups with offsets of a topic");
         let live_bytes: usize = self.snapshot_records().map(|record| record.size()).sum();
-        assert_eq!(live_bytes, self.live_bytes, "bytes of live state");
+        assert_eq!(live_bytes, self.live_bytes(), "bytes of live state");
         assert_eq!(self.deadlines.is_set(&Deadline::Expiry), !self.groups.is_empty(), "expiry is looked for");
     }
 }
@@ -884,144 +931,4 @@ fn member_id(name: &str, entropy: u128) -> Arc<str> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{record::MemberMetadata, request::PartitionCommit};
-
-    /// A small request must not become gigabytes of records because its group id is long.
-    #[test]
-    fn a_commit_is_bounded_in_bytes() {
-        let mut coordinator = Coordinator::new(GroupConfig::default());
-        let offset = PartitionCommit {
-            topic: "t".into(),
-            topic_id: Uuid::from_u128(1),
-            partition: 0,
-            offset: 5,
-            leader_epoch: -1,
-            metadata: "".into(),
-        };
-        for (count, fits) in [(200, true), (300, false)] {
-            let commit = OffsetCommit {
-                group_id: "g".repeat(MAX_STRING_BYTES).into(),
-                member_id: "".into(),
-                instance_id: None,
-                generation: -1,
-                knows_group_not_found: true,
-                retention_ms: None,
-                offsets: vec![offset.clone(); count],
-            };
-            let outcome = coordinator.handle(Request::OffsetCommit(commit), Token(1), 0, 0);
-            let refused = matches!(
-                outcome.replies[..],
-                [(_, Response::OffsetCommit(Err(GroupError::CommitTooLarge { .. })))]
-            );
-            assert_eq!((refused, outcome.records.len()), (!fits, if fits { count } else { 0 }));
-        }
-    }
-
-    /// Offsets of a transaction are stored with its commit, unless something newer was; until then they are unstable. A coordinator that
-    /// reads the log, or the rewritten state, knows the same.
-    ///
-    /// Proves: T8, O8.
-    #[test]
-    fn offsets_of_a_transaction_are_stored_with_its_commit() {
-        let mut coordinator = Coordinator::new(GroupConfig::default());
-        let commit = |topic: &str, offset| OffsetCommit {
-            group_id: "g".into(),
-            member_id: "".into(),
-            instance_id: None,
-            generation: -1,
-            knows_group_not_found: true,
-            retention_ms: None,
-            offsets: vec![PartitionCommit {
-                topic: topic.into(),
-                topic_id: Uuid::from_u128(1),
-                partition: 0,
-                offset,
-                leader_epoch: -1,
-                metadata: "".into(),
-            }],
-        };
-        let stored = |coordinator: &Coordinator| {
-            let stored = coordinator.offsets().map(|it| (it.topic.to_string(), it.committed.offset));
-            stored.collect::<Vec<_>>()
-        };
-        let expected = |offsets: &[(&str, i64)]| {
-            offsets.iter().map(|(topic, offset)| ((*topic).to_owned(), *offset)).collect::<Vec<_>>()
-        };
-        for (producer, topic, offset) in [(7, "a", 5), (8, "a", 6), (7, "b", 1), (8, "c", 3), (9, "d", 4)] {
-            let request = Request::TransactionalCommit(commit(topic, offset), (producer, 0));
-            let outcome = coordinator.handle(request, Token(1), 0, 0);
-            assert_eq!(outcome.records[0].transaction, Some((producer, 0)));
-        }
-        coordinator.handle(Request::OffsetCommit(commit("c", 9)), Token(1), 0, 0);
-        assert_eq!(stored(&coordinator), expected(&[("c", 9)]));
-        let fetch = OffsetFetch { group_id: "g".into(), topics: None, names_unstable: true };
-        let topics: Vec<_> = coordinator.unstable(&fetch).into_keys().collect();
-        assert_eq!(topics, ["a", "b", "c", "d"].map(Arc::from));
-        // the whole state as records, read elsewhere
-        let mut replayed = Coordinator::new(GroupConfig::default());
-        for record in coordinator.snapshot_records().collect::<Vec<_>>() {
-            match record.transaction {
-                Some(producer) => {
-                    replayed.replay_in_transaction(producer, &record.key, record.value.as_deref()).unwrap();
-                }
-                None => replayed.replay(&record.key, record.value.as_deref()).unwrap(),
-            }
-        }
-        assert_eq!(replayed.live_bytes(), coordinator.live_bytes());
-        assert_eq!(replayed.unstable(&fetch), coordinator.unstable(&fetch));
-        coordinator.end_transaction(8, true, 0);
-        assert_eq!(stored(&coordinator), expected(&[("a", 6), ("c", 9)]), "9 was committed later than 3");
-        coordinator.end_transaction(7, true, 0);
-        assert_eq!(stored(&coordinator), expected(&[("a", 6), ("b", 1), ("c", 9)]), "6 was written after 5");
-        coordinator.end_transaction(9, false, 0);
-        assert!(coordinator.unstable(&fetch).is_empty());
-        assert_eq!(stored(&coordinator).len(), 3);
-        coordinator.check_invariants();
-        // a deleted group does not come back with a transaction
-        coordinator.handle(Request::TransactionalCommit(commit("e", 1), (7, 1)), Token(1), 0, 0);
-        coordinator.handle(Request::DeleteGroup("g".into()), Token(1), 0, 0);
-        coordinator.end_transaction(7, true, 0);
-        assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
-    }
-
-    /// A wrong record on the disk must not end the coordinator: it is refused, and the group stays as it was.
-    #[test]
-    fn a_record_that_names_a_member_twice_is_refused() {
-        let member = |id: &str, instance: Option<&str>| MemberMetadata {
-            member_id: id.into(),
-            instance_id: instance.map(Arc::from),
-            client_id: "c".into(),
-            client_host: "h".into(),
-            rebalance_timeout_ms: 1,
-            session_timeout_ms: 1,
-            subscription: Bytes::new(),
-            assignment: Bytes::new(),
-        };
-        let value = |members: Vec<MemberMetadata>| {
-            let metadata = GroupMetadata {
-                protocol_type: "consumer".into(),
-                generation: 1,
-                protocol: Some("range".into()),
-                leader: None,
-                state_timestamp_ms: 1,
-                members,
-            };
-            metadata.encode()
-        };
-        let key = Key::Group { group_id: "g".into() }.encode();
-        let mut coordinator = Coordinator::new(GroupConfig::default());
-        let good =
-            value(vec![member("a", Some("i")), member("b", Some("j")), member("c", None), member("d", None)]);
-        coordinator.replay(&key, Some(&good)).unwrap();
-        for (twice, id) in [
-            (vec![member("a", None), member("a", None)], "a"),
-            (vec![member("a", Some("i")), member("b", Some("i"))], "i"),
-        ] {
-            let refused = coordinator.replay(&key, Some(&value(twice)));
-            assert_eq!(refused, Err(RecordError::Duplicate { what: "a group", id: id.into() }));
-        }
-        assert_eq!(coordinator.members().map(|(_, members)| members).collect::<Vec<_>>(), [4]);
-    }
-}
+mod tests;

@@ -16,6 +16,13 @@ pub(crate) enum Deadline {
         /// The member, pending ones too.
         member_id: Arc<str>,
     },
+    /// A member of a consumer group has not given up partitions within its rebalance timeout.
+    Revocation {
+        /// The group.
+        group_id: Arc<str>,
+        /// The member.
+        member_id: Arc<str>,
+    },
     /// The time for members to join is over.
     Join {
         /// The group.

@@ -79,6 +79,33 @@ pub enum GroupError {
         /// Bytes of the record.
         bytes: usize,
     },
+    /// A group of another kind has this name (69).
+    #[error("a group of another kind has this name")]
+    OtherKind,
+    /// The member has to give up its partitions and join again (110).
+    #[error("the member has to give up its partitions and join again")]
+    FencedEpoch,
+    /// The member with this group instance id has not left (111).
+    #[error("the member with this group instance id has not left")]
+    UnreleasedInstance,
+    /// The member's epoch is not its current one (113).
+    #[error("the member's epoch is not its current one")]
+    StaleEpoch,
+    /// Members of a consumer group commit in version 9 or later (35).
+    #[error("members of a consumer group commit in version 9 or later")]
+    OldCommit,
+    /// A later leader of the partition has loaded the queue (74).
+    #[error("a later leader of the partition has loaded the queue")]
+    FencedLeader,
+    /// The queue was moved, deleted or loaded again (124).
+    #[error("the queue was moved, deleted or loaded again")]
+    FencedProgress,
+    /// The record is not locked for this reader; its lock may have run out (121).
+    #[error("the record is not locked for this reader; its lock may have run out")]
+    NotLocked,
+    /// The queue has not come to this record yet (42).
+    #[error("the queue has not come to this record yet")]
+    NotDelivered,
     /// The coordinator is still reading its partition (14).
     #[error("the coordinator is loading")]
     Loading,

@@ -16,23 +16,28 @@
 //! Invariants: every request is answered exactly once, at once or by a later outcome; replaying the returned records yields
 //! the offsets, and the groups as of their last finished rebalance; what is read reflects everything handled before.
 //!
-//! Reading order: [`request`], [`coordinator`], [`classic`], [`offsets`], `pending`, [`record`], `deadlines`, [`error`]; [`transactions`].
+//! Reading order: [`request`], [`coordinator`], [`classic`], [`offsets`], `pending`, [`record`], `deadlines`, [`error`];
+//! [`assigned`], [`share`]; [`transactions`].
 
+pub mod assigned;
 pub mod classic;
 pub mod coordinator;
 mod deadlines;
 pub mod error;
 pub mod offsets;
+mod own_record;
 mod pending;
 pub mod record;
 pub mod request;
+pub mod share;
+mod state;
 pub mod transactions;
 
-pub use classic::State;
 pub use coordinator::{Coordinator, GroupConfig, Outcome, StoredOffset};
 pub use error::{GroupError, RecordError};
 pub use record::{Key, Record};
 pub use request::{Request, Response, Token};
+pub use state::State;
 
 /// The partition of `__consumer_offsets`, of `partitions`, that stores a group, or that of `__transaction_state` for a transactional id: as
 /// Kafka's clients and tools compute it, from Java's hash of the id's UTF-16.

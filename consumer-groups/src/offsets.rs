@@ -10,13 +10,13 @@
 use std::sync::Arc;
 
 use crate::{
-    classic::ClassicGroup,
+    coordinator::Group,
     request::{CommittedOffset, OffsetsByTopic},
 };
 
 /// The offsets of a group that have expired.
 pub(crate) fn expired(
-    group: &ClassicGroup,
+    group: &Group,
     offsets: &OffsetsByTopic,
     now_ms: i64,
     retention_ms: i64,

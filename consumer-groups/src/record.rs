@@ -67,7 +67,7 @@ pub enum Key {
         /// The group.
         group_id: Arc<str>,
     },
-    /// Something that this version does not know (KIP-848 and later), and ignores.
+    /// A record in our own format, or one of Kafka's that this version ignores.
     Unknown {
         /// The key's version.
         version: i16,
@@ -411,7 +411,7 @@ impl<'a> Reader<'a> {
         self.nullable_string()?.ok_or(RecordError::InvalidString { what, position })
     }
 
-    fn bytes(&mut self) -> Result<Bytes, RecordError> {
+    pub(crate) fn bytes(&mut self) -> Result<Bytes, RecordError> {
         let length = self.length(true)?.unwrap_or(0);
         Ok(Bytes::copy_from_slice(self.take(length)?))
     }

@@ -4,12 +4,15 @@
 //! missing rebalance timeout, one member for an old LeaveGroup). Strings and bytes are owned and not slices of a frame,
 //! because much of them stays in memory as long as the group does.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::{GroupError, classic::State, transactions::Partitions};
+use crate::{GroupError, State, transactions::Partitions};
 
 /// Identifies a request to its asker; chosen by the caller, unique among the requests not yet answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -278,6 +281,8 @@ pub struct ListGroups {
 /// A group in the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedGroup {
+    /// `classic`, `consumer` or `share`.
+    pub kind: &'static str,
     /// The group.
     pub group_id: Arc<str>,
     /// Its protocol type; empty for one that only stores offsets.
@@ -383,6 +388,28 @@ pub enum RebalanceCause {
     AssignmentTooLarge,
     /// The group as loaded is larger than `group.max.size`.
     OverCapacity,
+    /// A subscribed topic was created or deleted, or got more partitions.
+    TopicsChanged,
+    /// Only members of the classic protocol are left.
+    ProtocolChanged,
+    /// A member did not give up partitions within its rebalance timeout.
+    RevocationExpired {
+        /// The member.
+        member_id: Arc<str>,
+    },
+}
+
+/// How many rebalances are remembered per group.
+const REBALANCES_KEPT: usize = 50;
+
+impl Rebalance {
+    /// Adds it to the last ones of its group.
+    pub(crate) fn keep_in(self, last: &mut VecDeque<Self>) {
+        if last.len() == REBALANCES_KEPT {
+            last.pop_front();
+        }
+        last.push_back(self);
+    }
 }
 
 impl std::fmt::Display for RebalanceCause {
@@ -418,6 +445,11 @@ impl std::fmt::Display for RebalanceCause {
                 write!(f, "static member {instance_id} came back as {member_id}")
             }
             Self::AssignmentTooLarge => write!(f, "the assignment is too large to be stored"),
+            Self::TopicsChanged => write!(f, "its topics changed"),
+            Self::ProtocolChanged => write!(f, "only members of the classic protocol are left"),
+            Self::RevocationExpired { member_id } => {
+                write!(f, "member {member_id} did not give up partitions in time")
+            }
             Self::OverCapacity => write!(f, "the loaded group is larger than group.max.size"),
         }
     }

@@ -256,6 +256,8 @@ pub enum SettingKind {
     ListOf(&'static [&'static str]),
     /// `*`, `none`, or PARTITION:BROKER pairs separated by commas.
     ThrottledReplicas,
+    /// Any text.
+    Text,
 }
 
 /// A topic setting of Kafka.
@@ -554,13 +556,33 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
 const REMOVED: [&str; 3] =
     ["message.format.version", "message.downconversion.enable", "message.timestamp.difference.max.ms"];
 
+/// Settings of a topic that only share groups heed, and that Kafka 4.3 does not have.
+pub const QUEUE_SETTINGS: &[TopicSetting] = &[
+    shown(
+        "delivery.delay.ms",
+        SettingKind::Long { min: 0 },
+        "0",
+        &[],
+        "Share groups get a record so many milliseconds after its timestamp, unless its headers say otherwise.",
+    ),
+    shown(
+        "errors.deadletterqueue.group.enable",
+        SettingKind::Boolean,
+        "false",
+        &[],
+        "Whether share groups may write their dead letters to this topic.",
+    ),
+];
+
 impl TopicSetting {
     /// The setting of that name.
     ///
     /// # Errors
     /// [`SettingError::Removed`] or [`SettingError::Unknown`].
     pub fn find(name: &str) -> Result<&'static Self, SettingError> {
-        if let Some(setting) = TOPIC_SETTINGS.iter().find(|setting| setting.name == name) {
+        if let Some(setting) =
+            TOPIC_SETTINGS.iter().chain(QUEUE_SETTINGS).find(|setting| setting.name == name)
+        {
             return Ok(setting);
         }
         let name = name.to_owned();
@@ -572,7 +594,8 @@ impl TopicSetting {
             Some(SettingError::OfBroker { name: name.clone(), topic: setting.name, factor: synonym.1 })
         });
         Err(of_broker.unwrap_or_else(|| {
-            let suggestion = closest(&name, TOPIC_SETTINGS.iter().map(|setting| setting.name));
+            let suggestion =
+                closest(&name, TOPIC_SETTINGS.iter().chain(QUEUE_SETTINGS).map(|setting| setting.name));
             SettingError::Unknown { name, suggestion }
         }))
     }
@@ -596,6 +619,7 @@ impl TopicSetting {
             SettingKind::Double { min, max } => {
                 text.parse().ok().filter(|number| (min..=max).contains(number)).map(double)
             }
+            SettingKind::Text => Some(text.to_owned()),
             SettingKind::Boolean => word(text, &["true", "false"]),
             SettingKind::OneOf(words @ ["false"]) => word(text, words),
             SettingKind::OneOf(words) => words.contains(&text).then(|| text.to_owned()),
@@ -640,6 +664,7 @@ impl TopicSetting {
             SettingKind::Long { min: i64::MIN } => "a whole number".to_owned(),
             SettingKind::Long { min } => format!("a whole number of {min} or more"),
             SettingKind::Double { min, max } => format!("a number from {min} to {max}"),
+            SettingKind::Text => "any text".to_owned(),
             SettingKind::Boolean => "true or false".to_owned(),
             SettingKind::OneOf([word]) => format!("only '{word}'"),
             SettingKind::OneOf(words) => format!("one of {}", words.join(", ")),
@@ -832,7 +857,7 @@ mod tests {
                 SettingKind::Int { max, .. } => max.min(2_000_000).to_string(),
                 SettingKind::Long { .. } => "77777".to_owned(),
                 SettingKind::Double { .. } => "0.25".to_owned(),
-                SettingKind::Boolean => "true".to_owned(),
+                SettingKind::Boolean | SettingKind::Text => "true".to_owned(),
                 SettingKind::OneOf(words) => {
                     words.iter().find(|word| **word != setting.default).unwrap_or(&"").to_string()
                 }

@@ -12,7 +12,6 @@ use imbl::OrdMap;
 use self::acl::{Acl, Acls};
 use crate::{
     Node,
-    features::FeatureChange,
     metadata::{MetadataError, MetadataRecord},
 };
 
@@ -236,10 +235,7 @@ impl Node {
                     "one request makes at most {MOST_CHANGES} changes of {MOST_BYTES} bytes together: split it"
                 )));
             }
-            if !image.features.levels.contains_key(FEATURE) {
-                let raise = FeatureChange { name: FEATURE.to_owned(), level: 1, lowers: false };
-                records.splice(..0, node.plan_features(&image, &[raise])?.map(MetadataRecord::Features));
-            }
+            records.splice(..0, node.first_use(FEATURE)?);
             node.make_so(&turn, &records).await?;
             Ok(result)
         })

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    Node, Partition, ReplicationError, lock,
+    Node, Partition, ReplicationError, features, lock,
     metadata::{
         Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, PRODUCER_ID_BLOCK,
         REWRITE_BATCH, TopicInfo,
@@ -209,7 +209,12 @@ impl Node {
             let fail = |_| Err(MetadataError::Replication(error.clone()));
             results.into_iter().map(|result| result.and_then(fail)).collect()
         };
-        let records: Vec<_> = created.iter().map(|topic| MetadataRecord::Topic((**topic).clone())).collect();
+        let raised = (planned.features != self.metadata().features)
+            .then(|| MetadataRecord::Features((*planned.features).clone()));
+        let records: Vec<_> = raised
+            .into_iter()
+            .chain(created.iter().map(|topic| MetadataRecord::Topic((**topic).clone())))
+            .collect();
         let image = match self.controller.commit(turn, &records).await {
             Ok(image) => image,
             Err(error) => return failed(results, &error),
@@ -237,6 +242,7 @@ impl Node {
         if let Some(other) = planned.colliding(&new.name) {
             return Err(MetadataError::NameCollision(new.name, other.name.to_string()));
         }
+        self.before_topic(&new.configs)?.into_iter().for_each(|record| planned.apply(record));
         let topic = TopicInfo {
             name: Arc::from(new.name),
             id: self.new_topic_id(),
@@ -307,8 +313,9 @@ impl Node {
             let configs = change(&topic.configs)?;
             let Some(changes) = changes(&topic.configs, &configs) else { return Ok(topic) };
             let altered = TopicInfo { configs, ..(*topic).clone() };
-            let record = MetadataRecord::Topic(altered.clone());
-            node.make_so(&turn, &[record]).await.map_err(MetadataError::from)?;
+            let mut records = Vec::from_iter(node.before_topic(&altered.configs)?);
+            records.push(MetadataRecord::Topic(altered.clone()));
+            node.make_so(&turn, &records).await.map_err(MetadataError::from)?;
             tracing::info!(topic = %topic.name, changes, "topic altered");
             Ok(Arc::new(altered))
         })
@@ -339,6 +346,38 @@ impl Node {
             Ok(())
         })
         .await
+    }
+
+    /// Changes the settings of a group, as [`Node::alter_broker`] those of a broker. The first ones raise [`features::GROUPS`].
+    ///
+    /// # Errors
+    /// The error of `change`, or that of the feature.
+    pub async fn alter_group<E: From<MetadataError> + Send + 'static>(
+        self: &Arc<Self>,
+        group: String,
+        change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
+    ) -> Result<(), E> {
+        let node = Arc::clone(self);
+        self.see_through(async move {
+            let turn = node.turn().await.map_err(MetadataError::from)?;
+            let before = node.metadata().group_configs.get(&group).cloned().unwrap_or_default();
+            let configs = change(&before)?;
+            let Some(changes) = changes(&before, &configs) else { return Ok(()) };
+            let mut records = Vec::from_iter(node.first_use(features::GROUPS)?);
+            records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
+            node.make_so(&turn, &records).await.map_err(MetadataError::from)?;
+            tracing::info!(group, changes, "settings of a group altered");
+            Ok(())
+        })
+        .await
+    }
+
+    /// The record that has to come before that of a topic with these settings. Earlier programs would pass over all settings of a topic
+    /// that has one of queues, its retention among them.
+    fn before_topic(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
+        let is_queue =
+            log_store::config::QUEUE_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));
+        if is_queue { self.first_use(features::QUEUES) } else { Ok(None) }
     }
 
     /// Adds partitions to a topic, which then has `total`. `added` has the replicas (node ids) of each new partition.

@@ -28,6 +28,14 @@ pub struct Feature {
     pub meaning: &'static str,
 }
 
+/// The feature of consumer groups of KIP-848, and of the settings of groups.
+pub const GROUPS: &str = "group.version";
+/// The feature of share groups.
+pub const QUEUES: &str = "share.version";
+
+/// Ends the one reason for a refusal that passes by itself.
+pub const SILENT: &str = "which does not answer";
+
 /// All of them.
 pub const FEATURES: &[Feature] = &[
     Feature {
@@ -45,6 +53,12 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: users, ACLs and quotas; set when the first of them is stored",
     },
+    Feature {
+        name: GROUPS,
+        newest: 1,
+        meaning: "1: groups with group.protocol=consumer, and settings of groups; set at their first use",
+    },
+    Feature { name: QUEUES, newest: 1, meaning: "1: share groups; set at their first use" },
 ];
 
 /// The levels that a cluster has.
@@ -103,7 +117,7 @@ impl FeatureLevels {
         }
         for (node, known) in nodes {
             match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
-                None => return Err(format!("it is not known what node {node} knows, which does not answer")),
+                None => return Err(format!("it is not known what node {node} knows, {SILENT}")),
                 Some(newest) if newest < *level => {
                     return Err(format!(
                         "the program of node {node} knows levels up to {newest}: upgrade it first"
@@ -142,8 +156,18 @@ impl Node {
         .await
     }
 
+    /// The record that gives a feature its first level, unless it has one.
+    pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
+        let image = self.metadata();
+        if image.features.levels.contains_key(name) {
+            return Ok(None);
+        }
+        let raise = FeatureChange { name: name.to_owned(), level: 1, lowers: false };
+        Ok(self.plan_features(&image, &[raise])?.map(MetadataRecord::Features))
+    }
+
     /// The levels after these changes; `None` if they stay as they are.
-    pub(crate) fn plan_features(
+    fn plan_features(
         &self,
         image: &MetadataImage,
         changes: &[FeatureChange],

@@ -360,7 +360,7 @@ impl Node {
     /// Has the leader of the metadata forget moves that are done according to the image that ends at `as_of`.
     pub(crate) async fn tell_settled(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
         // a leader that was replaced unawares does not know its group's voters
-        let confirmed = settled.into_iter().map(async |(partition, voters): (Arc<Partition>, _)| {
+        let confirmed = settled.into_iter().map(|(partition, voters)| async move {
             partition.confirm_leadership().await.ok()?;
             (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
         });

@@ -300,8 +300,10 @@ pub struct MetadataImage {
     pub features: Arc<FeatureLevels>,
     /// Users, ACLs and quotas.
     pub access: Arc<Access>,
+    /// The settings of the groups that have any.
+    pub group_configs: imbl::OrdMap<String, Configs>,
     /// Offset of the next record of the log that is to be applied.
-    pub(crate) next_offset: i64,
+    pub next_offset: i64,
 }
 
 /// The name as it appears in metrics, with `_` for each `.`. `None` for most names: they contain neither, and cannot
@@ -392,6 +394,10 @@ impl MetadataImage {
                 self.gone.insert(directory, gone);
             }
             MetadataRecord::Access(change) => Arc::make_mut(&mut self.access).apply(change),
+            MetadataRecord::GroupConfigs { group, configs } => match configs.is_empty() {
+                true => _ = self.group_configs.remove(&group),
+                false => _ = self.group_configs.insert(group, configs),
+            },
             MetadataRecord::Features(features) => self.features = Arc::new(features),
             MetadataRecord::BrokerConfigs { broker, configs } => match configs.is_empty() {
                 true => _ = self.broker_configs.remove(&broker),
@@ -470,6 +476,7 @@ impl MetadataImage {
             + self.broker_configs.len()
             + self.topics.len()
             + self.access.count()
+            + self.group_configs.len()
     }
 
     /// Whether the log, which begins at `log_start`, should be rewritten.
@@ -489,6 +496,12 @@ impl MetadataImage {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
         // before the topics, so that no node knows a topic without its ACLs
+        records.extend(
+            self.group_configs
+                .clone()
+                .into_iter()
+                .map(|(group, configs)| MetadataRecord::GroupConfigs { group, configs }),
+        );
         records.extend(self.access.to_changes().into_iter().map(MetadataRecord::Access));
         let gone = self.gone.iter().map(|(directory, gone)| (*directory, *gone));
         records.extend(gone.map(|(directory, gone)| MetadataRecord::BrokerGone { directory, gone }));
@@ -599,6 +612,7 @@ mod tests {
             MetadataRecord::ProducerIds { next: 4000 },
             MetadataRecord::Replicas { next: 4000 },
             MetadataRecord::BrokerConfigs { broker: None, configs: configs.clone() },
+            MetadataRecord::GroupConfigs { group: "g".to_owned(), configs: configs.clone() },
             MetadataRecord::BrokerConfigs { broker: Some(0), configs },
             MetadataRecord::Features(FeatureLevels {
                 epoch: 3,

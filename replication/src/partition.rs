@@ -877,7 +877,8 @@ impl Partition {
 }
 
 impl Offsets {
-    fn visible_to(&self, isolation: Isolation) -> i64 {
+    /// Where the records end that such a reader sees.
+    pub fn visible_to(&self, isolation: Isolation) -> i64 {
         match isolation {
             Isolation::ReadUncommitted => self.high_watermark,
             Isolation::ReadCommitted => self.last_stable,

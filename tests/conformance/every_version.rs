@@ -149,7 +149,9 @@ fn whatever_is_advertised_is_served() {
             || name.ends_with("Acls")
             || ["AlterClientQuotas", "AlterUserScramCredentials"].contains(&name)
     };
-    for api in APIS.iter().filter(|api| !is_of_security(api.name)) {
+    // `tests/queues` calls these.
+    let is_of_queues = |name: &str| name.contains("Share") || name.starts_with("ConsumerGroup");
+    for api in APIS.iter().filter(|api| !is_of_security(api.name) && !is_of_queues(api.name)) {
         let calls = CALLS.iter().find(|(key, ..)| *key == api.key);
         let (_, known, call) = calls.unwrap_or_else(|| panic!("{} is never called", api.name));
         for version in api.served_from..=api.max {

@@ -38,14 +38,15 @@ fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, 
     result.configs.into_iter().map(entry).collect()
 }
 
-/// Kafka's own tool asks for the settings of each group and of each subscription to client metrics. There are none.
+/// Kafka's own tool asks for the settings of each group and of each subscription to client metrics.
 ///
 /// Proves: A7.
 #[test]
-fn groups_have_no_settings() {
-    for resource_type in [16, 32] {
-        assert!(describe(shared(), resource_type, "some-group").is_empty());
-    }
+fn any_group_has_default_settings() {
+    assert!(describe(shared(), 16, "some-subscription").is_empty());
+    let group = describe(shared(), 32, "some-group");
+    assert_eq!(group["share.delivery.count.limit"].0.as_deref(), Some("5"));
+    assert!(group.values().all(|(_, source, ..)| *source == 5));
 }
 
 /// Tools that compare the settings that they want with those that are set would otherwise alter such a topic at each run.

@@ -9,6 +9,7 @@ mod cluster;
 mod compaction;
 mod growth;
 mod history;
+mod queues;
 mod random;
 
 use std::{

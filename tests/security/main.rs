@@ -1,19 +1,15 @@
 //! TLS, sign-in, ACLs and quotas, against the real binary. Outside clients do the same in `tests/clients/security.rs`.
 
-/// A message whose other fields have their defaults.
-macro_rules! make {
-    ($module:ident::$name:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
-        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
-        alluvium::protocol::messages::$module::$name { $($field $(: $value)?,)* ..Default::default() }
-    }};
-}
-
+#[macro_use]
+#[path = "../support/make.rs"]
+mod make;
 #[path = "../support/mod.rs"]
 mod support;
 
 mod administration;
 mod cluster;
 mod commands;
+mod http;
 mod permissions;
 mod quotas;
 mod requests;

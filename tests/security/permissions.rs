@@ -315,6 +315,105 @@ impl Survey {
         );
     }
 
+    fn newer_groups(&mut self, topic_id: Uuid) {
+        let (g, t) = (|| Str::from("g-none"), || Str::from("t-none"));
+        let (joins, describes) = (&[(Group, Read), (Topic, Describe)], &[(Group, Describe)]);
+        self.needs(
+            ..,
+            joins,
+            make!(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest {
+                group_id: g(),
+                member_id: g(),
+                member_epoch: 1,
+                subscribed_topic_names: Some(vec![t()])
+            }),
+        );
+        self.needs(
+            ..,
+            joins,
+            make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
+                group_id: g(),
+                member_id: g(),
+                member_epoch: 1,
+                subscribed_topic_names: Some(vec![t()])
+            }),
+        );
+        self.needs(
+            ..,
+            describes,
+            make!(consumer_group_describe::ConsumerGroupDescribeRequest { group_ids: vec![g()] }),
+        );
+        self.needs(
+            ..,
+            describes,
+            make!(share_group_describe::ShareGroupDescribeRequest { group_ids: vec![g()] }),
+        );
+        let reads = &[(Group, Read), (Topic, Read)];
+        for version in 1..=2 {
+            let partitions = vec![make!(share_fetch::FetchPartition { partition_index: 9 })];
+            let mut topics = vec![make!(share_fetch::FetchTopic { topic_id, partitions })];
+            self.needs(
+                version..=version,
+                reads,
+                make!(share_fetch::ShareFetchRequest {
+                    group_id: Some(g()),
+                    member_id: Some(g()),
+                    max_records: 1,
+                    topics: topics.clone()
+                }),
+            );
+            topics[0].partitions[0].acknowledgement_batches =
+                vec![make!(share_fetch::AcknowledgementBatch { acknowledge_types: vec![1] })];
+            self.needs(
+                version..=version,
+                reads,
+                make!(share_acknowledge::ShareAcknowledgeRequest {
+                    group_id: Some(g()),
+                    member_id: Some(g()),
+                    share_session_epoch: 1,
+                    topics
+                }),
+            );
+            self.wire.call(
+                &make!(share_acknowledge::ShareAcknowledgeRequest {
+                    group_id: Some(g()),
+                    member_id: Some(g()),
+                    share_session_epoch: -1
+                }),
+                1,
+            );
+        }
+        let topics = Some(vec![make!(describe_share_group_offsets::RequestTopic {
+            topic_name: t(),
+            partitions: one()
+        })]);
+        let groups = vec![make!(describe_share_group_offsets::RequestGroup { group_id: g(), topics })];
+        self.needs(
+            ..,
+            &[(Group, Describe), (Topic, Describe)],
+            make!(describe_share_group_offsets::DescribeShareGroupOffsetsRequest { groups }),
+        );
+        let topics =
+            vec![make!(alter_share_group_offsets::RequestTopic { topic_name: t(), partitions: one() })];
+        self.needs(
+            ..,
+            reads,
+            make!(alter_share_group_offsets::AlterShareGroupOffsetsRequest {
+                group_id: "g-share".into(),
+                topics
+            }),
+        );
+        let topics = vec![make!(delete_share_group_offsets::RequestTopic { topic_name: t() })];
+        self.needs(
+            ..,
+            &[(Group, Delete), (Topic, Read)],
+            make!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest {
+                group_id: "g-share".into(),
+                topics
+            }),
+        );
+    }
+
     fn transactions(&mut self) {
         let (who, x) = (self.who, || Str::from("x-none"));
         let (writes, describes) = ((TransactionalId, Write), (TransactionalId, Describe));
@@ -535,6 +634,7 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
         survey.records(id);
         survey.topics(id, &mut admin);
         survey.groups();
+        survey.newer_groups(id);
         survey.transactions();
         survey.cluster();
     }
@@ -583,4 +683,54 @@ fn only_what_is_allowed_happens() {
     let answer = user.receive::<alluvium::protocol::messages::fetch::FetchRequest>(13, sent);
     let partition = &answer.responses[0].partitions[0];
     assert_eq!((partition.error_code, partition.records.len()), (29, 0));
+}
+
+/// A pattern finds only topics that its member may describe, and a group that reads others is not described to it.
+///
+/// Proves: N6, N14, S29.
+#[test]
+fn groups_show_no_hidden_topic() {
+    let (_broker, doors) = start(&["group.consumer.assignment.interval.ms=0"]);
+    let (mut admin, mut user) = (Wire::open(&doors.open), doors.enter("u1"));
+    admin.call(
+        &make!(create_acls::CreateAclsRequest {
+            creations: [Topic, Group].map(|kind| acl("u1", Allow, (kind, Read))).into()
+        }),
+        3,
+    );
+    let [seen, _] = ["t", "secret"].map(|name| admin.call(&create(name, 1), 7).topics[0].topic_id);
+    admin.call(&make!(find_coordinator::FindCoordinatorRequest { key: "g".into() }), 3);
+    let join = make!(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest {
+        group_id: "g".into(),
+        member_id: "m".into(),
+        rebalance_timeout_ms: 9000,
+        subscribed_topic_regex: Some(".*".into()),
+        topic_partitions: Some(Vec::new())
+    });
+    let assigned = user.call(&join, 1).assignment.expect("an assignment").topic_partitions;
+    assert!(assigned.iter().map(|it| it.topic_id).eq([seen]));
+    admin.call(&join, 1);
+    admin.call(
+        &make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
+            group_id: "g2".into(),
+            member_id: "m".into(),
+            subscribed_topic_names: Some(vec!["secret".into()])
+        }),
+        1,
+    );
+    let consumers = user
+        .call(
+            &make!(consumer_group_describe::ConsumerGroupDescribeRequest { group_ids: vec!["g".into()] }),
+            1,
+        )
+        .groups
+        .remove(0);
+    let sharers = user
+        .call(&make!(share_group_describe::ShareGroupDescribeRequest { group_ids: vec!["g2".into()] }), 1)
+        .groups
+        .remove(0);
+    assert_eq!(
+        (consumers.error_code, sharers.error_code, consumers.members.len() + sharers.members.len()),
+        (29, 29, 0)
+    );
 }

@@ -39,8 +39,10 @@ pub(crate) struct Broker {
     child: Child,
     /// `host:port` for Kafka clients.
     pub(crate) bootstrap: String,
-    /// `host:port` of the HTTP side.
+    /// `host:port` of metrics and health.
     pub(crate) admin: String,
+    /// The URL of `http.listen`.
+    pub(crate) http: String,
     log: Arc<Mutex<String>>,
     peak: AtomicU64,
 }
@@ -213,7 +215,14 @@ impl Broker {
             return Err(Refused { log, code });
         };
         let text = |key: &str| ready[key].as_str().unwrap_or_default().to_owned();
-        Ok(Self { child, bootstrap: text("bootstrap"), admin: text("admin"), log, peak: AtomicU64::new(0) })
+        Ok(Self {
+            child,
+            bootstrap: text("bootstrap"),
+            admin: text("admin"),
+            http: text("http"),
+            log,
+            peak: AtomicU64::new(0),
+        })
     }
 
     /// The process id.

@@ -4,6 +4,7 @@
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod gate;
+pub(crate) mod http;
 pub(crate) mod peer;
 pub(crate) mod tokens;
 pub(crate) mod toolchain;

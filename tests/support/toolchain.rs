@@ -96,6 +96,12 @@ pub(crate) fn kafka_python() -> Option<PathBuf> {
     python_with(&CELL, "kafka-python")
 }
 
+/// A Python interpreter that has requests.
+pub(crate) fn requests() -> Option<PathBuf> {
+    static CELL: Fetched = OnceLock::new();
+    python_with(&CELL, "requests")
+}
+
 /// The interpreter of a virtual environment with one package of PyPI.
 fn python_with(cell: &Fetched, package: &str) -> Option<PathBuf> {
     fetched(cell, package, || {
@@ -218,12 +224,31 @@ fn two_free_ports() -> u16 {
 /// A folder with `node_modules/kafkajs`.
 pub(crate) fn kafkajs() -> Option<PathBuf> {
     static CELL: Fetched = OnceLock::new();
-    fetched(&CELL, "kafkajs", || {
-        let wanted = version("kafkajs");
-        let folder = home().join(format!("kafkajs-{wanted}"));
-        if !folder.join("node_modules/kafkajs/package.json").exists() {
+    node_with(&CELL, "kafkajs")
+}
+
+/// Node.js with Playwright and axe, and the browser in `CHROMIUM`.
+pub(crate) fn browser() -> Option<Command> {
+    static CELLS: [Fetched; 3] = [const { OnceLock::new() }; 3];
+    let chromium = fetched(&CELLS[0], "Chromium", || {
+        step(Command::new("sh").args(["-c", "command -v chromium"]))
+            .map(|found| String::from_utf8_lossy(&found.stdout).trim().into())
+    })?;
+    let modules = [node_with(&CELLS[1], "playwright-core")?, node_with(&CELLS[2], "axe-core")?]
+        .map(|it| it.join("node_modules"));
+    let mut node = Command::new("node");
+    node.env("CHROMIUM", chromium).env("NODE_PATH", std::env::join_paths(modules).expect("paths"));
+    Some(node)
+}
+
+/// A folder with one package of npm.
+fn node_with(cell: &Fetched, package: &str) -> Option<PathBuf> {
+    fetched(cell, package, || {
+        let wanted = version(package);
+        let folder = home().join(format!("{package}-{wanted}"));
+        if !folder.join(format!("node_modules/{package}/package.json")).exists() {
             std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
-            let package = format!("kafkajs@{wanted}");
+            let package = format!("{package}@{wanted}");
             step(
                 Command::new("npm")
                     .args(["install", "--no-audit", "--no-fund", "--prefix"])

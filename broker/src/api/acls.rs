@@ -9,11 +9,11 @@ use replication::access::{
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };
 
-use super::alter_configs::{Refused, outcome};
+use super::alter_configs::outcome;
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode, Str,
+        ErrorCode, Refused, Str,
         messages::{
             create_acls::{AclCreation, AclCreationResult, CreateAclsRequest, CreateAclsResponse},
             delete_acls::{

@@ -7,13 +7,13 @@ use std::{collections::HashSet, net::IpAddr};
 use replication::access::{AccessChange, Entity, Part, Quota, Rate};
 
 use super::{
-    alter_configs::{Refused, outcome},
+    alter_configs::outcome,
     describe_client_quotas::{CLIENT_ID, IP, USER},
 };
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode,
+        ErrorCode, Refused,
         messages::{
             alter_client_quotas::{
                 AlterClientQuotasRequest, AlterClientQuotasResponse, OpData, QuotaAlterationResult,

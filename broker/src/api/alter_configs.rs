@@ -5,6 +5,7 @@
 //! - A broker (by its id) and all brokers (the empty name) take the settings that are defaults of topics, by the broker's names. Topics that
 //!   do not set them follow at once. They also take the settings that say what a broker is there for, and how replicas move
 //!   (`replication::placement`). Any other setting of a broker needs a restart, and is refused.
+//! - A group takes those of `groups::settings`, whether it exists or not.
 //! - A resource changes as a whole or not at all. One that is named twice is refused both times.
 
 use std::{
@@ -14,15 +15,15 @@ use std::{
 
 use log_store::config::{LogConfig, TopicSetting, normalized};
 use replication::{
-    metadata::{Configs, MetadataError, MetadataImage},
+    metadata::{Configs, MetadataImage},
     placement::NODE_SETTINGS,
 };
 
 use crate::{
     broker::{Broker, Context},
-    config,
+    config, groups,
     protocol::{
-        ErrorCode, Str,
+        ErrorCode, Refused, Str,
         messages::alter_configs::{
             AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse,
         },
@@ -67,30 +68,11 @@ async fn replace(
     alter(broker, resource.resource_type, &resource.resource_name, validate_only, |_, _| Ok(all)).await
 }
 
-/// Why the configurations of a resource are not changed.
-#[derive(Debug, Clone)]
-pub(crate) struct Refused {
-    error: ErrorCode,
-    reason: String,
-}
-
-impl Refused {
-    pub(crate) fn new(error: ErrorCode, reason: impl Into<String>) -> Self {
-        Self { error, reason: reason.into() }
-    }
-}
-
-impl From<MetadataError> for Refused {
-    fn from(error: MetadataError) -> Self {
-        Self::new(ErrorCode::from(&error), error.to_string())
-    }
-}
-
 /// The error code and message for a resource.
 pub(crate) fn outcome(altered: Result<(), Refused>) -> (i16, Option<Str>) {
     match altered {
         Ok(()) => (ErrorCode::None.number(), None),
-        Err(refused) => (refused.error.number(), Some(Str::from(refused.reason))),
+        Err(refused) => refused.fields(),
     }
 }
 
@@ -141,6 +123,7 @@ pub(crate) type Find = fn(&str) -> Result<&'static TopicSetting, Refused>;
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
 
 /// Changes what is set on a topic or a broker: `change` makes the new settings from the present ones.
 ///
@@ -174,6 +157,18 @@ pub(crate) async fn alter(
                 Ok(if validate_only { now.clone() } else { next })
             };
             broker.node.alter_topic::<Refused>(topic.id, change).await.map(drop)
+        }
+        GROUP if name.is_empty() || name.len() > i16::MAX as usize => {
+            Err(Refused::new(ErrorCode::InvalidRequest, "a group's name has 1 to 32767 bytes"))
+        }
+        GROUP => {
+            let own = Arc::clone(broker);
+            let change = move |now: &Configs| -> Result<Configs, Refused> {
+                let next = change(now, groups::settings::find)?;
+                let next = groups::settings::checked(&own.config, &own.node.metadata(), now, next)?;
+                Ok(if validate_only { now.clone() } else { next })
+            };
+            broker.node.alter_group(name.to_string(), change).await
         }
         BROKER => {
             let own = broker.config.node_id;

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use replication::access::{AccessChange, Credential, Scram, Secret};
 
-use super::alter_configs::{Refused, outcome};
+use super::alter_configs::outcome;
 use crate::{
     broker::{Broker, Context},
     clock::entropy,
     protocol::{
-        ErrorCode, Str,
+        ErrorCode, Refused, Str,
         messages::alter_user_scram_credentials::{
             AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse,
             AlterUserScramCredentialsResult, ScramCredentialUpsertion,

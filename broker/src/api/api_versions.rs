@@ -7,8 +7,8 @@
 //! | 4 | supported features with minimum 0 (KIP-1022) |
 //!
 //! A request in a version that is not served is answered in version 0 with error 35 and the range of ApiVersions itself,
-//! without a look at its body; the client tries again within that range. The answer names the features of `replication::features`: of
-//! Kafka's only `transaction.version`, by which producers choose how they work (KIP-890).
+//! without a look at its body; the client tries again within that range. The answer names the features of `replication::features`: by
+//! `transaction.version` producers choose how they work (KIP-890).
 
 use std::sync::Arc;
 

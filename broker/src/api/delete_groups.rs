@@ -18,7 +18,10 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: DeleteGroupsRequ
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
         let error_code = match delete(broker, &group_id).await {
-            Ok(()) => 0,
+            Ok(()) => {
+                crate::queues::calls::tell_leaders(broker, &group_id).await;
+                0
+            }
             Err(error) => ErrorCode::from(&error).number(),
         };
         results.push(DeletableGroupResult { group_id, error_code });

@@ -1,4 +1,4 @@
-//! DescribeConfigs (32), versions 0 to 4: topics (resource type 2) and brokers (4), with sources, synonyms on demand (KIP-226), types and
+//! DescribeConfigs (32), versions 0 to 4: topics (type 2), brokers (4), groups (32), with sources, synonyms on demand (KIP-226), types and
 //! documentation (KIP-569).
 //!
 //! Values come in Kafka's normal form (tools compare them with what they want, and alter what differs), synonyms as they were written.
@@ -12,12 +12,13 @@ use std::{
     sync::Arc,
 };
 
-use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
+use log_store::config::{QUEUE_SETTINGS, SettingKind, TOPIC_SETTINGS, TopicSetting};
 use replication::placement::NODE_SETTINGS;
 
 use crate::{
     broker::{Broker, Context},
     config::{self, Kind, Origin},
+    groups::settings::{GROUP_SETTINGS, GroupSettings},
     protocol::{
         ErrorCode, Str,
         messages::describe_configs::{
@@ -30,8 +31,9 @@ use crate::{
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// Subscriptions to client metrics, and groups. None of them has settings here; Kafka's tool asks for those of each group.
-const WITHOUT_SETTINGS: [i8; 2] = [16, 32];
+/// Subscriptions to client metrics, which have no settings here.
+const CLIENT_METRICS: i8 = 16;
+const GROUP: i8 = 32;
 
 /// Settings of Kafka's brokers whose default is to be unset, so that coarser ones (`.minutes`, `.hours`) count: they are no synonym
 /// with a value.
@@ -50,6 +52,7 @@ pub(crate) enum Source {
     AllBrokers = 3,
     StaticBroker = 4,
     Default = 5,
+    Group = 8,
 }
 
 /// A setting as it is described.
@@ -145,7 +148,8 @@ fn describe(
                 format!("this is broker {}; broker '{name}' has to be asked itself", broker.config.node_id);
             Err((ErrorCode::InvalidRequest, reason))
         }
-        other if WITHOUT_SETTINGS.contains(&other) => Ok(Vec::new()),
+        GROUP => Ok(group_entries(broker, name, keys.as_ref())),
+        CLIENT_METRICS => Ok(Vec::new()),
         other => {
             Err((ErrorCode::InvalidRequest, format!("resources of type {other} have no configurations here")))
         }
@@ -161,7 +165,14 @@ pub(crate) fn topic_entries(
     let wanted = |setting: &&TopicSetting| {
         !setting.name.starts_with("internal.") && keys.is_none_or(|keys| keys.contains(setting.name))
     };
-    TOPIC_SETTINGS.iter().filter(wanted).map(|setting| topic_entry(broker, setting, own)).collect()
+    // Those that Kafka lacks are listed only where they are set, so that tools can copy a topic's settings to it.
+    let of_queues = QUEUE_SETTINGS.iter().filter(|setting| own.contains_key(setting.name));
+    TOPIC_SETTINGS
+        .iter()
+        .chain(of_queues)
+        .filter(wanted)
+        .map(|setting| topic_entry(broker, setting, own))
+        .collect()
 }
 
 fn topic_entry(
@@ -214,11 +225,31 @@ fn topic_entry(
     }
 }
 
+fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
+    let image = broker.node.metadata();
+    let settings = GroupSettings::of(&broker.config, &image, group);
+    let entry = |setting: &TopicSetting| {
+        let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
+        let source = if settings.is_set(setting.name) { Source::Group } else { Source::Default };
+        ConfigEntry {
+            synonyms: vec![(name.clone(), value.clone(), source)],
+            documentation: config::find(&format!("group.{name}"))
+                .map_or(setting.meaning, |default| default.meaning),
+            name,
+            value: Some(value),
+            source,
+            read_only: false,
+            kind: topic_type(setting.kind),
+        }
+    };
+    GROUP_SETTINGS.iter().filter(|it| keys.is_none_or(|keys| keys.contains(it.name))).map(entry).collect()
+}
+
 /// Kafka's number of a type.
 fn topic_type(kind: SettingKind) -> i8 {
     match kind {
         SettingKind::Boolean | SettingKind::OneOf(&["false"]) => 1,
-        SettingKind::OneOf(_) => 2,
+        SettingKind::OneOf(_) | SettingKind::Text => 2,
         SettingKind::Int { .. } => 3,
         SettingKind::Long { .. } => 5,
         SettingKind::Double { .. } => 6,

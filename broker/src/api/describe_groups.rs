@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Every operation on a group that Kafka knows: read, delete, describe, as bits of their numbers.
-const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
+pub(super) const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
 /// Answers a request.
 pub async fn handle(

@@ -102,7 +102,7 @@ pub(super) async fn offsets_partition(broker: &Broker, group: &str) -> Result<i3
     count.map(|count| partition_for(group, count)).ok_or_else(unknown)
 }
 
-async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
+pub(crate) async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
     if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
         return Ok(());
     }

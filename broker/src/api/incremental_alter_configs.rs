@@ -8,11 +8,11 @@ use std::sync::Arc;
 use log_store::config::SettingKind;
 use replication::metadata::Configs;
 
-use super::alter_configs::{Find, Named, Refused, alter, check_keys, outcome};
+use super::alter_configs::{Find, Named, alter, check_keys, outcome};
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode,
+        ErrorCode, Refused,
         messages::incremental_alter_configs::{
             AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
             IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,

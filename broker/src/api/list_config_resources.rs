@@ -1,7 +1,7 @@
 //! ListConfigResources (74), versions 0 and 1: what has configurations.
 //!
 //! Version 0 knows client metrics alone (KIP-1000), version 1 any type (KIP-1142); no type named means all that the version knows.
-//! Topics and brokers have configurations here; loggers, client metrics and groups have none, so none of these is listed.
+//! It lists topics, brokers, and the groups on which something is set. Loggers and client metrics have no configurations here.
 
 use std::sync::Arc;
 
@@ -42,6 +42,9 @@ pub(crate) async fn handle(
     let mut config_resources = Vec::new();
     if wanted(BROKER) {
         config_resources.extend(image.brokers.keys().map(|id| resource(BROKER, id.to_string().into())));
+    }
+    if wanted(GROUP) {
+        config_resources.extend(image.group_configs.keys().map(|name| resource(GROUP, name.as_str().into())));
     }
     if wanted(TOPIC) {
         config_resources.extend(image.topics.keys().map(|name| resource(TOPIC, Str::from(&**name))));

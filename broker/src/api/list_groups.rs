@@ -1,5 +1,5 @@
 //! ListGroups (16), versions 0 to 5: the groups that this broker coordinates. Version 3 is flexible, 4 filters by state
-//! (KIP-518), 5 by type (KIP-848; all groups here are of type `classic`).
+//! (KIP-518), 5 by type (KIP-848).
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: ListGroupsReques
                     group_id: Str::from(&*group.group_id),
                     protocol_type: Str::from(&*group.protocol_type),
                     group_state: Str::from_static(group.state.name()),
-                    group_type: Str::from_static("classic"),
+                    group_type: Str::from_static(group.kind),
                 }))
             }
             Ok(other) => unreachable!("{other:?} to ListGroups"),

@@ -11,6 +11,7 @@
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use log_store::LogSlice;
 use replication::{ClientHandler, CompletionQueue};
 
 use crate::{
@@ -25,15 +26,19 @@ use crate::{
             add_offsets_to_txn::AddOffsetsToTxnRequest, add_partitions_to_txn::AddPartitionsToTxnRequest,
             alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
             alter_partition_reassignments::AlterPartitionReassignmentsRequest,
+            alter_share_group_offsets::AlterShareGroupOffsetsRequest,
             alter_user_scram_credentials::AlterUserScramCredentialsRequest, api_versions::ApiVersionsRequest,
-            create_acls::CreateAclsRequest, create_partitions::CreatePartitionsRequest,
-            create_topics::CreateTopicsRequest, delete_acls::DeleteAclsRequest,
-            delete_groups::DeleteGroupsRequest, delete_records::DeleteRecordsRequest,
+            consumer_group_describe::ConsumerGroupDescribeRequest,
+            consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, create_acls::CreateAclsRequest,
+            create_partitions::CreatePartitionsRequest, create_topics::CreateTopicsRequest,
+            delete_acls::DeleteAclsRequest, delete_groups::DeleteGroupsRequest,
+            delete_records::DeleteRecordsRequest, delete_share_group_offsets::DeleteShareGroupOffsetsRequest,
             delete_topics::DeleteTopicsRequest, describe_acls::DescribeAclsRequest,
             describe_client_quotas::DescribeClientQuotasRequest, describe_cluster::DescribeClusterRequest,
             describe_configs::DescribeConfigsRequest, describe_groups::DescribeGroupsRequest,
             describe_log_dirs::DescribeLogDirsRequest, describe_producers::DescribeProducersRequest,
             describe_quorum::DescribeQuorumRequest,
+            describe_share_group_offsets::DescribeShareGroupOffsetsRequest,
             describe_topic_partitions::DescribeTopicPartitionsRequest,
             describe_transactions::DescribeTransactionsRequest,
             describe_user_scram_credentials::DescribeUserScramCredentialsRequest,
@@ -48,13 +53,16 @@ use crate::{
             offset_commit::OffsetCommitRequest, offset_delete::OffsetDeleteRequest,
             offset_fetch::OffsetFetchRequest, offset_for_leader_epoch::OffsetForLeaderEpochRequest,
             produce::ProduceRequest, sasl_authenticate::SaslAuthenticateRequest,
-            sasl_handshake::SaslHandshakeRequest, sync_group::SyncGroupRequest,
+            sasl_handshake::SaslHandshakeRequest, share_acknowledge::ShareAcknowledgeRequest,
+            share_fetch::ShareFetchRequest, share_group_describe::ShareGroupDescribeRequest,
+            share_group_heartbeat::ShareGroupHeartbeatRequest, sync_group::SyncGroupRequest,
             txn_offset_commit::TxnOffsetCommitRequest, unregister_broker::UnregisterBrokerRequest,
             update_features::UpdateFeaturesRequest, write_txn_markers::WriteTxnMarkersRequest,
         },
         primitive::Field,
         repeat_response,
     },
+    queues, records,
     security::quotas::{self, throttle_time_ms},
 };
 
@@ -85,6 +93,8 @@ mod elect_leaders;
 mod end_txn;
 pub mod fetch;
 pub mod find_coordinator;
+mod group_descriptions;
+mod group_heartbeats;
 pub mod heartbeat;
 mod incremental_alter_configs;
 pub mod init_producer_id;
@@ -103,13 +113,16 @@ pub mod offset_for_leader_epoch;
 mod permissions;
 pub mod produce;
 mod sasl;
+mod share_fetch;
+mod share_offsets;
 pub mod sync_group;
 mod txn_offset_commit;
 mod unregister_broker;
 mod update_features;
 mod write_txn_markers;
 
-use permissions::{Asker, Guarded};
+pub(crate) use permissions::Asker;
+use permissions::Guarded;
 use produce::PendingProduce;
 
 /// An API that is served.
@@ -234,8 +247,17 @@ apis! {
     "UnregisterBroker" UnregisterBrokerRequest, 0..=0, unregister_broker::handle;
     "DescribeTransactions" DescribeTransactionsRequest, 0..=0, describe_transactions::handle;
     "ListTransactions" ListTransactionsRequest, 0..=1, list_transactions::handle;
+    "ConsumerGroupHeartbeat" ConsumerGroupHeartbeatRequest, 0..=1, group_heartbeats::consumer;
+    "ConsumerGroupDescribe" ConsumerGroupDescribeRequest, 0..=1, group_descriptions::consumer;
     "ListConfigResources" ListConfigResourcesRequest, 0..=1, list_config_resources::handle;
     "DescribeTopicPartitions" DescribeTopicPartitionsRequest, 0..=0, describe_topic_partitions::handle;
+    "ShareGroupHeartbeat" ShareGroupHeartbeatRequest, 1..=1, group_heartbeats::share;
+    "ShareGroupDescribe" ShareGroupDescribeRequest, 1..=1, group_descriptions::share;
+    "ShareFetch" ShareFetchRequest, 1..=2, share_fetch::fetch;
+    "ShareAcknowledge" ShareAcknowledgeRequest, 1..=2, share_fetch::acknowledge;
+    "DescribeShareGroupOffsets" DescribeShareGroupOffsetsRequest, 0..=1, share_offsets::describe;
+    "AlterShareGroupOffsets" AlterShareGroupOffsetsRequest, 0..=0, share_offsets::alter;
+    "DeleteShareGroupOffsets" DeleteShareGroupOffsetsRequest, 0..=0, share_offsets::delete;
 }
 
 /// What a handler returns.
@@ -345,7 +367,7 @@ pub fn lets_go_of_frame(api: usize) -> bool {
 
 /// Whether the answer may wait for other clients: for members of a group, or for records.
 pub fn may_wait(api: usize) -> bool {
-    lets_go_of_frame(api) || APIS[api].key == FetchRequest::KEY
+    lets_go_of_frame(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
 }
 
 /// The names of [`APIS`], in its order.
@@ -383,18 +405,44 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
         let broker = broker.upgrade();
         Box::pin(async move {
             let Some(broker) = broker else { return Bytes::new() };
+            if let Some(call) = queues::calls::Call::in_frame(&frame) {
+                return call.answer(broker).await;
+            }
             let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
-            let Some(mut context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+            let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
                 return Bytes::new();
             };
-            if context.is_deleted(&broker) {
-                return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
-            }
-            let started = start(&broker, &mut context, frame, 0, &Arc::default());
-            let Ok(Started::Task { future, .. }) = started else { return Bytes::new() };
-            future.await.map(|answer| joined(answer.pieces)).unwrap_or_default()
+            answer_whole(broker, context, frame).await
         })
     })
+}
+
+/// The whole frame of the answer to a request that did not come over a client's connection; nothing if there is none.
+pub(crate) async fn answer_whole(broker: Arc<Broker>, mut context: Context, frame: Bytes) -> Bytes {
+    if context.is_deleted(&broker) {
+        return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
+    }
+    let completions = Arc::default();
+    let answer = match start(&broker, &mut context, frame, 0, &completions) {
+        Ok(Started::Task { future, .. }) => future.await.ok(),
+        Ok(Started::Produce(mut produce)) => {
+            produce.complete(&completions).await;
+            produce.into_answer(&broker).ok().flatten()
+        }
+        Err(_) => None,
+    };
+    let pieces = answer.map(|answer| answer.pieces).unwrap_or_default();
+    if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
+        return joined(pieces);
+    }
+    let slice = |piece| match piece {
+        Piece::Encoded(bytes) => LogSlice::Bytes(bytes),
+        Piece::Slice(slice) => slice,
+    };
+    let slices: Vec<_> = pieces.into_iter().map(slice).collect();
+    tokio::task::spawn_blocking(move || records::joined(&slices).unwrap_or_default())
+        .await
+        .unwrap_or_default()
 }
 
 /// The position in [`APIS`] of an API.

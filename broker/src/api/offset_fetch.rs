@@ -7,6 +7,7 @@
 //! | 6 | flexible |
 //! | 7 | `require_stable` (KIP-447): error 88 where an open transaction may change the offset |
 //! | 8 | several groups (KIP-709) |
+//! | 9 | a member of a consumer group names itself and its epoch (KIP-848) |
 //!
 //! A partition without a commit has offset -1 and no error. A partition that is named twice is answered once: the metadata of a commit
 //! may be a thousand times as large as the partition's number.
@@ -79,7 +80,18 @@ pub async fn handle(
                 None if first => Some(Vec::new()),
                 None => continue,
             };
-            groups.push(match fetch(broker, &group.group_id, asked, request.require_stable).await {
+            let mut fetched = fetch(broker, &group.group_id, asked, request.require_stable).await;
+            if fetched.is_ok()
+                && (group.member_id.as_ref().is_some_and(|id| !id.is_empty()) || group.member_epoch >= 0)
+            {
+                let (id, member) = (&group.group_id, group.member_id.as_deref().unwrap_or_default());
+                fetched = broker
+                    .groups
+                    .act(broker, id, |groups, _, _| groups.check_fetch(id, member, group.member_epoch))
+                    .await
+                    .and(fetched);
+            }
+            groups.push(match fetched {
                 Ok(topics) => OffsetFetchResponseGroup { group_id: group.group_id, topics, error_code: 0 },
                 Err(error) => OffsetFetchResponseGroup {
                     group_id: group.group_id,

@@ -2,7 +2,7 @@
 //!
 //! Each API implements [`Guarded`], or the table of APIs does not compile. Before the handler sees a request, the parts that the client may
 //! not ask for are taken out of it; their errors are added to the answer afterwards. So a denial never shows whether a resource exists.
-//! Produce, Fetch, Metadata and DescribeTopicPartitions find their topics only while they work, and ask the methods in `topics.rs` for each.
+//! Produce, the fetches, Metadata and DescribeTopicPartitions find their topics only while they work, and ask [`Asker`] for each.
 
 /// A list with one answer for each item of a request. The fields that are not named have their defaults.
 macro_rules! each {
@@ -19,6 +19,7 @@ macro_rules! answer {
     }};
 }
 
+mod assigned_groups;
 mod cluster;
 mod groups;
 mod topics;
@@ -92,7 +93,7 @@ type Lists<R, Item, Answer> =
     (fn(&mut R) -> &mut Vec<Item>, fn(&mut <R as Request>::Response) -> &mut Vec<Answer>);
 
 /// The client of a request, with the ACLs of this moment.
-pub(super) struct Asker<'a> {
+pub(crate) struct Asker<'a> {
     broker: &'a Broker,
     context: &'a Context,
     /// None where everything is allowed: there is no authorizer, or a broker asks.
@@ -102,7 +103,7 @@ pub(super) struct Asker<'a> {
 }
 
 impl<'a> Asker<'a> {
-    pub(super) fn new(broker: &'a Broker, context: &'a Context) -> Self {
+    pub(crate) fn new(broker: &'a Broker, context: &'a Context) -> Self {
         let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_of_a_broker);
         Self {
             broker,

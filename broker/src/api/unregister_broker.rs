@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use super::alter_configs::{Refused, outcome, set_state};
+use super::alter_configs::{outcome, set_state};
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode,
+        ErrorCode, Refused,
         messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse},
     },
 };

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use replication::features::FeatureChange;
 
-use super::alter_configs::{Refused, outcome};
+use super::alter_configs::outcome;
 use crate::{
     broker::{Broker, Context},
     protocol::{
-        ErrorCode,
+        ErrorCode, Refused,
         messages::update_features::{
             FeatureUpdate, UpdateFeaturesRequest, UpdateFeaturesResponse, UpdatedFeature,
         },

@@ -19,11 +19,11 @@ use super::{
     consumer::{FetchOptions, Fetcher},
     failure::{CommandError, Exit, Failure},
     interrupted,
-    jsonl::ProducedRecord,
     output::{Column, OutputMode, Progress, Report},
     producer::{Producer, ProducerOptions, acks_parser, codec_parser},
     settings::Settings,
 };
+use crate::records::json::ProducedRecord;
 
 #[derive(Subcommand)]
 pub(super) enum BenchCommand {

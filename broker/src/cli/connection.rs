@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 38] = [
+const SPOKEN: [(i16, &str, i16, i16); 44] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -76,6 +76,12 @@ const SPOKEN: [(i16, &str, i16, i16); 38] = [
     (51, "AlterUserScramCredentials", 0, 0),
     (55, "DescribeQuorum", 0, 2),
     (57, "UpdateFeatures", 1, 2),
+    (69, "ConsumerGroupDescribe", 0, 1),
+    (76, "ShareGroupHeartbeat", 1, 1),
+    (78, "ShareFetch", 2, 2),
+    (79, "ShareAcknowledge", 2, 2),
+    (90, "DescribeShareGroupOffsets", 0, 1),
+    (91, "AlterShareGroupOffsets", 0, 0),
 ];
 
 /// The largest response that is read.

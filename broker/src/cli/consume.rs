@@ -1,5 +1,7 @@
 //! `alluvium consume`: records of topics, from a place to a place, or as a member of a group.
 
+mod shared;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Write},
@@ -19,7 +21,6 @@ use super::{
     failure::{CommandError, Exit, Failure, exit_of},
     group_member::GroupMember,
     interrupted,
-    jsonl::{ConsumedRecord, to_json},
     notice::{note, waiting_for, warn},
     offset_spec::{Bound, OffsetSpec, meant_as_time},
     output::{Column, OutputMode, RowStream, Terminal, count_of},
@@ -27,6 +28,7 @@ use super::{
     time::{Rfc3339, UTC_ASSUMED},
     topic::topics_named,
 };
+use crate::records::json::{ConsumedRecord, to_json};
 
 #[derive(Args)]
 #[command(
@@ -68,6 +70,18 @@ pub(super) struct ConsumeArgs {
     /// Read as a member of this group, and commit what was printed
     #[arg(short, long, value_name = "GROUP", conflicts_with = "partitions")]
     group: Option<String>,
+    /// Take records from the queue of this share group; with -e until none is ready
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "partitions", "offset", "from_beginning", "isolation"])]
+    share_group: Option<String>,
+    /// Finish the records that were printed [default]
+    #[arg(long, requires = "share_group", conflicts_with_all = ["release", "reject"])]
+    ack: bool,
+    /// Give them back: they come again, until the group's delivery limit
+    #[arg(long, requires = "share_group", conflicts_with = "reject")]
+    release: bool,
+    /// Give up on them: they go to the group's dead letters, if it has any
+    #[arg(long, requires = "share_group")]
+    reject: bool,
     /// Commit nothing
     #[arg(long, requires = "group")]
     no_commit: bool,
@@ -259,6 +273,9 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         others_go_on: true,
         ..Default::default()
     };
+    if let Some(group) = &arguments.share_group {
+        return shared::consume(&client, group, &names, &arguments, reading).await;
+    }
     match &arguments.group {
         None => consume_partitions(client, reading, starts, options).await,
         Some(group) => {

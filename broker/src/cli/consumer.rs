@@ -6,21 +6,19 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use log_store::{LogSlice, batch::RecordBatch, compression::with_inflater};
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 
 use super::{
     client::{BACKOFF, Client, TopicPartition, lock, millis},
     connection::{Connection, answered, is_retriable},
     failure::{Exit, Failure},
-    jsonl::ConsumedRecord,
     notice::warn,
 };
 use crate::protocol::{
-    Records, Str,
+    Str,
     messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
 };
+use crate::records::{self, json::ConsumedRecord};
 
 /// How records are fetched.
 #[derive(Clone, Copy, Debug)]
@@ -438,10 +436,9 @@ fn take(
             format!("records of {item} behind offset {position}: {why}"),
         )
     };
-    let mut bytes = joined(answer.records);
-    let mut aborted = answer.aborted_transactions.unwrap_or_default();
-    aborted.sort_by_key(|transaction| transaction.first_offset);
-    let mut open: Vec<i64> = Vec::new();
+    let bytes = answer.records.into_bytes();
+    let aborted =
+        answer.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let mut fetched = Fetched {
         partition,
         records: Vec::new(),
@@ -450,62 +447,20 @@ fn take(
         next_offset: position,
         offline: None,
     };
-    while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|error| damaged(error.to_string()))? {
-        if !batch.crc_holds() {
-            return Err(damaged("the checksum does not hold".to_owned()));
+    for (batch, is_seen) in records::batches(bytes, aborted).map_err(damaged)? {
+        let Fetched { partition: place, records, count, next_offset, .. } = &mut fetched;
+        if is_seen && options.decode {
+            records::for_each(&batch, |record| {
+                if record.offset >= *next_offset {
+                    records.push(ConsumedRecord::new(&place.topic, place.partition, record));
+                    *count += 1;
+                }
+            })
+            .map_err(damaged)?;
+        } else if is_seen && batch.next_offset() > *next_offset {
+            *count += u64::try_from(batch.record_count()).unwrap_or(0);
         }
-        let header = batch.header();
-        if batch.next_offset() <= fetched.next_offset {
-            continue;
-        }
-        while aborted.first().is_some_and(|transaction| transaction.first_offset <= header.last_offset()) {
-            open.push(aborted.remove(0).producer_id);
-        }
-        let hidden = header.is_control() || (header.is_transactional() && open.contains(&header.producer_id));
-        if header.is_control() {
-            open.retain(|producer| *producer != header.producer_id);
-        }
-        if !hidden && options.decode {
-            decode(&batch, &mut fetched).map_err(&damaged)?;
-        } else if !hidden {
-            fetched.count += u64::try_from(header.record_count).unwrap_or(0);
-        }
-        fetched.next_offset = batch.next_offset();
+        *next_offset = batch.next_offset().max(*next_offset);
     }
     Ok(fetched)
-}
-
-fn joined(records: Records) -> Bytes {
-    let mut pieces = records.0.into_iter().map(|slice| match slice {
-        LogSlice::Bytes(bytes) => bytes,
-        // the records of an answer are always in memory
-        LogSlice::File { .. } => Bytes::new(),
-    });
-    pieces.next().unwrap_or_default()
-}
-
-fn decode(batch: &RecordBatch, into: &mut Fetched) -> Result<(), String> {
-    with_inflater(|inflater| {
-        for record in batch.records_in(inflater).map_err(|error| error.to_string())? {
-            let record = record.map_err(|error| error.to_string())?;
-            if record.offset < into.next_offset {
-                continue;
-            }
-            let copied = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
-            into.records.push(ConsumedRecord {
-                topic: Arc::clone(&into.partition.topic),
-                partition: into.partition.partition,
-                offset: record.offset,
-                timestamp: record.timestamp,
-                key: copied(record.key),
-                value: copied(record.value),
-                headers: record
-                    .headers
-                    .map(|(name, value)| (Bytes::copy_from_slice(name), copied(value)))
-                    .collect(),
-            });
-            into.count += 1;
-        }
-        Ok(())
-    })
 }

@@ -33,13 +33,13 @@ use super::{
     failure::{CommandError, Exit, Failure},
     group_member::GroupMember,
     interrupted,
-    jsonl::ProducedRecord,
     output::process_env,
     producer::{Producer, ProducerOptions},
     settings::Settings,
 };
 use crate::{
     clock::{Clock, entropy},
+    records::json::ProducedRecord,
     server::Addresses,
 };
 use brokers::Brokers;
@@ -72,7 +72,7 @@ pub(super) struct DemoArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ReadyFormat {
-    /// {"bootstrap", "admin", "pid", "topic"}
+    /// {"bootstrap", "admin", "http", "pid", "topic"}
     Json,
 }
 
@@ -198,6 +198,7 @@ async fn play(
             "bootstrap": addresses[0].bootstrap,
             "brokers": addresses.iter().map(|broker| &broker.bootstrap).collect::<Vec<_>>(),
             "admin": addresses[0].admin,
+            "http": addresses[0].http,
             "pid": std::process::id(),
             "topic": TOPIC,
         });
@@ -408,6 +409,7 @@ fn print_card(context: &Context, arguments: &DemoArgs, addresses: &[Addresses]) 
         Some(path) => format!("kept in {}", path.display()),
         None => "temporary, removed at the end".to_owned(),
     };
+    let console = addresses[0].http.as_deref().unwrap_or("nowhere");
     let admin = addresses[0].admin.as_deref().unwrap_or("nowhere");
     let mut out = io::stdout().lock();
     writeln!(
@@ -416,6 +418,7 @@ fn print_card(context: &Context, arguments: &DemoArgs, addresses: &[Addresses]) 
   Alluvium: {brokers}, data {kept}
   Topic orders: {PARTITIONS} partitions, {rate} events/s, acknowledged {acknowledged}
   Group dashboard: two members at the tail. Group replay: all, again and again
+  Console: {console}
   Metrics: http://{admin}/metrics
 
   {program} consume orders -o -5 -n 5{option}

@@ -20,9 +20,9 @@ use serde_json::{Value, json};
 use super::{
     Context,
     failure::{CommandError, Exit, Failure},
-    jsonl::{bytes_to_json, headers_to_json},
     output::{Column, RowStream},
 };
+use crate::records::json::{bytes_to_json, headers_to_json};
 
 #[derive(Subcommand)]
 pub(super) enum DumpCommand {

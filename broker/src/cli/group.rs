@@ -1,5 +1,6 @@
 //! `alluvium group`: list and describe; the other commands have files of their own.
 
+mod config;
 mod delete;
 mod delete_offsets;
 mod export;
@@ -10,18 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+pub(super) use self::config::settings_of;
 use super::{
     Context,
     client::{Client, TopicPartition},
     connection::answered,
     failure::{CommandError, Exit, Failure},
-    group_member::decode_assignment,
+    group_member::{decode_assignment, encode_assignment},
     interruptible,
     output::{Column, Report},
     seek,
 };
 use crate::protocol::{
     Str,
+    messages::consumer_group_describe::ConsumerGroupDescribeRequest,
     messages::describe_groups::{DescribeGroupsRequest, DescribedGroup, DescribedGroupMember},
 };
 
@@ -36,6 +39,8 @@ pub(super) enum GroupCommand {
     Lag(lag::LagArgs),
     /// Move the committed offsets of a group that has no members
     Seek(seek::SeekArgs),
+    /// Show or change the settings of a group or a queue
+    Config(config::ConfigArgs),
     /// Print what a group has committed, as lines that `group seek --to-file` reads
     Export(export::ExportArgs),
     /// Delete groups with all that they committed
@@ -53,6 +58,7 @@ impl GroupCommand {
             Self::Describe(_) => "group describe",
             Self::Lag(_) => "group lag",
             Self::Seek(_) => "group seek",
+            Self::Config(_) => "group config",
             Self::Export(_) => "group export",
             Self::Delete(_) => "group delete",
             Self::DeleteOffsets(_) => "group delete-offsets",
@@ -73,6 +79,7 @@ pub(super) async fn run(context: &Context, command: GroupCommand) -> Result<Exit
         GroupCommand::Describe(arguments) => interruptible(describe(context, &arguments)).await,
         GroupCommand::Lag(arguments) => lag::run(context, &arguments).await,
         GroupCommand::Seek(arguments) => interruptible(seek::run(context, &arguments)).await,
+        GroupCommand::Config(arguments) => interruptible(config::run(context, arguments)).await,
         GroupCommand::Export(arguments) => interruptible(export::run(context, &arguments)).await,
         GroupCommand::Delete(arguments) => interruptible(delete::run(context, &arguments)).await,
         GroupCommand::DeleteOffsets(arguments) => {
@@ -126,26 +133,55 @@ impl Known {
 /// # Errors
 /// There is no such group, or no answer.
 pub(super) async fn known(client: &Client, group: &str) -> Result<Known, Failure> {
-    let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
-    let response = client
-        .ask_coordinator(group, &request, |response| {
-            match response.groups.first().map_or(0, |group| group.error_code) {
-                69 => 0,
-                code => code,
-            }
-        })
-        .await?;
-    let missing = || answered(69, group, &format!("group '{group}'"), None);
-    let mut described = response.groups.into_iter().next().ok_or_else(missing)?;
-    let committed = client.committed(group).await?;
+    let (described, committed) = (described(client, group).await?, client.committed(group).await?);
     if &*described.group_state == "Dead" && committed.is_empty() {
-        return Err(missing());
-    }
-    if described.error_code == 69 {
-        // Kafka answers 69 also for a group of the newer protocol, KIP-848: its offsets are known, its state is not
-        described.group_state = Str::default();
+        let missing = answered(69, group, &format!("group '{group}'"), None);
+        return Err(match client.queues_of(group).await.is_ok_and(|queues| !queues.is_empty()) {
+            true => missing
+                .worded(format!("'{group}' is a share group"))
+                .hint(format!("alluvium queue describe {group}")),
+            false => missing,
+        });
     }
     Ok(Known { described, committed })
+}
+
+/// The state and the members of a group of either protocol; `Dead` if there is none.
+pub(super) async fn described(client: &Client, group: &str) -> Result<DescribedGroup, Failure> {
+    let unless_missing = |code: Option<i16>| code.filter(|code| *code != 69).unwrap_or(0);
+    let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
+    let mut answer = client
+        .ask_coordinator(group, &request, |it| unless_missing(it.groups.first().map(|it| it.error_code)))
+        .await?;
+    let classic = answer.groups.pop().unwrap_or_default();
+    if classic.error_code != 69 {
+        return Ok(classic);
+    }
+    let request = ConsumerGroupDescribeRequest { group_ids: request.groups, ..Default::default() };
+    let answer =
+        client.ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code)).await;
+    let Some(newer) = answer.ok().and_then(|mut it| it.groups.pop()) else { return Ok(classic) };
+    let members = newer.members.into_iter().map(|it| {
+        let owned = it.assignment.topic_partitions.iter().flat_map(|it| {
+            it.partitions
+                .iter()
+                .map(|index| TopicPartition { topic: (*it.topic_name).into(), partition: *index })
+        });
+        let member_assignment = encode_assignment(&owned.collect::<Vec<_>>());
+        DescribedGroupMember {
+            member_id: it.member_id,
+            client_id: it.client_id,
+            client_host: it.client_host,
+            member_assignment,
+            ..Default::default()
+        }
+    });
+    Ok(DescribedGroup {
+        group_state: newer.group_state,
+        protocol_data: newer.assignor_name,
+        members: members.collect(),
+        ..classic
+    })
 }
 
 async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {

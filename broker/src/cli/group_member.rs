@@ -382,7 +382,7 @@ pub(super) fn decode_subscription(bytes: &Bytes) -> Vec<Arc<str>> {
     read().unwrap_or_default()
 }
 
-fn encode_assignment(owned: &[TopicPartition]) -> Bytes {
+pub(super) fn encode_assignment(owned: &[TopicPartition]) -> Bytes {
     let mut topics: BTreeMap<&Arc<str>, Vec<i32>> = BTreeMap::new();
     for partition in owned {
         topics.entry(&partition.topic).or_default().push(partition.partition);

@@ -28,12 +28,12 @@ mod failure;
 mod generate;
 mod group;
 mod group_member;
-mod jsonl;
 mod notice;
-mod offset_spec;
+pub(crate) mod offset_spec;
 mod output;
 mod produce;
 mod producer;
+mod queue;
 mod quota;
 mod record_format;
 mod seek;
@@ -93,6 +93,8 @@ enum Command {
     /// List, describe, move and delete consumer groups
     #[command(subcommand, visible_alias = "g")]
     Group(group::GroupCommand),
+    #[command(subcommand)]
+    Queue(queue::QueueCommand),
     /// Describe the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -253,6 +255,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Cluster(command) => (command.name(), interruptible(cluster::run(context, command)).await),
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
+        Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
         Command::Quota(command) => (command.name(), interruptible(quota::run(context, command)).await),
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
@@ -318,8 +321,8 @@ mod tests {
         assert_eq!(
             names,
             [
-                "server", "demo", "topic", "produce", "consume", "group", "cluster", "user", "acl", "quota",
-                "bench", "dump", "doctor", "bundle", "api", "generate"
+                "server", "demo", "topic", "produce", "consume", "group", "queue", "cluster", "user", "acl",
+                "quota", "bench", "dump", "doctor", "bundle", "api", "generate"
             ]
         );
     }

@@ -19,13 +19,13 @@ use super::{
     client::Client,
     failure::{CommandError, Exit, Failure},
     interrupted,
-    jsonl::{JsonReader, ProducedRecord},
     notice::{note, warn},
     output::{Column, Progress, Report},
     producer::{Delivery, NOT_CONFIRMED, Producer, ProducerOptions, acks_parser, codec_parser},
     record_format::{RecordFormat, RecordReader},
     transaction::Transaction,
 };
+use crate::records::json::{JsonReader, ProducedRecord};
 use crate::text_input::{TextInput, Wrong};
 
 #[derive(Args)]

@@ -36,9 +36,9 @@ use super::{
     client::{BACKOFF, Client, TopicPartition},
     connection::{ConnectionError, Pending, answered, is_retriable},
     failure::{Exit, Failure},
-    jsonl::ProducedRecord,
     transaction::Transaction,
 };
+use crate::records::partition_of_key;
 use crate::{
     clock::Clock,
     protocol::{
@@ -48,6 +48,7 @@ use crate::{
             produce::{PartitionData, ProduceRequest, ProduceResponse, RecordError, TopicData},
         },
     },
+    records::json::ProducedRecord,
 };
 
 /// How records are sent.
@@ -244,38 +245,6 @@ fn size_of(record: &ProducedRecord) -> usize {
 /// How much of the buffer a record takes. A larger one takes all of it: the broker decides whether a record is too large.
 fn room_for(record: &ProducedRecord) -> usize {
     size_of(record).min(BUFFER_BYTES)
-}
-
-/// The partition of a key, as Kafka's Java client chooses it.
-pub(super) fn partition_of_key(key: &[u8], partitions: usize) -> usize {
-    let positive = usize::try_from(murmur2(key) & 0x7fff_ffff).unwrap_or(0);
-    positive % partitions.max(1)
-}
-
-/// Murmur2 with Kafka's seed.
-fn murmur2(data: &[u8]) -> u32 {
-    const M: u32 = 0x5bd1_e995;
-    let mut hash = 0x9747_b28c ^ u32::try_from(data.len()).unwrap_or(u32::MAX);
-    let (words, rest) = data.as_chunks::<4>();
-    for word in words {
-        // the algorithm is defined on little-endian words
-        let mut k = u32::from(word[0])
-            | u32::from(word[1]) << 8
-            | u32::from(word[2]) << 16
-            | u32::from(word[3]) << 24;
-        k = k.wrapping_mul(M);
-        k ^= k >> 24;
-        hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
-    }
-    if !rest.is_empty() {
-        for (index, byte) in rest.iter().enumerate() {
-            hash ^= u32::from(*byte) << (8 * index);
-        }
-        hash = hash.wrapping_mul(M);
-    }
-    hash ^= hash >> 13;
-    hash = hash.wrapping_mul(M);
-    hash ^ hash >> 15
 }
 
 /// A batch that is not acknowledged yet.
@@ -776,21 +745,6 @@ fn advance(sequence: i32, records: usize) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The values of `Utils.murmur2` in Kafka's own tests.
-    #[test]
-    fn murmur2_is_kafkas() {
-        for (text, hash) in [
-            ("21", -973_932_308),
-            ("foobar", -790_332_482),
-            ("a-little-bit-long-string", -985_981_536),
-            ("a-little-bit-longer-string", -1_486_304_829),
-            ("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971),
-            ("abc", 479_470_107),
-        ] {
-            assert_eq!(murmur2(text.as_bytes()).cast_signed(), hash, "{text}");
-        }
-    }
 
     #[test]
     fn sequences_wrap() {

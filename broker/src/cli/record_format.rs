@@ -21,10 +21,8 @@ use std::io::{self, BufRead, Read};
 
 use bytes::Bytes;
 
-use super::{
-    jsonl::{ConsumedRecord, ProducedRecord, encode_base64},
-    time::{Instant, Rfc3339, TIME_FORMS},
-};
+use super::time::{Instant, Rfc3339, TIME_FORMS};
+use crate::records::json::{ConsumedRecord, ProducedRecord, encode_base64};
 use crate::text_input::{TextInput, Wrong};
 
 /// A field of a record.

@@ -30,10 +30,7 @@ use super::{
 use crate::{
     protocol::{
         Str,
-        messages::{
-            describe_groups::{DescribeGroupsRequest, DescribedGroupMember},
-            offset_commit::OffsetCommitRequest,
-        },
+        messages::{describe_groups::DescribedGroupMember, offset_commit::OffsetCommitRequest},
     },
     text_input::TextInput,
 };
@@ -130,16 +127,7 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
 
 /// The members of a group; none if it does not exist, because `seek` may create it as a copy of another one.
 async fn members(client: &Client, group: &str) -> Result<Vec<DescribedGroupMember>, Failure> {
-    let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
-    let response = client
-        .ask_coordinator(group, &request, |response| {
-            match response.groups.first().map_or(0, |group| group.error_code) {
-                69 => 0,
-                code => code,
-            }
-        })
-        .await?;
-    Ok(response.groups.into_iter().next().map(|group| group.members).unwrap_or_default())
+    Ok(super::group::described(client, group).await?.members)
 }
 
 /// Moves each offset that lies outside of its partition to the nearest one inside.

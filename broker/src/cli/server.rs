@@ -81,7 +81,7 @@ pub(super) struct ServerArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum ReadyFormat {
-    /// {"bootstrap", "admin", "pid", "node_id"}
+    /// {"bootstrap", "admin", "http", "pid", "node_id"}
     Json,
 }
 

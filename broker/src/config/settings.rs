@@ -60,6 +60,9 @@ impl Setting {
     }
 }
 
+const LOWEST: &str = "The lowest value that a group may set instead, under the name without 'group.'.";
+const HIGHEST: &str = "The highest value that a group may set instead, under the name without 'group.'.";
+
 const fn setting(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
     Setting { name, kind, default, meaning, has_effect: true, topic: None }
 }
@@ -103,6 +106,7 @@ const fn kind_of(kind: SettingKind) -> Kind {
         SettingKind::Long { min } => integer(min, i64::MAX),
         SettingKind::Double { min, max } => Kind::Double { min, max },
         SettingKind::Boolean => Kind::Bool,
+        SettingKind::Text => Kind::Text,
         SettingKind::OneOf(words) => Kind::OneOf(words),
         SettingKind::ListOf(_) | SettingKind::ThrottledReplicas => Kind::List,
     }
@@ -360,6 +364,25 @@ pub const SETTINGS: &[Setting] = &[
         "127.0.0.1:9644",
         "Where /metrics, /livez, /readyz and /healthz are served; empty: nowhere; port 0 takes a free one.",
     ),
+    setting(
+        "http.listen",
+        Kind::Text,
+        "127.0.0.1:8082",
+        "Where records, queues and the console are served by HTTP; empty: nowhere. A broker with TLS, sign-in or ACLs serves them only if \
+         this is set. Unless it is set, a free port is taken where this one is in use or the first listener has port 0.",
+    ),
+    setting(
+        "http.listener.name",
+        Kind::Text,
+        "",
+        "The listener whose TLS and sign-in hold for HTTP, too; empty: the first with sign-in, else with TLS, else the first.",
+    ),
+    setting(
+        "http.allowed.origins",
+        Kind::List,
+        "",
+        "Web pages that may use HTTP from a browser besides the console, such as https://example.com or http://localhost:*.",
+    ),
     setting("num.partitions", integer(1, 10_000), "1", "Partitions of a topic created without a number."),
     setting(
         "default.replication.factor",
@@ -468,6 +491,92 @@ pub const SETTINGS: &[Setting] = &[
         "Longest session timeout that a member may ask for, milliseconds.",
     ),
     setting("group.max.size", integer(1, I32_MAX), "2147483647", "Most members of a group."),
+    setting(
+        "group.consumer.session.timeout.ms",
+        integer(1, I32_MAX),
+        "45000",
+        "A member that is silent for so many milliseconds is removed.",
+    ),
+    setting("group.consumer.min.session.timeout.ms", integer(1, I32_MAX), "45000", LOWEST),
+    setting("group.consumer.max.session.timeout.ms", integer(1, I32_MAX), "60000", HIGHEST),
+    setting(
+        "group.consumer.heartbeat.interval.ms",
+        integer(1, I32_MAX),
+        "5000",
+        "Milliseconds between the heartbeats of a member.",
+    ),
+    setting("group.consumer.min.heartbeat.interval.ms", integer(1, I32_MAX), "5000", LOWEST),
+    setting("group.consumer.max.heartbeat.interval.ms", integer(1, I32_MAX), "15000", HIGHEST),
+    setting(
+        "group.consumer.assignment.interval.ms",
+        integer(0, I32_MAX),
+        "1000",
+        "Fewest milliseconds between two assignments.",
+    ),
+    setting("group.consumer.min.assignment.interval.ms", integer(0, I32_MAX), "0", LOWEST),
+    setting("group.consumer.max.assignment.interval.ms", integer(0, I32_MAX), "15000", HIGHEST),
+    setting(
+        "group.share.session.timeout.ms",
+        integer(1, I32_MAX),
+        "45000",
+        "A member that is silent for so many milliseconds is removed.",
+    ),
+    setting("group.share.min.session.timeout.ms", integer(1, I32_MAX), "45000", LOWEST),
+    setting("group.share.max.session.timeout.ms", integer(1, I32_MAX), "60000", HIGHEST),
+    setting(
+        "group.share.heartbeat.interval.ms",
+        integer(1, I32_MAX),
+        "5000",
+        "Milliseconds between the heartbeats of a member.",
+    ),
+    setting("group.share.min.heartbeat.interval.ms", integer(1, I32_MAX), "5000", LOWEST),
+    setting("group.share.max.heartbeat.interval.ms", integer(1, I32_MAX), "15000", HIGHEST),
+    setting(
+        "group.share.assignment.interval.ms",
+        integer(0, I32_MAX),
+        "1000",
+        "Fewest milliseconds between two assignments.",
+    ),
+    setting("group.share.min.assignment.interval.ms", integer(0, I32_MAX), "0", LOWEST),
+    setting("group.share.max.assignment.interval.ms", integer(0, I32_MAX), "15000", HIGHEST),
+    setting(
+        "group.share.record.lock.duration.ms",
+        integer(1, I32_MAX),
+        "30000",
+        "For how many milliseconds a reader has a record.",
+    ),
+    setting("group.share.min.record.lock.duration.ms", integer(1, I32_MAX), "15000", LOWEST),
+    setting("group.share.max.record.lock.duration.ms", integer(1, I32_MAX), "60000", HIGHEST),
+    setting("group.share.delivery.count.limit", integer(1, 1_000), "5", "Most deliveries of a record."),
+    setting("group.share.min.delivery.count.limit", integer(1, 1_000), "2", LOWEST),
+    setting("group.share.max.delivery.count.limit", integer(1, 1_000), "10", HIGHEST),
+    setting(
+        "group.share.partition.max.record.locks",
+        integer(1, I32_MAX),
+        "2000",
+        "Most records of a partition that readers have at a time.",
+    ),
+    setting("group.share.min.partition.max.record.locks", integer(1, I32_MAX), "100", LOWEST),
+    setting("group.share.max.partition.max.record.locks", integer(1, I32_MAX), "4000", HIGHEST),
+    setting(
+        "group.consumer.max.size",
+        integer(1, I32_MAX),
+        "2147483647",
+        "Most members of a group with group.protocol=consumer.",
+    ),
+    setting(
+        "group.consumer.migration.policy",
+        Kind::Text,
+        "bidirectional",
+        "Whether a group changes its protocol while it has members: bidirectional, upgrade, downgrade or disabled.",
+    ),
+    setting("group.share.max.size", integer(1, I32_MAX), "200", "Most members of a share group."),
+    setting(
+        "group.share.max.share.sessions",
+        integer(1, I32_MAX),
+        "2000",
+        "Most members of share groups that read from this broker.",
+    ),
     setting(
         "transaction.state.log.num.partitions",
         integer(1, 10_000),

@@ -81,7 +81,7 @@ impl Entrance {
     }
 
     /// Begins TLS. Without SASL, the client's certificate says who it is.
-    async fn handshake(
+    pub(crate) async fn handshake(
         &self,
         tls: &Tls,
         broker: &Broker,

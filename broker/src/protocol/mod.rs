@@ -7,6 +7,7 @@ pub mod error_code;
 pub mod header;
 pub mod messages;
 pub mod primitive;
+mod refused;
 
 pub use error_code::ErrorCode;
 pub use header::{
@@ -15,3 +16,4 @@ pub use header::{
 };
 pub use messages::Request;
 pub use primitive::{DecodeError, Piece, Reader, Records, Str, Writer};
+pub(crate) use refused::Refused;

@@ -589,6 +589,14 @@ impl<T: Field> Field for Option<Vec<T>> {
 pub struct Records(pub Vec<LogSlice>);
 
 impl Records {
+    /// The records of a message that was decoded, which are in one piece of memory.
+    pub fn into_bytes(self) -> Bytes {
+        match self.0.into_iter().next() {
+            Some(LogSlice::Bytes(bytes)) => bytes,
+            Some(LogSlice::File { .. }) | None => Bytes::new(),
+        }
+    }
+
     /// Their bytes.
     pub fn len(&self) -> usize {
         let len = |slice: &LogSlice| match slice {

@@ -22,6 +22,7 @@
 //! 12 ACL added        0  i8 resource type, pattern, operation, permission, text name, principal, host
 //! 13 ACL removed      0  the same
 //! 14 quota            0  user, client id, address, each u8 (0 absent, 1 default, 2 a text follows), i8 quota, f64 value (0: removed)
+//! 15 group configs    0  text group, configs { text, text }
 //! ```
 //! A record of a topic, a broker or a broker's configurations replaces earlier records of the same one.
 //!
@@ -29,7 +30,7 @@
 //! 1 is written where that is no longer true: for a topic whose later partitions were added after other topics were
 //! created. Version 2 is written for topics that got more replicas when nodes joined, or that may not get any, and version 3 while replicas
 //! move. Version 1 of a broker is written for nodes that belong to a cluster, and kind 7 only after a broker's setting was changed at run time, and
-//! kind 9 once somebody raises a feature's level, as the first record of kinds 10 to 14 does. Until then an earlier version of the program can read the log.
+//! kind 9 once somebody raises a feature's level, as the first record of kinds 10 to 15 does. Until then an earlier version of the program can read the log.
 
 mod access;
 
@@ -69,6 +70,8 @@ pub(crate) enum MetadataRecord {
     Features(FeatureLevels),
     /// A change of users, ACLs or quotas.
     Access(AccessChange),
+    /// The settings of a group.
+    GroupConfigs { group: String, configs: Configs },
 }
 
 /// Stands for all brokers instead of a broker's id.
@@ -98,6 +101,7 @@ impl MetadataRecord {
             Self::BrokerConfigs { .. } => (7, 0),
             Self::BrokerGone { .. } => (8, 0),
             Self::Features(_) => (9, 0),
+            Self::GroupConfigs { .. } => (15, 0),
             Self::Access(change) => (access::kind(change), 0),
         }
     }
@@ -132,6 +136,10 @@ impl MetadataRecord {
             Self::Replicas { next } => out.put_u64(*next),
             Self::BrokerConfigs { broker, configs } => {
                 out.put_i32(broker.unwrap_or(ALL_BROKERS));
+                put_configs(&mut out, configs);
+            }
+            Self::GroupConfigs { group, configs } => {
+                put_text(&mut out, group);
                 put_configs(&mut out, configs);
             }
             Self::BrokerGone { directory, gone } => {
@@ -192,6 +200,7 @@ impl MetadataRecord {
                 let levels = get_list(bytes, 6, |bytes| Ok((get_text(bytes)?, bytes.try_get_i16()?)))?;
                 Self::Features(FeatureLevels { epoch, levels: levels.into_iter().collect() })
             }
+            (15, 0) => Self::GroupConfigs { group: get_text(bytes)?, configs: get_configs(bytes)? },
             (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(

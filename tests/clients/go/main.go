@@ -35,6 +35,10 @@ func client(options ...kgo.Opt) *kgo.Client {
 }
 
 func main() {
+	if os.Args[2] == "share" {
+		share(os.Args[3])
+		return
+	}
 	switch len(os.Args) {
 	case 3:
 		administer(os.Args[2])

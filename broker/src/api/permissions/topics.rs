@@ -54,7 +54,7 @@ use crate::{
 
 impl Asker<'_> {
     /// Produce, for each topic.
-    pub(in crate::api) fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Write, (Topic, topic))
     }
 
@@ -67,7 +67,7 @@ impl Asker<'_> {
     }
 
     /// Metadata and DescribeTopicPartitions, for a topic that the client names.
-    pub(in crate::api) fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
+    pub(crate) fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Describe, (Topic, topic))
     }
 

@@ -209,6 +209,23 @@ impl PendingProduce {
         self.wait_on(now);
     }
 
+    /// Waits for the results of a produce that has its completion queue to itself.
+    pub(in crate::api) async fn complete(&mut self, completions: &replication::CompletionQueue) {
+        std::future::poll_fn(|context| {
+            self.poll_checks(context);
+            if self.is_checking() { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
+        let mut finished = Vec::new();
+        while !self.is_finished() {
+            match tokio::time::timeout_at(self.deadline, completions.finished()).await {
+                Ok(()) => completions.drain(&mut finished),
+                Err(_) => self.look(Instant::now()),
+            }
+            finished.drain(..).for_each(|(token, result)| self.finish(Self::split(token).1, result));
+        }
+    }
+
     /// The encoded answer, if there is to be one.
     ///
     /// # Errors

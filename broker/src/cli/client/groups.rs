@@ -11,6 +11,7 @@ use super::{
 use crate::protocol::{
     Request, Str,
     messages::{
+        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup},
         find_coordinator::FindCoordinatorRequest,
         list_groups::{ListGroupsRequest, ListedGroup},
         offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
@@ -176,6 +177,31 @@ impl Client {
                 code => return Err(answered(code, id, &format!("{} '{id}'", kind.name()), None)),
             }
         }
+    }
+
+    /// Where the queues of a share group stand: the first unfinished offset, and how many records are unfinished.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub(in crate::cli) async fn queues_of(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, (i64, Option<i64>)>, Failure> {
+        let request = DescribeShareGroupOffsetsRequest {
+            groups: vec![RequestGroup { group_id: group.into(), topics: None }],
+        };
+        let answer = self
+            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
+            .await?;
+        let all = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| {
+            topic.partitions.iter().map(|it| {
+                (
+                    TopicPartition { topic: (*topic.topic_name).into(), partition: it.partition_index },
+                    (it.start_offset, (it.lag >= 0).then_some(it.lag)),
+                )
+            })
+        });
+        Ok(all.collect())
     }
 
     /// What a group has committed.

@@ -86,6 +86,8 @@ impl Brokers {
                 ("node.id", (place + 1).to_string()),
                 ("listeners", format!("PLAINTEXT://127.0.0.1:{port}")),
                 ("admin.listen", format!("127.0.0.1:{admin}")),
+                ("http.listen", format!("127.0.0.1:{}", free_port(if admin == 0 { 0 } else { 8082 }))),
+                ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
                 ("log.dir", data.display().to_string()),
                 ("group.initial.rebalance.delay.ms", "0".to_owned()),
                 // With so few partitions each can have metrics, so that there is something to look at.
@@ -224,7 +226,7 @@ fn process(set: &Set) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
             let text = |name: &str| told[name].as_str().map(str::to_owned);
             let node_id = told["node_id"].as_i64().and_then(|id| i32::try_from(id).ok()).unwrap_or(0);
             let bootstrap = text("bootstrap").unwrap_or_default();
-            let _ = tell.send(Addresses { bootstrap, admin: text("admin"), node_id });
+            let _ = tell.send(Addresses { http: text("http"), bootstrap, admin: text("admin"), node_id });
         });
     }
     Ok((Life::Process(child), ready))

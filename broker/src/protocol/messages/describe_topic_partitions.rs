@@ -73,24 +73,4 @@ message! {
     }
 }
 
-impl Field for Option<Cursor> {
-    const LEAST: usize = 1;
-
-    fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        if i8::read(reader)? < 0 { Ok(None) } else { Cursor::read(reader).map(Some) }
-    }
-
-    fn write(&self, writer: &mut Writer) {
-        match self {
-            Some(cursor) => {
-                1_i8.write(writer);
-                cursor.write(writer);
-            }
-            None => (-1_i8).write(writer),
-        }
-    }
-
-    fn is_null(&self) -> bool {
-        self.is_none()
-    }
-}
+super::nullable!(Cursor);

@@ -14,14 +14,18 @@ pub mod add_partitions_to_txn;
 pub mod alter_client_quotas;
 pub mod alter_configs;
 pub mod alter_partition_reassignments;
+pub mod alter_share_group_offsets;
 pub mod alter_user_scram_credentials;
 pub mod api_versions;
+pub mod consumer_group_describe;
+pub mod consumer_group_heartbeat;
 pub mod create_acls;
 pub mod create_partitions;
 pub mod create_topics;
 pub mod delete_acls;
 pub mod delete_groups;
 pub mod delete_records;
+pub mod delete_share_group_offsets;
 pub mod delete_topics;
 pub mod describe_acls;
 pub mod describe_client_quotas;
@@ -31,6 +35,7 @@ pub mod describe_groups;
 pub mod describe_log_dirs;
 pub mod describe_producers;
 pub mod describe_quorum;
+pub mod describe_share_group_offsets;
 pub mod describe_topic_partitions;
 pub mod describe_transactions;
 pub mod describe_user_scram_credentials;
@@ -56,6 +61,10 @@ pub mod offset_for_leader_epoch;
 pub mod produce;
 pub mod sasl_authenticate;
 pub mod sasl_handshake;
+pub mod share_acknowledge;
+pub mod share_fetch;
+pub mod share_group_describe;
+pub mod share_group_heartbeat;
 pub mod sync_group;
 pub mod txn_offset_commit;
 pub mod unregister_broker;
@@ -235,7 +244,34 @@ macro_rules! message {
         }
     };
 }
-use {default_of, message, nullable_in, tag_of, throttle_in};
+
+/// Lets a structure be null: a byte before it says whether it is.
+macro_rules! nullable {
+    ($name:ident) => {
+        impl Field for Option<$name> {
+            const LEAST: usize = 1;
+
+            fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
+                if i8::read(reader)? < 0 { Ok(None) } else { $name::read(reader).map(Some) }
+            }
+
+            fn write(&self, writer: &mut Writer) {
+                match self {
+                    Some(structure) => {
+                        1_i8.write(writer);
+                        structure.write(writer);
+                    }
+                    None => (-1_i8).write(writer),
+                }
+            }
+
+            fn is_null(&self) -> bool {
+                self.is_none()
+            }
+        }
+    };
+}
+use {default_of, message, nullable, nullable_in, tag_of, throttle_in};
 
 fn carries(versions: &impl RangeBounds<i16>, version: i16) -> bool {
     versions.contains(&version)

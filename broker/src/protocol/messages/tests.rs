@@ -10,15 +10,17 @@ use uuid::Uuid;
 
 use super::{
     Request, add_offsets_to_txn::*, add_partitions_to_txn::*, alter_client_quotas::*, alter_configs::*,
-    alter_user_scram_credentials::*, api_versions::*, create_acls::*, create_partitions::*, create_topics::*,
-    delete_acls::*, delete_groups::*, delete_records::*, delete_topics::*, describe_acls::*,
-    describe_client_quotas::*, describe_cluster::*, describe_configs::*, describe_groups::*,
-    describe_log_dirs::*, describe_producers::*, describe_topic_partitions::*, describe_transactions::*,
-    describe_user_scram_credentials::*, end_txn::*, fetch::*, find_coordinator::*, heartbeat::*,
-    incremental_alter_configs::*, init_producer_id::*, join_group::*, leave_group::*,
-    list_config_resources::*, list_groups::*, list_offsets::*, list_partition_reassignments::*,
-    list_transactions::*, metadata::*, offset_commit::*, offset_delete::*, offset_fetch::*,
-    offset_for_leader_epoch::*, produce::*, sasl_authenticate::*, sasl_handshake::*, sync_group::*,
+    alter_share_group_offsets::*, alter_user_scram_credentials::*, api_versions::*,
+    consumer_group_describe::*, consumer_group_heartbeat::*, create_acls::*, create_partitions::*,
+    create_topics::*, delete_acls::*, delete_groups::*, delete_records::*, delete_share_group_offsets::*,
+    delete_topics::*, describe_acls::*, describe_client_quotas::*, describe_cluster::*, describe_configs::*,
+    describe_groups::*, describe_log_dirs::*, describe_producers::*, describe_share_group_offsets::*,
+    describe_topic_partitions::*, describe_transactions::*, describe_user_scram_credentials::*, end_txn::*,
+    fetch::*, find_coordinator::*, heartbeat::*, incremental_alter_configs::*, init_producer_id::*,
+    join_group::*, leave_group::*, list_config_resources::*, list_groups::*, list_offsets::*,
+    list_partition_reassignments::*, list_transactions::*, metadata::*, offset_commit::*, offset_delete::*,
+    offset_fetch::*, offset_for_leader_epoch::*, produce::*, sasl_authenticate::*, sasl_handshake::*,
+    share_acknowledge::*, share_fetch::*, share_group_describe::*, share_group_heartbeat::*, sync_group::*,
     txn_offset_commit::*, update_features::*, write_txn_markers::*,
 };
 use crate::protocol::primitive::{Field, Reader, Records, Str, Writer};
@@ -218,6 +220,15 @@ messages! {
     find_coordinator: FindCoordinatorRequest / FindCoordinatorResponse, 0..=5;
     join_group: JoinGroupRequest / JoinGroupResponse, 0..=9;
     sync_group: SyncGroupRequest / SyncGroupResponse, 0..=5;
+    consumer_group_heartbeat: ConsumerGroupHeartbeatRequest / ConsumerGroupHeartbeatResponse, 0..=1;
+    consumer_group_describe: ConsumerGroupDescribeRequest / ConsumerGroupDescribeResponse, 0..=1;
+    share_group_heartbeat: ShareGroupHeartbeatRequest / ShareGroupHeartbeatResponse, 1..=1;
+    share_group_describe: ShareGroupDescribeRequest / ShareGroupDescribeResponse, 1..=1;
+    share_fetch: ShareFetchRequest / ShareFetchResponse, 1..=1;
+    share_acknowledge: ShareAcknowledgeRequest / ShareAcknowledgeResponse, 1..=1;
+    describe_share_group_offsets: DescribeShareGroupOffsetsRequest / DescribeShareGroupOffsetsResponse, 0..=0;
+    alter_share_group_offsets: AlterShareGroupOffsetsRequest / AlterShareGroupOffsetsResponse, 0..=0;
+    delete_share_group_offsets: DeleteShareGroupOffsetsRequest / DeleteShareGroupOffsetsResponse, 0..=0;
     heartbeat: HeartbeatRequest / HeartbeatResponse, 0..=4;
     leave_group: LeaveGroupRequest / LeaveGroupResponse, 0..=5;
     offset_commit: OffsetCommitRequest / OffsetCommitResponse, 2..=9;

@@ -7,7 +7,7 @@
 //!
 //! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic, the
 //! broker gives the offset. Besides one object a line, an array of them is read, and objects over several lines. What
-//! `kcat -J` and `rpk` print is understood, and times as [`super::time`] has them. Anything else is an error that names the
+//! `kcat -J` and `rpk` print is understood, and times as [`crate::cli::time`] has them. Anything else is an error that names the
 //! line and what to write instead.
 
 use std::io::BufRead;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use log_store::config::closest;
 use serde_json::{Map, Value};
 
-use super::time::{Instant, TIME_FORMS};
+use crate::cli::time::{Instant, TIME_FORMS};
 use crate::text_input::{TextInput, Wrong};
 
 /// A record as a consumer sees it.
@@ -277,6 +277,14 @@ fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
     // concatenated files have a byte-order mark in the middle
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let value: Value = serde_json::from_slice(text).map_err(|error| not_json(text, &error))?;
+    record_of(&value)
+}
+
+/// The record that a JSON object describes.
+///
+/// # Errors
+/// What is wrong with it, and what to write instead.
+pub(crate) fn record_of(value: &Value) -> Result<ProducedRecord, String> {
     let Value::Object(object) = value else {
         return Err("it is not a JSON object; to send each line as it is, leave out --jsonl".to_owned());
     };
@@ -290,7 +298,7 @@ fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
     }
     let from_a_log = has("offset");
     let mut record = ProducedRecord::default();
-    for (field, value) in &object {
+    for (field, value) in object {
         let ill_typed = |wanted: &str| format!("field '{field}' is not {wanted}");
         match field.as_str() {
             "partition" => {
@@ -352,7 +360,7 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> String {
     format!("not JSON: {what} at column {}", error.column())
 }
 
-/// A time in any of the forms of [`super::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
+/// A time in any of the forms of [`crate::cli::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
 /// of a log, or if it is too small for any other unit.
 fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
     match value {
@@ -467,7 +475,8 @@ mod tests {
 
     use proptest::{collection::vec, option, prelude::*};
 
-    use super::{super::time::UTC_ASSUMED, *};
+    use super::*;
+    use crate::cli::time::UTC_ASSUMED;
 
     #[test]
     fn base64_of_rfc_4648() {

@@ -1,0 +1,321 @@
+//! `alluvium consume --share-group`: takes records from a queue, prints them, and only then says what became of them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{ConsumeArgs, Reading};
+use crate::{
+    cli::{
+        client::{BACKOFF, Client, millis},
+        connection::{Connection, ConnectionError, is_retriable, succeeded},
+        consumer::PATIENCE,
+        failure::{CommandError, Exit, Failure},
+        group::settings_of,
+        interrupted,
+        notice::{note, warn},
+        output::OutputMode,
+    },
+    groups::settings::RESET,
+    protocol::{
+        ErrorCode, Str,
+        messages::{
+            consumer_group_heartbeat::TopicPartitions,
+            share_acknowledge::ShareAcknowledgeRequest,
+            share_fetch::{
+                AcknowledgementBatch, FetchPartition, FetchTopic, PartitionData, ShareFetchRequest,
+            },
+            share_group_heartbeat::ShareGroupHeartbeatRequest,
+        },
+    },
+    records::pick,
+};
+
+/// How long all brokers together wait for records, one after the other.
+const WAIT: Duration = Duration::from_millis(300);
+const MOST_RECORDS: u64 = 500;
+
+/// A session with one broker. It ends with its connection, which frees its records.
+struct Session {
+    connection: Arc<Connection>,
+    epoch: i32,
+    topics: Vec<FetchTopic>,
+}
+
+struct Member<'a> {
+    client: &'a Client,
+    topics: &'a [Arc<str>],
+    heartbeat: ShareGroupHeartbeatRequest,
+    next_heartbeat: Instant,
+    assigned: BTreeSet<(Uuid, i32)>,
+    names: HashMap<Uuid, Arc<str>>,
+    sessions: Vec<Session>,
+    /// Kafka's number of what is said of each record.
+    verdict: i8,
+    has_lost_verdicts: bool,
+}
+
+pub(super) async fn consume(
+    client: &Client,
+    group: &str,
+    topics: &[Arc<str>],
+    arguments: &ConsumeArgs,
+    mut reading: Reading<'_>,
+) -> Result<Exit, CommandError> {
+    reading.sink.flush()?;
+    if client.queues_of(group).await.is_ok_and(|queues| queues.is_empty())
+        && settings_of(client, group)
+            .await
+            .is_ok_and(|all| all.iter().any(|it| *it.name == *RESET && it.value.as_deref() == Some("latest")))
+    {
+        note(format!(
+            "a new queue begins at the end; for earlier records: alluvium queue seek {group} {} --to start",
+            topics[0]
+        ));
+    }
+    let heartbeat = ShareGroupHeartbeatRequest {
+        group_id: group.into(),
+        member_id: log_store::data_directory::kafka_uuid(Uuid::new_v4()).into(),
+        subscribed_topic_names: Some(topics.iter().map(|name| Str::from(&**name)).collect()),
+        ..Default::default()
+    };
+    let mut member = Member {
+        client,
+        topics,
+        heartbeat,
+        next_heartbeat: Instant::now(),
+        assigned: BTreeSet::new(),
+        names: HashMap::new(),
+        sessions: Vec::new(),
+        verdict: if arguments.reject {
+            3
+        } else if arguments.release {
+            2
+        } else {
+            1
+        },
+        has_lost_verdicts: false,
+    };
+    let ended = tokio::select! {
+        ended = member.read(&mut reading, arguments.exit) => ended,
+        () = interrupted() => Ok(Exit::Interrupted),
+    };
+    member.heartbeat.member_epoch = -1;
+    // If this fails, its session runs out.
+    let _ = tokio::time::timeout(10 * WAIT, member.beat()).await;
+    match ended {
+        Ok(exit) => reading.finish(exit),
+        Err(CommandError::Failure(failure)) => reading.fail(failure),
+        Err(error) => Err(error),
+    }
+}
+
+impl Member<'_> {
+    async fn read(&mut self, reading: &mut Reading<'_>, ends_when_empty: bool) -> Result<Exit, CommandError> {
+        let (mut wait, mut answered) = (Duration::ZERO, Instant::now());
+        while reading.left != Some(0) {
+            match self.round(reading, wait).await {
+                Ok(0) if ends_when_empty && wait == WAIT && !self.sessions.is_empty() => break,
+                Ok(count) => {
+                    (wait, answered) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
+                }
+                Err(CommandError::Failure(failure)) if passes(&failure) && answered.elapsed() < PATIENCE => {
+                    if self.has_lost_verdicts && reading.left == Some(0) {
+                        return Err(failure.into());
+                    }
+                    if std::mem::take(&mut self.has_lost_verdicts) {
+                        warn(format!("{}; the last records may come again", failure.message));
+                    }
+                    tokio::time::sleep(BACKOFF).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Exit::Success)
+    }
+
+    /// Asks each broker once. Returns the number of records. An error ends all sessions.
+    async fn round(&mut self, reading: &mut Reading<'_>, wait: Duration) -> Result<usize, CommandError> {
+        if Instant::now() >= self.next_heartbeat || self.assigned.is_empty() {
+            self.beat().await?;
+        }
+        if self.assigned.is_empty() {
+            tokio::time::sleep(WAIT).await;
+        }
+        let mut sessions =
+            if self.sessions.is_empty() { self.connect().await? } else { std::mem::take(&mut self.sessions) };
+        let (mut count, wait) = (0, wait / sessions.len().max(1) as u32);
+        for session in &mut sessions {
+            count += self.take(session, reading, wait).await?;
+        }
+        self.sessions = sessions;
+        Ok(count)
+    }
+
+    async fn beat(&mut self) -> Result<(), Failure> {
+        let group = &*self.heartbeat.group_id;
+        let answer = self
+            .client
+            .ask_coordinator(group, &self.heartbeat, |it| {
+                if is_retriable(it.error_code) { it.error_code } else { 0 }
+            })
+            .await?;
+        self.heartbeat.member_epoch = answer.member_epoch;
+        succeeded(answer.error_code, &format!("group '{group}'"), answer.error_message.as_deref())?;
+        self.next_heartbeat =
+            Instant::now() + Duration::from_millis(answer.heartbeat_interval_ms.unsigned_abs().into());
+        let assigned =
+            answer.assignment.map(|it| it.topic_partitions.iter().flat_map(TopicPartitions::each).collect());
+        if let Some(assigned) = assigned.filter(|assigned| *assigned != self.assigned) {
+            (self.assigned, self.sessions) = (assigned, Vec::new());
+        }
+        Ok(())
+    }
+
+    async fn connect(&mut self) -> Result<Vec<Session>, Failure> {
+        let mut by_leader: BTreeMap<i32, Vec<_>> = BTreeMap::new();
+        for topic in self.client.metadata(Some(self.topics)).await?.topics {
+            let assigned = topic
+                .partitions
+                .iter()
+                .map(|it| (it.leader_id, (topic.topic_id, it.partition_index)))
+                .filter(|(_, id)| self.assigned.contains(id));
+            assigned.for_each(|(leader, id)| by_leader.entry(leader).or_default().push(id));
+            self.names.insert(topic.topic_id, topic.name.as_deref().unwrap_or_default().into());
+        }
+        let mut sessions = Vec::new();
+        for (leader, partitions) in by_leader {
+            succeeded(
+                if leader < 0 { ErrorCode::LeaderNotAvailable.number() } else { 0 },
+                "a partition",
+                None,
+            )?;
+            let wanted =
+                |partition_index| FetchPartition { partition_index, acknowledgement_batches: Vec::new() };
+            let topic = |it: TopicPartitions| FetchTopic {
+                topic_id: it.topic_id,
+                partitions: it.partitions.into_iter().map(wanted).collect(),
+            };
+            let connection = self.client.open_another(self.client.node(leader).await?.address()).await?;
+            sessions.push(Session {
+                connection,
+                epoch: 0,
+                topics: TopicPartitions::group(partitions).into_iter().map(topic).collect(),
+            });
+        }
+        Ok(sessions)
+    }
+
+    async fn take(
+        &mut self,
+        session: &mut Session,
+        reading: &mut Reading<'_>,
+        wait: Duration,
+    ) -> Result<usize, CommandError> {
+        let max_records = reading.left.unwrap_or(MOST_RECORDS).min(MOST_RECORDS) as i32;
+        let request = ShareFetchRequest {
+            group_id: Some(self.heartbeat.group_id.clone()),
+            member_id: Some(self.heartbeat.member_id.clone()),
+            share_session_epoch: session.epoch,
+            max_wait_ms: millis(wait),
+            min_bytes: 1,
+            max_records,
+            batch_size: max_records,
+            share_acquire_mode: 1,
+            topics: std::mem::take(&mut session.topics),
+            ..Default::default()
+        };
+        let answer =
+            session.connection.ask_held(&request, 10 * WAIT).await.map_err(ConnectionError::into_failure)?;
+        let item = format!("group '{}'", self.heartbeat.group_id);
+        succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
+        session.epoch += 1;
+        let (mut topics, mut fetched, mut count) = (Vec::new(), Ok(()), 0);
+        for topic in answer.responses {
+            let mut partitions = Vec::new();
+            for answer in topic.partitions {
+                fetched = fetched.and(succeeded(answer.error_code, &item, answer.error_message.as_deref()));
+                if !answer.acquired_records.is_empty() {
+                    count += answer
+                        .acquired_records
+                        .iter()
+                        .map(|it| (it.first_offset..=it.last_offset).count())
+                        .sum::<usize>();
+                    partitions.push(self.print(topic.topic_id, answer, reading)?);
+                }
+            }
+            topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
+        }
+        if count > 0 {
+            reading.sink.flush()?;
+            self.has_lost_verdicts = true;
+            let ShareFetchRequest { group_id, member_id, .. } = request;
+            let request = ShareAcknowledgeRequest {
+                group_id,
+                member_id,
+                share_session_epoch: session.epoch,
+                topics,
+                is_renew_ack: false,
+            };
+            let answer = session.connection.ask(&request).await.map_err(ConnectionError::into_failure)?;
+            succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
+            answer
+                .responses
+                .iter()
+                .flat_map(|topic| &topic.partitions)
+                .try_for_each(|it| succeeded(it.error_code, &item, it.error_message.as_deref()))?;
+            (session.epoch, self.has_lost_verdicts) = (session.epoch + 1, false);
+        }
+        Ok(fetched.map(|()| count)?)
+    }
+
+    /// Prints the acquired records of a partition, and returns what is to be said of them.
+    fn print(
+        &self,
+        topic: Uuid,
+        answer: PartitionData,
+        reading: &mut Reading<'_>,
+    ) -> Result<FetchPartition, CommandError> {
+        let PartitionData { partition_index, records, acquired_records: ranges, .. } = answer;
+        let name = self.names.get(&topic).cloned().unwrap_or_default();
+        let is_acquired =
+            |offset| ranges.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset));
+        let damaged = |why| {
+            Failure::local(
+                Exit::Failed,
+                "DAMAGED_RECORDS",
+                &*name,
+                format!("records of {name}-{partition_index}: {why}"),
+            )
+        };
+        let records = pick(records.into_bytes(), &name, partition_index, is_acquired).map_err(damaged)?;
+        for record in &records {
+            reading
+                .sink
+                .record(record, matches!(reading.terminal.mode, OutputMode::Table | OutputMode::Wide))?;
+        }
+        reading.left = reading.left.map(|left| left.saturating_sub(records.len() as u64));
+        // 0: the offset has no record
+        let verdict =
+            |offset| records.binary_search_by_key(&offset, |it| it.offset).map_or(0, |_| self.verdict);
+        let batches = ranges.iter().map(|it| AcknowledgementBatch {
+            first_offset: it.first_offset,
+            last_offset: it.last_offset,
+            acknowledge_types: (it.first_offset..=it.last_offset).map(verdict).collect(),
+        });
+        Ok(FetchPartition { partition_index, acknowledgement_batches: batches.collect() })
+    }
+}
+
+/// Whether new sessions, or joining again, may end a failure.
+fn passes(failure: &Failure) -> bool {
+    let lost = [ErrorCode::UnknownMemberId, ErrorCode::FencedMemberEpoch, ErrorCode::InvalidRecordState]
+        .map(ErrorCode::number);
+    failure.exit() == Exit::Unreachable
+        || failure.code.is_some_and(|code| is_retriable(code) || lost.contains(&code))
+}

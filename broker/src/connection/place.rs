@@ -1,0 +1,68 @@
+//! Limits the number of open connections.
+
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use crate::broker::Broker;
+
+/// Connections of each client address, over all listeners.
+pub(crate) type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
+
+/// Counts one open connection, for its client's address and for the whole server, until it is dropped.
+pub(crate) struct Place {
+    broker: Arc<Broker>,
+    by_address: ByAddress,
+    address: IpAddr,
+}
+
+impl Place {
+    /// Counts a connection in. The error names the limit that is reached, and the setting to change.
+    pub(crate) fn take(
+        broker: &Arc<Broker>,
+        by_address: &ByAddress,
+        address: IpAddr,
+    ) -> Result<Self, String> {
+        let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
+        let most = broker.config.max_connections;
+        if open >= most {
+            return Err(format!("max.connections={most} are open"));
+        }
+        let by_descriptors = broker.limits.connections();
+        if open as u64 >= by_descriptors {
+            return Err(format!(
+                "{by_descriptors} are open, which is the part of clients of this process's {} descriptors; raise `ulimit -n` \
+                 (LimitNOFILE of a systemd unit)",
+                broker.limits.descriptors
+            ));
+        }
+        let mut counts = by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(address).or_default();
+        let most = broker.config.max_connections_per_ip;
+        if *count >= most {
+            return Err(format!("max.connections.per.ip={most} of this address are open"));
+        }
+        *count += 1;
+        broker.metrics.connections.inc();
+        Ok(Self { broker: Arc::clone(broker), by_address: Arc::clone(by_address), address })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        // This also runs after a panic of the connection's task, so that its place is free again.
+        if std::thread::panicking() {
+            self.broker.metrics.connections_closed.with_label_values(&["panic"]).inc();
+        }
+        self.broker.metrics.connections.dec();
+        let mut counts = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.address) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.address);
+            }
+        }
+    }
+}

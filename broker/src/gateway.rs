@@ -1,0 +1,191 @@
+//! HTTP for programs without a Kafka client, and the console.
+//!
+//! ```text
+//!  socket ── TLS ── `guard`: origin, sign-in, size ── a handler, one file for each resource ── `Caller` ──> Kafka's APIs on any node
+//! ```
+//! It has a thread of its own, so that JSON delays no Kafka client. Any node answers for the whole cluster. `broker/HTTP.md` is the
+//! manual; the comments on handlers and on their types become `/v1/openapi.json`.
+
+mod console;
+mod cursor;
+mod failure;
+mod groups;
+mod guard;
+mod producing;
+mod queues;
+mod reading;
+mod rest_proxy;
+mod settings;
+mod topics;
+
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
+use hyper::{
+    server::conn::http1,
+    service::{Service, service_fn},
+};
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    service::TowerToHyperService,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream},
+};
+use utoipa::openapi::{Info, OpenApi, Paths};
+use utoipa_axum::router::OpenApiRouter;
+
+use self::{
+    failure::Failure,
+    guard::{Guard, User},
+};
+use crate::{
+    broker::{Broker, Context},
+    caller::Caller,
+    config::{Config, Origin},
+    connection::{
+        Entrance,
+        place::{ByAddress, Place},
+    },
+    protocol::Refused,
+    security::quotas,
+    socket::Socket,
+};
+
+/// What a handler answers.
+type Reply<T> = Result<Json<T>, Refused>;
+
+/// A connection ends if the head of its next request has not come after this time.
+const IDLE: Duration = Duration::from_secs(60);
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The port, before it serves.
+pub(crate) struct Port {
+    socket: std::net::TcpListener,
+    address: SocketAddr,
+    /// The listener whose security holds here, and its entrance.
+    listener: usize,
+    entrance: Option<Arc<Entrance>>,
+}
+
+impl Port {
+    /// Binds `http.listen`. Its default neither keeps a server from starting nor adds a door to one that is guarded.
+    pub(crate) fn bind(config: &Config, entrances: &[Option<Arc<Entrance>>]) -> anyhow::Result<Option<Self>> {
+        let (address, origin) = &config.values["http.listen"];
+        let is_default = *origin == Origin::Default;
+        if address.is_empty() || is_default && config.is_guarded() {
+            return Ok(None);
+        }
+        let usual = (!is_default || config.listeners[0].port != 0).then_some(address.as_str());
+        let bound = usual.map(std::net::TcpListener::bind).filter(|bound| bound.is_ok() || !is_default);
+        let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
+        let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;
+        socket.set_nonblocking(true)?;
+        let (name, _) = &config.values["http.listener.name"];
+        let ranks = config.listeners.iter().map(|it| {
+            (!it.name.eq_ignore_ascii_case(name), it.security.sasl.is_none(), it.security.tls.is_none())
+        });
+        let (address, listener) = (socket.local_addr()?, ranks.zip(0..).min().map_or(0, |(_, at)| at));
+        if entrances[listener].is_none() && !address.ip().is_loopback() {
+            tracing::warn!("http.listen has no TLS and no sign-in: keep it on a private network");
+        }
+        Ok(Some(Self { socket, address, listener, entrance: entrances[listener].clone() }))
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("{}://{}", self.scheme(), self.address)
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.entrance.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
+    }
+
+    pub(crate) async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
+        let guard = Arc::new(Guard::new(&broker.config, &self));
+        // A server that nobody asks by HTTP spends nothing on it.
+        let router = LazyLock::new(|| router(guard));
+        let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
+        loop {
+            let (stream, peer) = Listener::accept(&mut socket).await;
+            let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+            broker.metrics.connections_accepted.inc();
+            let Ok(place) = Place::take(&broker, &by_address, peer.ip()) else {
+                broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
+                continue;
+            };
+            let context =
+                Context { client_id: "http".into(), api: "HTTP", ..Context::new(peer, self.listener) };
+            let user = User::new(Caller { broker: Arc::clone(&broker), context }, place);
+            tokio::spawn(serve_connection(stream, user, self.entrance.clone(), router.clone()));
+        }
+    }
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    mut user: User,
+    entrance: Option<Arc<Entrance>>,
+    router: Router,
+) {
+    let broker = Arc::clone(&user.broker);
+    if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {
+        return;
+    }
+    let stream: Box<dyn Stream> = match entrance.as_deref() {
+        Some(entrance @ Entrance { tls: Some(tls), .. }) => {
+            match entrance.handshake(tls, &broker, stream, &mut user.caller.context).await {
+                Ok(Socket::Tls(stream)) => stream,
+                _ => return,
+            }
+        }
+        _ => Box::new(stream),
+    };
+    let routes = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: hyper::Request<_>| {
+        request.extensions_mut().insert(user.clone());
+        routes.call(request)
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection.with_upgrades());
+    tokio::select! {
+        _ = &mut connection => {}
+        () = broker.stopping.wait() => {
+            connection.as_mut().graceful_shutdown();
+            let _ = connection.await;
+        }
+    }
+}
+
+fn router(guard: Arc<Guard>) -> Router {
+    let api = OpenApiRouter::with_openapi(OpenApi::new(
+        Info::new("Alluvium", env!("CARGO_PKG_VERSION")),
+        Paths::new(),
+    ));
+    let parts = [
+        topics::routes(),
+        producing::routes(),
+        reading::routes(),
+        groups::routes(),
+        queues::routes(),
+        settings::routes(),
+    ];
+    let (router, description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
+    router
+        .route("/v1/openapi.json", get(async move || Json(description)))
+        .merge(rest_proxy::routes(guard.scheme))
+        .merge(console::routes())
+        .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn_with_state(guard, guard::admit))
+}

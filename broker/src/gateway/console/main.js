@@ -1,0 +1,68 @@
+// Shows the page that the address names: #/SECTION/NAME/TAB?QUERY.
+
+import { groupPage, groupsPage } from "./groups.js";
+import { api, failure, figures, h, refreshed, styled, table } from "./parts.js";
+import { topicPage, topicsPage } from "./topics.js";
+
+async function health() {
+  const { healthy, nodes, leaderless, under_replicated } = await api("cluster");
+  const named = (title, partitions) => (partitions.length ? [h("h2", {}, title), h("p", {}, partitions.slice(0, 200).join(", "))] : []);
+  const columns = {
+    Node: (it) => (it.controller ? `${it.id} (controller)` : `${it.id}`),
+    State: (it) => (it.alive ? styled("good", "Answers") : styled("bad", "Does not answer")),
+    Address: (it) => it.address,
+    Rack: (it) => it.rack,
+    "#Leaders": (it) => it.leaders,
+    "#Replicas": (it) => it.replicas,
+  };
+  return [
+    figures({
+      Health: healthy ? styled("good", "Healthy") : styled("bad", "Degraded"),
+      Nodes: `${nodes.filter((it) => it.alive).length} of ${nodes.length}`,
+      "Without a leader": leaderless.length,
+      "Not in sync": under_replicated.length,
+    }),
+    table(columns, nodes),
+    ...named("Partitions without a leader", leaderless),
+    ...named("Partitions with a replica that is not in sync", under_replicated),
+  ];
+}
+
+const sections = new Map([
+  ["topics", ["Topics", topicsPage, topicPage]],
+  ["groups", ["Groups", groupsPage, groupPage]],
+  ["queues", ["Queues", groupsPage, groupPage]],
+  ["cluster", ["Cluster", async ({ signal }) => [await refreshed(signal, health)]]],
+]);
+const main = document.querySelector("main");
+let visit;
+
+async function show(event) {
+  visit?.abort();
+  const { signal } = (visit = new AbortController());
+  let [title, content] = ["Not found", []];
+  try {
+    const [where, query] = (location.hash.slice(2) || "topics").split("?");
+    const [section, name, tab] = where.split("/").map(decodeURIComponent);
+    const [heading, all, one] = sections.get(section) ?? [];
+    const page = name ? one : all;
+    if (!page) throw new Error("The console has no such page.");
+    for (const to of document.querySelectorAll("header a")) to.ariaCurrent = to.hash === `#/${section}` ? "page" : null;
+    title = name || heading;
+    content = await page({ section, name, tab, signal, query: Object.fromEntries(new URLSearchParams(query)) });
+  } catch (error) {
+    content = failure(error);
+  }
+  if (signal.aborted) return;
+  document.title = `${title} · Alluvium`;
+  main.replaceChildren(h("h1", {}, title), ...content);
+  if (event) main.focus({ preventScroll: true });
+}
+
+addEventListener("hashchange", show);
+addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.target.matches("input, textarea")) return;
+  event.preventDefault();
+  main.querySelector("[type=search]")?.focus();
+});
+show();

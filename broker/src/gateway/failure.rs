@@ -1,0 +1,89 @@
+//! Errors as HTTP has them.
+
+use axum::{
+    Extension, Json,
+    body::to_bytes,
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use serde::Serialize;
+use serde_json::json;
+use utoipa::ToSchema;
+
+use crate::protocol::{ErrorCode, Refused};
+
+/// Why something failed.
+#[derive(Clone, Serialize, ToSchema)]
+pub(super) struct Failure {
+    /// Kafka's name of the error.
+    error: &'static str,
+    /// Cause and place, in words.
+    message: String,
+}
+
+impl From<Refused> for Failure {
+    fn from(refused: Refused) -> Self {
+        Self { error: refused.error.name(), message: refused.reason }
+    }
+}
+
+pub(super) fn status_of(error: ErrorCode) -> StatusCode {
+    use ErrorCode as E;
+    match error {
+        E::SaslAuthenticationFailed => StatusCode::UNAUTHORIZED,
+        E::TopicAuthorizationFailed
+        | E::GroupAuthorizationFailed
+        | E::ClusterAuthorizationFailed
+        | E::PolicyViolation
+        | E::TopicDeletionDisabled => StatusCode::FORBIDDEN,
+        E::UnknownTopicOrPartition | E::UnknownTopicId | E::GroupIdNotFound | E::ResourceNotFound => {
+            StatusCode::NOT_FOUND
+        }
+        E::TopicAlreadyExists
+        | E::NonEmptyGroup
+        | E::InvalidRecordState
+        | E::DuplicateResource
+        | E::UnknownMemberId => StatusCode::CONFLICT,
+        E::MessageTooLarge | E::RecordListTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        E::ThrottlingQuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+        E::UnknownServerError => StatusCode::INTERNAL_SERVER_ERROR,
+        passing if passing.is_retriable() => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::BAD_REQUEST,
+    }
+}
+
+/// [`worded`] writes the body.
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        (status_of(self.error), Extension(self)).into_response()
+    }
+}
+
+/// Gives every error a body of JSON, also those that axum finds: ours below `/v1`, else REST Proxy's.
+pub(super) async fn worded(response: Response, path: &str) -> Response {
+    let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+    if response.status().as_u16() < 400 || is_json {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let refused = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
+        (Some(refused), _) => refused,
+        (None, words) if words.is_empty() => {
+            Refused::invalid(format!("{path}: {}; /v1/openapi.json has what is served", head.status))
+        }
+        (None, words) => Refused::invalid(String::from_utf8_lossy(&words)),
+    };
+    head.headers.remove(header::CONTENT_TYPE);
+    head.headers.remove(header::CONTENT_LENGTH);
+    if path.starts_with("/v1") {
+        return (head, Json(Failure::from(refused))).into_response();
+    }
+    let detail = match refused.error {
+        ErrorCode::DuplicateResource => 2,
+        ErrorCode::ResourceNotFound => 3,
+        _ => 1,
+    };
+    let body =
+        json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": refused.reason});
+    (head, Json(body)).into_response()
+}

@@ -1,0 +1,268 @@
+//! Records come in.
+//!
+//! A request with an idempotency key is a producer of its own, whose id is a hash of user, key and records. So partitions know a
+//! repetition as they know that of any producer: on every node, after failovers, for `producer.id.expiration.ms`.
+
+use std::{collections::BTreeMap, io::Cursor};
+
+use aws_lc_rs::digest::{self, SHA256};
+use axum::{
+    Json,
+    extract::{Path, Query, RawQuery},
+    http::{HeaderMap, StatusCode, header},
+};
+use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
+use log_store::producer_state::REMEMBERED_BATCHES;
+use replication::access::Quota;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{
+    Failure, User,
+    failure::status_of,
+    guard::{parse, pay, text},
+    topics::{find, partition_of},
+};
+use crate::{
+    api::Asker,
+    caller::Caller,
+    clock::entropy,
+    partitions::Topic,
+    protocol::{ErrorCode, Refused},
+    queues::reading::wish,
+    records::{
+        json::{JsonReader, ProducedRecord, record_of},
+        pack, partition_of_key,
+    },
+    text_input::TextInput,
+};
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new().routes(routes!(produce))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewRecords {
+    /// Each has `value`, and perhaps `key`, `headers`, `timestamp` and `partition`. Key and value are text, `{"base64": ".."}` or null;
+    /// other JSON is stored as its text.
+    #[schema(example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
+    records: Vec<Value>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct Defaults {
+    /// For records without a key.
+    key: Option<String>,
+    /// For records that name none.
+    partition: Option<i32>,
+}
+
+/// One for each record, in their order.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Produced {
+    offsets: Vec<Placed>,
+    /// Why some have no offset.
+    #[serde(flatten)]
+    failure: Option<Failure>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Placed {
+    partition: i32,
+    /// Null if the record was not confirmed.
+    offset: Option<i64>,
+}
+
+/// The partition of each record, and its offset.
+pub(super) type Results = Vec<(i32, Result<i64, Refused>)>;
+
+impl Produced {
+    pub(super) fn of(results: Results) -> (StatusCode, Json<Self>) {
+        let refused = results.iter().find_map(|(_, result)| result.clone().err());
+        let offsets = results
+            .into_iter()
+            .map(|(partition, offset)| Placed { partition, offset: offset.ok() })
+            .collect();
+        (
+            refused.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
+            Json(Self { offsets, failure: refused.map(Failure::from) }),
+        )
+    }
+}
+
+/// Append records; the answer comes when a majority of the replicas has them on disk
+#[utoipa::path(post, path = "/v1/topics/{topic}/records",
+    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "The same request with the same key is stored once")),
+    request_body(content((NewRecords = "application/json"), (String = "application/x-ndjson"), ("application/octet-stream"))),
+    responses((status = 200, body = Produced), (status = "default", body = Failure)))]
+async fn produce(
+    user: User,
+    Path(topic): Path<String>,
+    Query(defaults): Query<Defaults>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<(StatusCode, Json<Produced>), Refused> {
+    let kind = text(&headers, header::CONTENT_TYPE)
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
+    let mut records = match kind.as_str() {
+        "" | "application/json" | "application/x-www-form-urlencoded" => from_json(&body)?,
+        lines if ["ndjson", "jsonl", "jsonlines", "json-lines"].iter().any(|end| lines.ends_with(end)) => {
+            from_lines(body.clone())?
+        }
+        _ => vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }],
+    };
+    let key = defaults.key.map(Bytes::from);
+    for record in &mut records {
+        (record.key, record.partition) =
+            (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
+    }
+    let producer = headers.get("idempotency-key").filter(|key| !key.is_empty()).map(|key| {
+        producer_id(&[
+            user.context.principal.as_str().as_bytes(),
+            key.as_bytes(),
+            kind.as_bytes(),
+            query.unwrap_or_default().as_bytes(),
+            &body,
+        ])
+    });
+    append(&user, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
+        .await
+        .map(Produced::of)
+}
+
+/// An id far above those that the cluster gives out.
+fn producer_id(parts: &[&[u8]]) -> i64 {
+    let mut hash = digest::Context::new(&SHA256);
+    for part in parts {
+        hash.update(&(part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    hash.finish().as_ref().get_i64() & i64::MAX | 1 << 62
+}
+
+pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, Refused> {
+    let records = parse::<NewRecords>(body)?.records.into_iter().enumerate().map(|(at, mut record)| {
+        let Some(fields) =
+            record.as_object_mut().filter(|it| it.contains_key("value") || it.contains_key("key"))
+        else {
+            return Err(Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'")));
+        };
+        for (_, value) in fields.iter_mut().filter(|(name, _)| ["key", "value"].contains(&name.as_str())) {
+            if !(value.is_null()
+                || value.is_string()
+                || value.as_object().is_some_and(|it| it.keys().eq(["base64"])))
+            {
+                *value = value.to_string().into();
+            }
+        }
+        record_of(&record).map_err(|why| Refused::invalid(format!("records[{at}]: {why}")))
+    });
+    records.collect()
+}
+
+fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
+    let (mut text, mut reader) =
+        (TextInput::new("the body".to_owned(), Box::new(Cursor::new(body))), JsonReader::default());
+    let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
+    let records: Result<_, _> = lines.map(|line| line.map(|(_, record)| record)).collect();
+    // Advice about flags of the command line is of no use here.
+    records.map_err(|wrong| {
+        Refused::invalid(format!(
+            "line {}: {}",
+            wrong.number,
+            wrong.why.split("; to send").next().unwrap_or_default()
+        ))
+    })
+}
+
+/// Checks all records, then appends them. Those without a key go to one partition, so they stay in order.
+pub(super) async fn append(
+    caller: &Caller,
+    topic: &Topic,
+    records: &[ProducedRecord],
+    producer: Option<i64>,
+) -> Result<Results, Refused> {
+    Asker::new(&caller.broker, &caller.context).writes(&topic.info.name)?;
+    let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
+    let (keyless, now_ms) =
+        (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
+    let mut by_partition: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
+    let mut bytes = 0;
+    for (at, record) in records.iter().enumerate() {
+        bytes += record.batch_bytes();
+        if bytes > 8 * super::guard::BODY_BYTES {
+            return Err(Refused::new(
+                ErrorCode::MessageTooLarge,
+                "the request has too many records: split it",
+            ));
+        }
+        let index = record.partition.unwrap_or_else(|| {
+            record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
+        });
+        let index = check(topic, record, now_ms)
+            .and_then(|()| partition_of(topic, index))
+            .map_err(|it| it.of(format_args!("records[{at}]")))?;
+        by_partition.entry(index).or_default().push(at);
+    }
+    let batches: Vec<_> = by_partition
+        .values()
+        .map(|places| pack(places.iter().map(|at| &records[*at]), max_bytes, producer, now_ms))
+        .collect();
+    if producer.is_some() && batches.iter().any(|batches| batches.len() > REMEMBERED_BATCHES) {
+        let reason = format!(
+            "with an idempotency key, a partition takes {REMEMBERED_BATCHES} times max.message.bytes at once"
+        );
+        return Err(Refused::new(ErrorCode::MessageTooLarge, reason));
+    }
+    pay(caller, Quota::Produce, batches.iter().flatten().map(|batch| batch.size()).sum()).await;
+    let appends = by_partition.into_iter().zip(batches).map(|((index, places), batches)| async move {
+        let (mut offsets, mut first) = (Vec::new(), Ok(0));
+        for batch in batches {
+            if first.is_ok() {
+                first = caller.produce(&topic.info, index, &batch).await;
+            }
+            offsets.extend(
+                (0..batch.record_count()).map(|at| (index, first.clone().map(|first| first + i64::from(at)))),
+            );
+        }
+        places.into_iter().zip(offsets)
+    });
+    Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
+}
+
+/// What a partition would refuse, after others have stored their parts.
+fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), Refused> {
+    let config = &topic.config;
+    if record.batch_bytes() > config.max_message_bytes as usize {
+        return Err(Refused::new(
+            ErrorCode::MessageTooLarge,
+            format!("it is larger than max.message.bytes={}", config.max_message_bytes),
+        ));
+    }
+    if config.cleanup_policy.compact && record.key.is_none() {
+        return Err(Refused::new(ErrorCode::InvalidRecord, "a compacted topic needs a key"));
+    }
+    let allowed = now_ms.saturating_sub(config.timestamp_before_max_ms)
+        ..=now_ms.saturating_add(config.timestamp_after_max_ms);
+    if config.timestamp_type == log_store::config::TimestampType::CreateTime
+        && record.timestamp.is_some_and(|ms| ms != -1 && !allowed.contains(&ms))
+    {
+        return Err(Refused::new(
+            ErrorCode::InvalidTimestamp,
+            "its time is beyond message.timestamp.before.max.ms or .after.max.ms",
+        ));
+    }
+    record.headers.iter().try_for_each(|(name, value)| {
+        wish(name, value.as_deref().unwrap_or_default()).map(drop).map_err(Refused::invalid)
+    })
+}

@@ -1,0 +1,192 @@
+//! The paths and shapes of Confluent's REST Proxy v2, in the formats `json` and `binary`.
+
+mod consumers;
+mod instance;
+
+use axum::{
+    Json, Router,
+    extract::Path,
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    middleware,
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use super::{
+    Reply, User,
+    guard::{Sent, text},
+    producing::append,
+    settings,
+    topics::{Partition, find, metadata, partitions_of},
+};
+use crate::{
+    protocol::{ErrorCode, Refused},
+    records::json::{ProducedRecord, decode_base64, encode_base64},
+};
+
+pub(super) fn routes(scheme: &'static str) -> Router {
+    Router::new()
+        .route("/brokers", get(brokers))
+        .route("/topics", get(topics))
+        .route("/topics/{topic}", get(topic).post(produce))
+        .route("/topics/{topic}/partitions", get(partitions))
+        .route("/topics/{topic}/partitions/{partition}", get(partition).post(produce))
+        .route("/topics/{topic}/partitions/{partition}/offsets", get(offsets))
+        .merge(consumers::routes(scheme))
+        .route_layer(middleware::map_response(async |mut response: Response| {
+            if let Some(kind) = response
+                .headers_mut()
+                .get_mut(header::CONTENT_TYPE)
+                .filter(|kind| *kind == "application/json")
+            {
+                *kind = HeaderValue::from_static("application/vnd.kafka.v2+json");
+            }
+            response
+        }))
+}
+
+/// How keys and values stand in JSON.
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Format {
+    #[default]
+    Binary,
+    Json,
+}
+
+impl Format {
+    fn content_type(self) -> &'static str {
+        match self {
+            Self::Binary => "application/vnd.kafka.binary.v2+json",
+            Self::Json => "application/vnd.kafka.json.v2+json",
+        }
+    }
+
+    fn read(self, value: Option<Value>) -> Result<Option<Bytes>, Refused> {
+        let bytes = value.map(|value| match self {
+            Self::Json => Ok(value.to_string().into()),
+            Self::Binary => value
+                .as_str()
+                .and_then(decode_base64)
+                .map(Bytes::from)
+                .ok_or(Refused::invalid("its key or value is not base64")),
+        });
+        bytes.transpose()
+    }
+
+    /// What is not JSON is shown as text, so that it stops no reader.
+    fn write(self, bytes: Option<Bytes>) -> Value {
+        bytes.map_or(Value::Null, |bytes| match self {
+            Self::Json => {
+                serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into())
+            }
+            Self::Binary => encode_base64(&bytes).into(),
+        })
+    }
+}
+
+#[derive(Deserialize)]
+struct Target {
+    topic: String,
+    partition: Option<i32>,
+}
+
+impl Target {
+    async fn partition(&self, user: &User) -> Result<Partition, Refused> {
+        let found = partitions_of(user, &self.topic)
+            .await?
+            .into_iter()
+            .find(|it| Some(it.partition) == self.partition);
+        found.ok_or(Refused::new(ErrorCode::UnknownTopicOrPartition, "the topic has no such partition"))
+    }
+}
+
+fn shown(partition: Partition) -> Value {
+    let replica = |node: &i32| json!({"broker": node, "leader": *node == partition.leader, "in_sync": partition.in_sync.contains(node)});
+    json!({"partition": partition.partition, "leader": partition.leader, "replicas": Value::from_iter(partition.replicas.iter().map(replica))})
+}
+
+async fn brokers(user: User) -> Reply<Value> {
+    Ok(Json(
+        json!({"brokers": Value::from_iter(metadata(&user, None, false).await?.brokers.iter().map(|it| it.node_id))}),
+    ))
+}
+
+async fn topics(user: User) -> Reply<Value> {
+    Ok(Json(
+        metadata(&user, None, false)
+            .await?
+            .topics
+            .iter()
+            .filter(|it| !it.is_internal)
+            .map(|it| it.name.as_deref())
+            .collect(),
+    ))
+}
+
+async fn topic(user: User, Path(name): Path<String>) -> Reply<Value> {
+    let Json(all) = settings::show(&user, settings::TOPIC, &name).await?;
+    let configs: Map<_, _> = all.settings.into_iter().map(|it| (it.name, it.value.into())).collect();
+    Ok(Json(json!({"name": name, "configs": configs, "partitions": *partitions(user, Path(name)).await?})))
+}
+
+async fn partitions(user: User, Path(name): Path<String>) -> Reply<Value> {
+    Ok(Json(partitions_of(&user, &name).await?.into_iter().map(shown).collect()))
+}
+
+async fn partition(user: User, Path(target): Path<Target>) -> Reply<Value> {
+    Ok(Json(shown(target.partition(&user).await?)))
+}
+
+async fn offsets(user: User, Path(target): Path<Target>) -> Reply<Value> {
+    let Partition { start, end, .. } = target.partition(&user).await?;
+    Ok(Json(json!({"beginning_offset": start, "end_offset": end.ok_or(ErrorCode::LeaderNotAvailable)?})))
+}
+
+#[derive(Deserialize)]
+struct NewRecords {
+    records: Vec<NewRecord>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewRecord {
+    key: Option<Value>,
+    value: Option<Value>,
+    partition: Option<i32>,
+}
+
+async fn produce(
+    user: User,
+    Path(target): Path<Target>,
+    headers: HeaderMap,
+    Sent(sent): Sent<NewRecords>,
+) -> Result<Response, Refused> {
+    let formats = [Format::Json, Format::Binary];
+    let Some(format) =
+        formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
+    else {
+        let refused =
+            Refused::invalid(format!("Content-Type is {}", formats.map(Format::content_type).join(" or ")));
+        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, refused).into_response());
+    };
+    let records = sent.records.into_iter().enumerate().map(|(at, NewRecord { key, value, partition })| {
+        let read = |value| format.read(value).map_err(|it| it.of(format_args!("records[{at}]")));
+        Ok(ProducedRecord {
+            key: read(key)?,
+            value: read(value)?,
+            partition: target.partition.or(partition),
+            ..Default::default()
+        })
+    });
+    let records = records.collect::<Result<Vec<_>, Refused>>()?;
+    let offsets = append(&user, &*find(&user, &target.topic, true).await?, &records, None).await?.into_iter().map(|(partition, result)| match result {
+        Ok(offset) => json!({"partition": partition, "offset": offset, "error_code": null, "error": null}),
+        Err(it) => json!({"partition": null, "offset": null, "error_code": 1 + i32::from(it.error.is_retriable()), "error": it.reason}),
+    });
+    Ok(Json(json!({"key_schema_id": null, "value_schema_id": null, "offsets": Value::from_iter(offsets)}))
+        .into_response())
+}

@@ -1,0 +1,131 @@
+//! The settings of topics and groups.
+
+use std::collections::BTreeMap;
+
+use axum::{Json, extract::Path};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, guard::Sent};
+use crate::{
+    caller::only,
+    protocol::{
+        Refused, Str,
+        messages::{
+            describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
+            incremental_alter_configs::{
+                AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+            },
+        },
+    },
+};
+
+/// Kafka's numbers of these resources, and of the sources of what is set on them.
+pub(super) const TOPIC: i8 = 2;
+const GROUP: i8 = 32;
+const OWN: [i8; 2] = [1, 8];
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(topic_settings, change_topic_settings))
+        .routes(routes!(group_settings, change_group_settings))
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Settings {
+    pub(super) settings: Vec<Setting>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Setting {
+    pub(super) name: String,
+    pub(super) value: String,
+    /// False for a default.
+    set: bool,
+    meaning: String,
+}
+
+/// New values by name; null gives a setting its default again.
+#[derive(Deserialize, ToSchema)]
+struct Changes(BTreeMap<String, Value>);
+
+pub(super) fn value_of(value: Value) -> Option<Str> {
+    match value {
+        Value::Null => None,
+        Value::String(text) => Some(text.into()),
+        other => Some(other.to_string().into()),
+    }
+}
+
+pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Settings> {
+    let resources =
+        vec![DescribeConfigsResource { resource_type, resource_name: name.into(), configuration_keys: None }];
+    let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
+    let described = only(user.ask(None, &request, 4).await?.results)?;
+    Refused::check(described.error_code, described.error_message.as_deref())?;
+    let settings = described.configs.into_iter().map(|it| Setting {
+        name: it.name.to_string(),
+        value: it.value.unwrap_or_default().to_string(),
+        set: OWN.contains(&it.config_source),
+        meaning: it.documentation.unwrap_or_default().to_string(),
+    });
+    Ok(Json(Settings { settings: settings.collect() }))
+}
+
+async fn change(user: &User, resource_type: i8, name: &str, Changes(changes): Changes) -> Reply<Settings> {
+    let change = |(name, value): (String, Value)| AlterableConfig {
+        name: name.into(),
+        config_operation: value.is_null().into(),
+        value: value_of(value),
+    };
+    let resources = vec![AlterConfigsResource {
+        resource_type,
+        resource_name: name.into(),
+        configs: changes.into_iter().map(change).collect(),
+    }];
+    let altered = only(
+        user.ask(None, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1)
+            .await?
+            .responses,
+    )?;
+    Refused::check(altered.error_code, altered.error_message.as_deref())?;
+    show(user, resource_type, name).await
+}
+
+/// Show a topic's settings
+#[utoipa::path(get, path = "/v1/topics/{topic}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn topic_settings(user: User, Path(topic): Path<String>) -> Reply<Settings> {
+    show(&user, TOPIC, &topic).await
+}
+
+/// Change a topic's settings, all or none
+#[utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn change_topic_settings(
+    user: User,
+    Path(topic): Path<String>,
+    Sent(changes): Sent<Changes>,
+) -> Reply<Settings> {
+    change(&user, TOPIC, &topic, changes).await
+}
+
+/// Show a group's settings
+#[utoipa::path(get, path = "/v1/groups/{group}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn group_settings(user: User, Path(group): Path<String>) -> Reply<Settings> {
+    show(&user, GROUP, &group).await
+}
+
+/// Change a group's settings, all or none
+#[utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn change_group_settings(
+    user: User,
+    Path(group): Path<String>,
+    Sent(changes): Sent<Changes>,
+) -> Reply<Settings> {
+    change(&user, GROUP, &group, changes).await
+}

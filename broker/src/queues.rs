@@ -1,0 +1,220 @@
+//! The queues of share groups over the partitions that this node leads.
+//!
+//! ```text
+//!  ShareFetch, HTTP ── wait, take, acknowledge ──> `hosted`: one queue and its task ──> `reading`: the log
+//!     `sessions`                                                  ├──> `calls`: the group's coordinator stores the progress
+//!                                                                 └──> `dead_letters`
+//! ```
+//! A queue is loaded when somebody first asks for it. It ends with its leader epoch, or when nobody has asked for a while.
+//!
+//! Invariants: an acknowledgement succeeds only after it is stored; a record is finished only after its dead letter is committed.
+
+pub(crate) mod calls;
+pub(crate) mod dead_letters;
+mod hosted;
+pub(crate) mod reading;
+pub(crate) mod sessions;
+
+use std::{
+    collections::HashMap,
+    ops::RangeInclusive,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use consumer_groups::{
+    GroupError,
+    assigned::PartitionId,
+    share::queue::{Room, Sighting, Verdict},
+};
+use futures_util::future::select_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
+
+use self::{
+    hosted::{Hosted, Supply},
+    sessions::Sessions,
+};
+use crate::{
+    broker::{Broker, Context},
+    clock::entropy,
+    groups::settings::Reset,
+    partitions::{Lookup, TopicCounters},
+    protocol::{ErrorCode, Refused},
+};
+
+/// Even a reader that does not want to wait waits so long for a queue that is being loaded or has records to look at.
+const CATCH_UP: Duration = Duration::from_secs(2);
+/// Most bytes of one answer, but for a single larger batch.
+const MOST_BYTES: usize = 16 << 20;
+
+/// What a reader says of its records, in order of offset.
+pub(crate) type Verdicts = Vec<(RangeInclusive<i64>, Verdict)>;
+
+/// A member of a share group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Reader {
+    pub(crate) group: String,
+    pub(crate) member: String,
+}
+
+/// Records that were locked for a reader.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Taken {
+    /// By offset, each with the number of this delivery.
+    pub(crate) records: Vec<(Sighting, i16)>,
+    /// The batches that have them.
+    pub(crate) batches: Vec<u8>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Queues {
+    by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<Hosted>>>>,
+    pub(crate) sessions: Sessions,
+}
+
+impl Queues {
+    /// Waits until these partitions have so many bytes ready, or one has an error.
+    pub(crate) async fn wait(
+        &self,
+        broker: &Arc<Broker>,
+        group: &str,
+        partitions: &[PartitionId],
+        min_bytes: usize,
+        wait: Duration,
+    ) {
+        let begun = Instant::now();
+        loop {
+            let queues: Result<Vec<_>, _> =
+                partitions.iter().map(|id| self.open(broker, group, *id)).collect();
+            let Some(queues) = queues.ok().filter(|queues| !queues.is_empty()) else { return };
+            let changed = select_all(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
+            let (mut bytes, mut wait) = (0, wait);
+            for queue in &queues {
+                match queue.supply(broker, min_bytes) {
+                    Ok(Supply::Bytes(ready)) => bytes += ready,
+                    Ok(Supply::Unknown) => wait = wait.max(CATCH_UP),
+                    Err(_) => return,
+                }
+            }
+            if bytes >= min_bytes
+                || begun.elapsed() >= wait
+                || timeout_at(begun + wait, changed).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Locks ready records for a reader, and reads them. Partitions without records or an error are left out.
+    pub(crate) async fn take(
+        &self,
+        broker: &Arc<Broker>,
+        reader: &Reader,
+        mut partitions: Vec<PartitionId>,
+        mut room: Room,
+    ) -> Vec<(PartitionId, Result<Taken, Refused>)> {
+        room.bytes = room.bytes.min(MOST_BYTES);
+        // so that no partition always comes last
+        let first = entropy() as usize % partitions.len().max(1);
+        partitions.rotate_left(first);
+        let mut all = Vec::new();
+        for id in partitions {
+            let taken =
+                async { self.open(broker, &reader.group, id)?.take(broker, &reader.member, &mut room).await }
+                    .await;
+            if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
+                TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);
+            }
+            all.extend(taken.transpose().map(|taken| (id, taken)));
+        }
+        all
+    }
+
+    /// Applies a reader's verdicts. The future ends when they are stored.
+    pub(crate) fn acknowledge(
+        &self,
+        broker: &Arc<Broker>,
+        reader: &Reader,
+        id: PartitionId,
+        verdicts: &Verdicts,
+    ) -> Result<impl Future<Output = Result<(), Refused>> + use<>, Refused> {
+        let queue = self.open(broker, &reader.group, id)?;
+        let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Renew).count();
+        let applied =
+            queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
+                true => Err(Refused::new(
+                    ErrorCode::InvalidRecordState,
+                    "the group has share.renew.acknowledge.enable=false",
+                )),
+                false => Ok(queue.acknowledge(&reader.member, verdicts, now_ms)?),
+            });
+        applied?.ok_or(GroupError::NotLocked)??;
+        let stores = renewals < verdicts.len();
+        Ok(async move { if stores { queue.stored().await } else { Ok(()) } })
+    }
+
+    /// Frees all records of a reader.
+    pub(crate) fn abandon(&self, broker: &Broker, reader: &Reader) {
+        for queue in self.of_group(&reader.group) {
+            // one that has ended has no locks
+            let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&reader.member, now_ms));
+        }
+    }
+
+    /// Ends the sessions of a connection, and frees their records.
+    pub(crate) fn disconnected(&self, broker: &Broker, connection: &Context) {
+        self.sessions.end_of(connection).iter().for_each(|reader| self.abandon(broker, reader));
+    }
+
+    fn of_group(&self, group: &str) -> Vec<Arc<Hosted>> {
+        lock(&self.by_group).get(group).into_iter().flat_map(HashMap::values).cloned().collect()
+    }
+
+    /// The queue of a partition that is led here; it begins to load if there is none.
+    fn open(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> Result<Arc<Hosted>, Refused> {
+        self.open_at(broker, group, id, Reset::Latest)
+    }
+
+    /// `unset`: where a new queue begins if its group does not say.
+    fn open_at(
+        &self,
+        broker: &Arc<Broker>,
+        group: &str,
+        id: PartitionId,
+        unset: Reset,
+    ) -> Result<Arc<Hosted>, Refused> {
+        let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
+        let partition = match broker.partitions.partition(&topic, id.1) {
+            Lookup::Here(partition) if !broker.node.may_be_replaced(&partition) => partition,
+            Lookup::Here(_) | Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower.into()),
+            Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition.into()),
+        };
+        let epoch = partition.offsets()?.epoch;
+        let mut by_group = lock(&self.by_group);
+        if let Some(queue) =
+            by_group.get(group).and_then(|queues| queues.get(&id)).filter(|queue| queue.epoch == epoch)
+        {
+            return Ok(Arc::clone(queue));
+        }
+        let queue = Hosted::start(broker, group, partition, epoch, unset);
+        by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
+        Ok(queue)
+    }
+
+    fn remove(&self, queue: &Arc<Hosted>) {
+        let mut by_group = lock(&self.by_group);
+        let Some(queues) = by_group.get_mut(&queue.group) else { return };
+        if queues.get(&queue.id()).is_some_and(|known| Arc::ptr_eq(known, queue)) {
+            queues.remove(&queue.id());
+        }
+        if queues.is_empty() {
+            by_group.remove(&queue.group);
+        }
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

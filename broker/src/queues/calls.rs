@@ -1,0 +1,174 @@
+//! What nodes ask each other about queues. Only the port between nodes takes these; permissions are checked before.
+//!
+//! A call is the API key -1 and a [`Call`], and its answer a `Result` whose error is (code, reason), both encoded by `postcard`. Nodes of
+//! two versions work together, so variants are only ever added at the end.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use consumer_groups::{
+    assigned::{Kind, PartitionId},
+    share::{Progress, ledger::Lease, queue::Room},
+};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
+use replication::features::QUEUES;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{Reader, Verdicts};
+use crate::{
+    broker::Broker,
+    caller::{ANSWER, Patience, Site, among_handlers},
+    groups::settings::Reset,
+    protocol::{ErrorCode, Refused},
+};
+
+const KEY: [u8; 2] = (-1_i16).to_be_bytes();
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Call {
+    /// To a group's coordinator; the answer is the [`Progress`].
+    Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
+    /// To a group's coordinator.
+    Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
+    /// To every node: end the queues of this group whose leases have ended.
+    Confirm { group: String },
+    /// To the leader of partitions: answer when one has records.
+    Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
+    /// To the leader of partitions; the answer has (partition, [`super::Taken`]) for those with records.
+    Take { reader: Reader, partitions: Vec<PartitionId>, room: Room },
+    /// To the leader of a partition.
+    Acknowledge { reader: Reader, partition: PartitionId, verdicts: Verdicts },
+}
+
+impl Call {
+    pub(crate) fn in_frame(frame: &[u8]) -> Option<Self> {
+        postcard::from_bytes(frame.strip_prefix(&KEY)?).ok()
+    }
+
+    /// Asks a node, which may be this one.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+        node: i32,
+    ) -> Result<T, Refused> {
+        let answer = match node == broker.config.node_id {
+            true => among_handlers(broker, self.answer(Arc::clone(broker))).await,
+            false => broker.node.ask_node(node, encode(&(KEY, self)), ANSWER).await?,
+        };
+        let answer: Result<T, (i16, String)> =
+            postcard::from_bytes(&answer).map_err(|_| ErrorCode::NetworkException)?;
+        answer.map_err(|(code, reason)| {
+            Refused::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
+        })
+    }
+
+    pub(crate) async fn ask_at<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+        site: Site<'_>,
+    ) -> Result<T, Refused> {
+        self.ask(broker, site.node(broker).await?).await
+    }
+
+    /// Asks again after errors that pass.
+    pub(super) async fn insist(self, broker: &Arc<Broker>, site: Site<'_>) -> Result<Progress, Refused> {
+        let patience = Patience::new();
+        loop {
+            match self.clone().ask_at(broker, site).await {
+                Ok(progress) => return Ok(progress),
+                Err(refused) => patience.bear(refused).await?,
+            }
+        }
+    }
+
+    pub(crate) fn answer(self, broker: Arc<Broker>) -> BoxFuture<'static, Bytes> {
+        async move {
+            self.handle(&broker)
+                .await
+                .unwrap_or_else(|it| encode(&Err::<(), _>((it.error.number(), it.reason))))
+        }
+        .boxed()
+    }
+
+    async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, Refused> {
+        let Broker { groups, queues, .. } = &**broker;
+        if let Self::Wait { group, partitions, .. }
+        | Self::Take { reader: Reader { group, .. }, partitions, .. } = &self
+        {
+            // A script that sends and then receives expects its records. Errors come again below.
+            partitions.iter().for_each(|id| _ = queues.open_at(broker, group, *id, Reset::Earliest));
+        }
+        match self {
+            Self::Load { group, partition, lease, start } => {
+                let loaded = groups.act(broker, &group, |groups, now_ms, outcome| {
+                    groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
+                    groups.ledger_for(&group, false)?.load(
+                        &group,
+                        partition,
+                        lease,
+                        start,
+                        &mut outcome.records,
+                    )
+                });
+                return Ok(done(loaded.await?));
+            }
+            Self::Store { group, partition, lease, change } => {
+                let stored = groups.act(broker, &group, |groups, _, outcome| {
+                    groups.ledger_for(&group, false)?.store(
+                        &group,
+                        partition,
+                        lease,
+                        change,
+                        &mut outcome.records,
+                    )
+                });
+                stored.await?;
+            }
+            Self::Confirm { group } => {
+                _ = join_all(queues.of_group(&group).iter().map(|queue| queue.stored())).await
+            }
+            Self::Wait { group, partitions, wait } => {
+                queues.wait(broker, &group, &partitions, 1, wait.min(ANSWER / 2)).await
+            }
+            Self::Take { reader, partitions, room } => {
+                queues.wait(broker, &reader.group, &partitions, 1, Duration::ZERO).await;
+                let mut all = queues.take(broker, &reader, partitions, room).await;
+                if all.iter().any(|(_, taken)| taken.is_ok()) {
+                    all.retain(|(_, taken)| taken.is_ok());
+                }
+                return all
+                    .into_iter()
+                    .map(|((_, index), taken)| Ok((index, taken?)))
+                    .collect::<Result<Vec<_>, _>>()
+                    .map(done);
+            }
+            Self::Acknowledge { reader, partition, verdicts } => {
+                queues.acknowledge(broker, &reader, partition, &verdicts)?.await?
+            }
+        }
+        Ok(done(()))
+    }
+}
+
+/// Tells all nodes that the progress of a group was moved or deleted. One that does not hear it finds out within seconds.
+pub(crate) async fn tell_leaders(broker: &Arc<Broker>, group: &str) {
+    let image = broker.node.metadata();
+    let nodes = image
+        .brokers
+        .keys()
+        .filter(|node| image.features.levels.contains_key(QUEUES) && broker.node.is_alive(**node));
+    let told: Vec<_> =
+        nodes.map(|node| Call::Confirm { group: group.to_owned() }.ask::<()>(broker, *node)).collect();
+    join_all(told).await;
+}
+
+fn done(value: impl Serialize) -> Bytes {
+    encode(&Ok::<_, ()>(value))
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(value).expect("these types can be encoded").into()
+}

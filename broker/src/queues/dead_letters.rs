@@ -1,0 +1,154 @@
+//! Dead letters: copies of the records that a share group gave up on, with the headers of KIP-1191, and their way back.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consumer_groups::share::Cause;
+use replication::Isolation;
+
+use super::{
+    hosted::{Hosted, Settings},
+    reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, damaged},
+};
+use crate::{
+    broker::Broker,
+    caller::Caller,
+    groups::settings::takes_dead_letters,
+    protocol::{ErrorCode, Refused},
+    records::{
+        self,
+        json::{ConsumedRecord, ProducedRecord},
+    },
+};
+
+/// Begins the names of the headers that a dead letter has besides those of its record.
+const PREFIX: &str = "__dlq.errors.";
+/// The header of a letter without its record.
+const OMITTED: &str = "record.omitted";
+
+/// Writes the letters of the first few of these records. Returns of how many.
+pub(super) async fn write(
+    broker: &Arc<Broker>,
+    queue: &Hosted,
+    settings: &Settings,
+    dead: &[(i64, i16, Cause)],
+) -> Result<usize, Refused> {
+    if settings.dead_letters.is_empty() {
+        return Ok(dead.len());
+    }
+    let topic = broker
+        .partitions
+        .topic(&settings.dead_letters)
+        .filter(|it| takes_dead_letters(&broker.node.metadata(), &it.info.name));
+    let topic = topic.ok_or(Refused::new(
+        ErrorCode::InvalidConfig,
+        "the topic is missing, or lacks errors.deadletterqueue.group.enable=true",
+    ))?;
+    // A group that reads its own dead letters would make new ones for ever.
+    if topic.info.id == queue.id().0 {
+        return Ok(dead.len());
+    }
+    let offsets: Vec<_> = dead.iter().map(|(offset, ..)| *offset).collect();
+    let (found, next) = reading::aside(&queue.partition, move |partition| {
+        let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
+        let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
+        Ok((
+            records::pick(bytes, partition.topic(), partition.index(), |it| {
+                offsets.binary_search(&it).is_ok()
+            })
+            .map_err(damaged)?,
+            next,
+        ))
+    })
+    .await?;
+    let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
+    let letters = dead.iter().take_while(|(offset, ..)| *offset < next).map(|dead| {
+        let record = found.next_if(|record| record.offset == dead.0).filter(|_| settings.copies_records);
+        Some(letter(queue, *dead, record))
+            .filter(|letter| letter.batch_bytes() <= max_bytes)
+            .unwrap_or_else(|| letter(queue, *dead, None))
+    });
+    let letters: Vec<_> = letters.collect();
+    let index = queue.id().1 % topic.info.partitions.len() as i32;
+    for batch in records::pack(letters.iter(), max_bytes, None, broker.clock.now_ms()) {
+        Caller::of(broker).produce(&topic.info, index, &batch).await?;
+    }
+    broker.metrics.dead_letters.inc_by(letters.len() as u64);
+    Ok(letters.len())
+}
+
+fn letter(
+    queue: &Hosted,
+    (offset, count, cause): (i64, i16, Cause),
+    record: Option<ConsumedRecord>,
+) -> ProducedRecord {
+    let message = match cause {
+        Cause::Rejected => "rejected by its reader",
+        Cause::Released => "delivery limit reached: released by its reader",
+        Cause::Expired => "delivery limit reached: its lock ran out",
+        Cause::Abandoned => "delivery limit reached: its reader left",
+    };
+    let facts = [
+        ("topic", queue.partition.topic().to_string()),
+        ("partition", queue.id().1.to_string()),
+        ("offset", offset.to_string()),
+        ("group", queue.group.clone()),
+        ("delivery.count", count.to_string()),
+        ("message", message.to_owned()),
+    ];
+    let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
+    let mut letter = record.map(copy).unwrap_or_default();
+    letter.headers.extend(facts.map(|(name, value)| (format!("{PREFIX}{name}").into(), Some(value.into()))));
+    letter
+}
+
+/// A record without the headers that were meant for its last way.
+fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
+    headers.retain(|(name, value)| {
+        !name.starts_with(PREFIX.as_bytes())
+            && reading::wish(name, value.as_deref().unwrap_or_default()).is_ok()
+            && ![DELAY, DELIVER_AT, ONLY_GROUP].contains(&&name[..])
+    });
+    ProducedRecord { key, value, headers, ..ProducedRecord::default() }
+}
+
+/// The group whose offsets say how far the dead letters of a share group were sent back.
+pub(crate) fn redrive_group(group: &str) -> String {
+    format!("{group}.redrive")
+}
+
+/// What becomes of a dead letter when those of a group are sent back.
+pub(crate) enum Return {
+    /// This record goes to this topic. No other share group gets it.
+    To(String, ProducedRecord),
+    /// It does not have its record.
+    Omitted,
+    /// It is not of this group.
+    Foreign,
+}
+
+/// `reads`: whether the group has a queue over a topic. Whoever may write letters must not reach other topics by them.
+pub(crate) fn way_back(group: &str, letter: ConsumedRecord, reads: impl Fn(&str) -> bool) -> Return {
+    let fact = |fact: &str| {
+        let (_, value) = letter
+            .headers
+            .iter()
+            .rfind(|(name, _)| name.strip_prefix(PREFIX.as_bytes()) == Some(fact.as_bytes()))?;
+        str::from_utf8(value.as_deref()?).ok()
+    };
+    let Some(topic) =
+        fact("topic").filter(|topic| fact("group") == Some(group) && reads(topic)).map(str::to_owned)
+    else {
+        return Return::Foreign;
+    };
+    if fact(OMITTED).is_some() {
+        return Return::Omitted;
+    }
+    let partition = fact("partition").and_then(|index| index.parse().ok());
+    let mut record = ProducedRecord { partition, ..copy(letter) };
+    record.headers.extend(
+        [(ONLY_GROUP, group), (DELAY, "0")]
+            .map(|(name, value)| (Bytes::from_static(name), Some(value.to_owned().into()))),
+    );
+    Return::To(topic, record)
+}

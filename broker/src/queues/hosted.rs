@@ -1,0 +1,421 @@
+//! One queue, and the task that loads it, feeds it from the log, stores its progress and writes its dead letters.
+//!
+//! While the coordinator cannot store, the queue keeps its locks and changes, and tries again. It ends if the coordinator refuses its lease.
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use consumer_groups::{
+    assigned::PartitionId,
+    share::{
+        ledger::Lease,
+        queue::{Policy, Queue, Room, Verdict},
+    },
+};
+use replication::{FetchWaiter, Isolation, Offsets, Partition};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Taken, calls::Call, dead_letters, lock, reading};
+use crate::{
+    broker::Broker,
+    caller::{ANSWER, Site},
+    clock::entropy,
+    groups::settings::{DEAD_LETTERS, GroupSettings, RESET, Reset},
+    protocol::{ErrorCode, Refused},
+};
+
+/// How soon changes are stored for which no reader waits; also the pause after an error.
+const LATER: Duration = Duration::from_secs(1);
+/// How often a queue without changes makes sure of its lease.
+const CONFIRM: Duration = Duration::from_secs(10);
+/// A queue ends when no reader has asked for so long.
+const UNUSED: Duration = Duration::from_secs(120);
+/// Most dead letters that are written at a time.
+const LETTERS: usize = 1000;
+
+/// What the settings of a group and a topic say about their queues.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Settings {
+    pub(super) policy: Policy,
+    pub(super) isolation: Isolation,
+    pub(super) may_renew: bool,
+    pub(super) dead_letters: String,
+    pub(super) copies_records: bool,
+    reset: Option<Reset>,
+}
+
+impl Settings {
+    fn of(broker: &Broker, group: &str, topic: &str) -> Self {
+        let image = broker.node.metadata();
+        let settings = GroupSettings::of(&broker.config, &image, group);
+        let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
+        Self {
+            policy: Policy {
+                lock_ms: settings.number("share.record.lock.duration.ms"),
+                delivery_limit: settings.number("share.delivery.count.limit"),
+                max_locks: settings.number("share.partition.max.record.locks"),
+                lookahead: settings.number("share.lookahead.records"),
+                backoff_ms: settings.number("share.retry.backoff.ms"),
+                max_backoff_ms: settings.number("share.retry.backoff.max.ms"),
+                delay_ms: Some(settings.number("share.delivery.delay.ms"))
+                    .filter(|ms| *ms >= 0)
+                    .or_else(of_topic)
+                    .unwrap_or(0),
+                has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
+            },
+            isolation: match settings.text("share.isolation.level") {
+                "read_committed" => Isolation::ReadCommitted,
+                _ => Isolation::ReadUncommitted,
+            },
+            may_renew: settings.text("share.renew.acknowledge.enable") == "true",
+            dead_letters: settings.text(DEAD_LETTERS).to_owned(),
+            copies_records: settings.text("errors.deadletterqueue.copy.record.enable") == "true",
+            reset: Reset::parse(settings.text(RESET)).filter(|_| settings.is_set(RESET)),
+        }
+    }
+}
+
+/// What a queue has for readers.
+pub(super) enum Supply {
+    Bytes(usize),
+    /// Nothing yet, but it is being loaded or has records to look at.
+    Unknown,
+}
+
+struct State {
+    /// `None` while it is loaded; an error once it has ended.
+    queue: Result<Option<Queue>, Refused>,
+    settings: Settings,
+    /// The version of the metadata that the settings are from.
+    version: i64,
+    /// The correction of the clock that the locks include.
+    correction_ms: i64,
+    /// Why the log could not be read at the last try.
+    unreadable: Option<Refused>,
+    used: Instant,
+    /// The number of the last change that was taken to be stored, and when.
+    taken: (u64, Instant),
+}
+
+pub(super) struct Hosted {
+    pub(super) group: String,
+    pub(super) partition: Arc<Partition>,
+    pub(super) epoch: i32,
+    state: Mutex<State>,
+    /// Wakes the readers that wait.
+    pub(super) readers: Notify,
+    /// Each wakes one part of the task.
+    feeding: Arc<FetchWaiter>,
+    storing: Notify,
+    burying: Notify,
+    /// The number of the last change that is stored; an error once the queue has ended.
+    stored: watch::Sender<Result<u64, Refused>>,
+}
+
+impl Hosted {
+    pub(super) fn start(
+        broker: &Arc<Broker>,
+        group: &str,
+        partition: Arc<Partition>,
+        epoch: i32,
+        unset: Reset,
+    ) -> Arc<Self> {
+        let state = State {
+            queue: Ok(None),
+            version: broker.node.metadata().next_offset,
+            settings: Settings::of(broker, group, partition.topic()),
+            correction_ms: 0,
+            unreadable: None,
+            used: Instant::now(),
+            taken: (0, Instant::now()),
+        };
+        let hosted = Arc::new(Self {
+            group: group.to_owned(),
+            partition,
+            epoch,
+            state: Mutex::new(state),
+            readers: Notify::new(),
+            feeding: Arc::default(),
+            storing: Notify::new(),
+            burying: Notify::new(),
+            stored: watch::Sender::new(Ok(0)),
+        });
+        let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
+        broker.runtime.clone().spawn(async move {
+            let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
+                .await
+                .unwrap_or_else(|_| Err(gone()));
+            let was_loaded =
+                matches!(std::mem::replace(&mut lock(&this.state).queue, Err(end.clone())), Ok(Some(_)));
+            this.stored.send_modify(|stored| *stored = Err(end));
+            this.readers.notify_waiters();
+            if !was_loaded {
+                // readers get the reason meanwhile
+                sleep(LATER).await;
+            }
+            broker.queues.remove(&this);
+        });
+        hosted
+    }
+
+    pub(super) fn id(&self) -> PartitionId {
+        (self.partition.topic_id(), self.partition.index())
+    }
+
+    /// Counts the bytes that are ready, up to `enough`.
+    pub(super) fn supply(&self, broker: &Broker, enough: usize) -> Result<Supply, Refused> {
+        let offsets = self.offsets()?;
+        let supply = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
+            0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
+            bytes => Some(Supply::Bytes(bytes)),
+        })?;
+        let mut state = lock(&self.state);
+        state.used = Instant::now();
+        match (supply.flatten(), &state.unreadable) {
+            (Some(supply), _) => Ok(supply),
+            (None, Some(refused)) => Err(refused.clone()),
+            (None, None) => {
+                self.feeding.wake.notify_one();
+                Ok(Supply::Unknown)
+            }
+        }
+    }
+
+    /// Locks ready records for a reader, and reads them.
+    pub(super) async fn take(
+        &self,
+        broker: &Broker,
+        member: &str,
+        room: &mut Room,
+    ) -> Result<Option<Taken>, Refused> {
+        if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
+            return Ok(None);
+        }
+        let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), room, now_ms))?;
+        let Some(mut records) = records.filter(|records| !records.is_empty()) else { return Ok(None) };
+        let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
+        let (batches, gone) =
+            match reading::aside(&self.partition, move |partition| reading::batches_of(partition, &wanted))
+                .await
+            {
+                Ok(read) => read,
+                Err(refused) => {
+                    self.change(broker, |queue, _, now_ms| {
+                        queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
+                    })?;
+                    return Err(refused);
+                }
+            };
+        if !gone.is_empty() {
+            let verdicts: Vec<_> = gone.iter().map(|offset| (*offset..=*offset, Verdict::Accept)).collect();
+            self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &verdicts, now_ms))?;
+            records.retain(|(record, _)| gone.binary_search(&record.offset).is_err());
+        }
+        broker.metrics.queue_deliveries.inc_by(records.len() as u64);
+        Ok(Some(Taken { records, batches }))
+    }
+
+    /// Changes the queue; `None` while it is being loaded.
+    pub(super) fn change<T>(
+        &self,
+        broker: &Broker,
+        change: impl FnOnce(&mut Queue, &Settings, i64) -> T,
+    ) -> Result<Option<T>, Refused> {
+        self.feeding.wake.notify_one();
+        self.with(broker, change)
+    }
+
+    /// Waits until all changes so far are stored.
+    pub(super) async fn stored(&self) -> Result<(), Refused> {
+        let (taken, _) = lock(&self.state).taken;
+        self.storing.notify_one();
+        let mut stored = self.stored.subscribe();
+        match timeout(ANSWER / 2, stored.wait_for(|stored| !matches!(stored, Ok(last) if *last <= taken)))
+            .await
+        {
+            Ok(Ok(stored)) => stored.clone().map(drop),
+            _ => Err(Refused::new(
+                ErrorCode::CoordinatorNotAvailable,
+                "the group's coordinator has not stored it yet",
+            )),
+        }
+    }
+
+    /// Brings settings and time up to date, and calls `act`.
+    fn with<T>(
+        &self,
+        broker: &Broker,
+        act: impl FnOnce(&mut Queue, &Settings, i64) -> T,
+    ) -> Result<Option<T>, Refused> {
+        let state = &mut *lock(&self.state);
+        let Some(queue) = state.queue.as_mut().map_err(|end| end.clone())? else { return Ok(None) };
+        if std::mem::replace(&mut state.version, broker.node.metadata().next_offset) != state.version {
+            state.settings = Settings::of(broker, &self.group, self.partition.topic());
+            queue.configure(state.settings.policy);
+        }
+        let (now_ms, correction_ms) = broker.clock.now_and_correction_ms();
+        if correction_ms != state.correction_ms {
+            queue.clock_was_set(correction_ms - std::mem::replace(&mut state.correction_ms, correction_ms));
+        }
+        queue.tick(now_ms);
+        Ok(Some(act(queue, &state.settings, now_ms)))
+    }
+
+    fn offsets(&self) -> Result<Offsets, Refused> {
+        Some(self.partition.offsets()?).filter(|offsets| offsets.epoch == self.epoch).ok_or_else(gone)
+    }
+
+    async fn run(self: Arc<Self>, broker: Arc<Broker>, unset: Reset) -> Result<Infallible, Refused> {
+        let (Settings { reset, policy, isolation, .. }, offsets) =
+            (lock(&self.state).settings.clone(), self.offsets()?);
+        let start = match reset.unwrap_or(unset) {
+            Reset::Earliest => offsets.log_start,
+            Reset::Latest => offsets.visible_to(isolation),
+            Reset::Back(ms) => {
+                let since_ms = broker.clock.now_ms().saturating_sub(ms).max(0);
+                let found = reading::aside(&self.partition, move |partition| {
+                    Ok(partition.offset_for_time(since_ms, isolation)?)
+                })
+                .await?;
+                found.map_or(offsets.visible_to(isolation), |(offset, ..)| offset)
+            }
+        };
+        let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
+        let load = Call::Load { group: self.group.clone(), partition: self.id(), lease, start };
+        // Clients know no error of coordinators in a fetch.
+        let for_readers = |refused: Refused| if refused.error.is_retriable() { gone() } else { refused };
+        let progress = load.insist(&broker, Site::Coordinator(&self.group)).await.map_err(for_readers)?;
+        lock(&self.state).queue = Ok(Some(Queue::new(progress, policy)));
+        tokio::select! {
+            end = self.feed(&broker) => end,
+            end = self.store(&broker, lease) => end,
+            end = self.bury(&broker) => end,
+            () = broker.stopping.wait() => Err(gone()),
+        }
+    }
+
+    /// Reads what the queue wants of the log, and wakes whoever has something to do.
+    async fn feed(&self, broker: &Broker) -> Result<Infallible, Refused> {
+        self.partition.wait(&self.feeding);
+        let (mut log_start, mut has_read) = (0, true);
+        loop {
+            let offsets = self.offsets()?;
+            let State { used, taken: (_, taken), .. } = *lock(&self.state);
+            let next = self.with(broker, |queue, settings, now_ms| {
+                if offsets.log_start > log_start {
+                    queue.discard(std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start);
+                }
+                if std::mem::take(&mut has_read) || queue.has_ready() {
+                    self.readers.notify_waiters();
+                }
+                if queue.dead().next().is_some() {
+                    self.burying.notify_one();
+                }
+                let pause = if queue.is_changed() { LATER } else { CONFIRM };
+                if taken.elapsed() >= pause {
+                    self.storing.notify_one();
+                }
+                let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
+                let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
+                let scan = wanted.map(|range| reading::Scan {
+                    is_whole: range.start < queue.end(),
+                    range,
+                    group: self.group.clone(),
+                    settings: settings.clone(),
+                });
+                (used.elapsed() < UNUSED || queue.is_busy() || queue.is_changed())
+                    .then_some((scan, pause.min(due_in)))
+            });
+            match next?.flatten().ok_or_else(gone)? {
+                (None, pause) => _ = timeout(pause, self.feeding.wake.notified()).await,
+                (Some(scan), _) => {
+                    self.read(broker, scan).await?;
+                    has_read = true;
+                }
+            }
+        }
+    }
+
+    async fn read(&self, broker: &Broker, scan: reading::Scan) -> Result<(), Refused> {
+        let before = scan.settings.clone();
+        let read = reading::aside(&self.partition, move |partition| scan.run(partition)).await;
+        lock(&self.state).unreadable = read.as_ref().err().cloned();
+        match read {
+            Ok((range, records)) => {
+                _ = self.with(broker, |queue, settings, now_ms| {
+                    (*settings == before).then(|| queue.seen(range, &records, now_ms))
+                })?
+            }
+            Err(_) => sleep(LATER).await,
+        }
+        Ok(())
+    }
+
+    /// Stores one change at a time, so that all acknowledgements that come meanwhile share the next one.
+    async fn store(&self, broker: &Arc<Broker>, mut lease: Lease) -> Result<Infallible, Refused> {
+        loop {
+            self.storing.notified().await;
+            lease.sequence += 1;
+            lock(&self.state).taken = (lease.sequence, Instant::now());
+            let change = self.with(broker, |queue, _, _| queue.take_change())?.ok_or_else(gone)?;
+            let store = Call::Store {
+                group: self.group.clone(),
+                partition: self.id(),
+                lease,
+                change: change.clone(),
+            };
+            match store.ask_at(broker, Site::Coordinator(&self.group)).await {
+                Ok(()) => self.stored.send_modify(|stored| *stored = Ok(lease.sequence)),
+                Err(refused) if refused.error.is_retriable() => {
+                    self.with(broker, |queue, _, _| queue.keep_change(&change))?;
+                    sleep(LATER / 20).await;
+                    self.storing.notify_one();
+                }
+                Err(refused) => return Err(Refused { error: ErrorCode::NotLeaderOrFollower, ..refused }),
+            }
+        }
+    }
+
+    async fn bury(&self, broker: &Arc<Broker>) -> Result<Infallible, Refused> {
+        let mut has_warned = false;
+        loop {
+            self.burying.notified().await;
+            let dead = self.with(broker, |queue, settings, _| {
+                (queue.dead().take(LETTERS).collect::<Vec<_>>(), settings.clone())
+            })?;
+            let Some((dead, settings)) = dead.filter(|(dead, _)| !dead.is_empty()) else { continue };
+            let written = dead_letters::write(broker, self, &settings, &dead).await;
+            let had_warned = std::mem::replace(&mut has_warned, written.is_err());
+            match written {
+                Ok(count) => {
+                    self.change(broker, |queue, _, _| {
+                        dead[..count].iter().for_each(|(offset, ..)| queue.finish(*offset))
+                    })?;
+                    self.storing.notify_one();
+                }
+                Err(Refused { reason, .. }) => {
+                    if !had_warned {
+                        tracing::warn!(
+                            group = self.group,
+                            topic = settings.dead_letters,
+                            "dead letters wait in their queue: {reason}"
+                        );
+                    }
+                    sleep(LATER).await;
+                    self.burying.notify_one();
+                }
+            }
+        }
+    }
+}
+
+/// The error of a queue that has ended. Clients ask again.
+fn gone() -> Refused {
+    ErrorCode::NotLeaderOrFollower.into()
+}

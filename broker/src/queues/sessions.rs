@@ -1,0 +1,77 @@
+//! Share sessions: which partitions a member reads from this node, and the number of its next request.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::SocketAddr,
+    sync::Mutex,
+};
+
+use consumer_groups::assigned::PartitionId;
+
+use super::{Reader, lock};
+use crate::{
+    broker::{Broker, Context},
+    groups::settings::GroupSettings,
+    protocol::ErrorCode,
+};
+
+/// The epochs of a session's first and last request.
+pub(crate) const OPENS: i32 = 0;
+pub(crate) const CLOSES: i32 = -1;
+/// Most partitions of a session.
+const MOST_PARTITIONS: usize = 20_000;
+
+struct Session {
+    epoch: i32,
+    partitions: BTreeSet<PartitionId>,
+    /// The client's address and the listener, as of its last request.
+    connection: (SocketAddr, usize),
+}
+
+#[derive(Default)]
+pub(crate) struct Sessions(Mutex<HashMap<Reader, Session>>);
+
+impl Sessions {
+    /// Counts a request, which may change the session's partitions. Returns them.
+    pub(crate) fn advance(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        reader: &Reader,
+        epoch: i32,
+        change: impl FnOnce(&mut BTreeSet<PartitionId>),
+    ) -> Result<Vec<PartitionId>, ErrorCode> {
+        let (mut sessions, connection) = (lock(&self.0), (context.peer, context.listener));
+        if epoch == CLOSES {
+            return sessions.remove(reader).map(|_| Vec::new()).ok_or(ErrorCode::ShareSessionNotFound);
+        }
+        if epoch == OPENS {
+            let most = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
+                .number("share.max.share.sessions");
+            if sessions.len() >= most && !sessions.contains_key(reader) {
+                return Err(ErrorCode::ShareSessionLimitReached);
+            }
+            sessions.insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection });
+        }
+        let session = sessions.get_mut(reader).ok_or(ErrorCode::ShareSessionNotFound)?;
+        if session.epoch != epoch {
+            return Err(ErrorCode::InvalidShareSessionEpoch);
+        }
+        (session.epoch, session.connection) = (epoch.checked_add(1).unwrap_or(1), connection);
+        change(&mut session.partitions);
+        if session.partitions.len() > MOST_PARTITIONS {
+            sessions.remove(reader);
+            return Err(ErrorCode::InvalidRequest);
+        }
+        Ok(session.partitions.iter().copied().collect())
+    }
+
+    /// Ends the sessions of a connection. Returns their readers.
+    pub(super) fn end_of(&self, context: &Context) -> Vec<Reader> {
+        let mut sessions = lock(&self.0);
+        sessions
+            .extract_if(|_, it| it.connection == (context.peer, context.listener))
+            .map(|(reader, _)| reader)
+            .collect()
+    }
+}

@@ -1,0 +1,457 @@
+//! Groups whose partitions the coordinator assigns: consumer groups of KIP-848, and share groups of KIP-932.
+//!
+//! ```text
+//!  a member or a topic changes ─> group epoch + 1 ─> each member gets a target (`assignors`)
+//!  a member's heartbeat ─> it gives up what is not in its target, and confirms that
+//!                       ─> it gets the target's epoch, and those partitions of it that nobody else has
+//! ```
+//! Members of a share group get their targets at once, because several of them may read one partition. `migration` lets members of the
+//! classic protocol take part.
+//!
+//! Invariant: in a consumer group no partition has two owners; a member owns what it was assigned and what it is still giving up.
+
+mod assignors;
+mod migration;
+mod stored;
+#[cfg(test)]
+mod tests;
+mod types;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
+    sync::Arc,
+};
+
+use self::stored::{Head, Stored};
+pub use self::{
+    assignors::Assignor,
+    stored::{Member, Subscription},
+    types::{Beat, Catalog, Description, Kind, MemberHeartbeat, NoTopics, PartitionId, Rules},
+};
+use crate::{
+    GroupError, State,
+    classic::Turn,
+    deadlines::Deadline,
+    request::{OffsetCommit, Rebalance, RebalanceCause},
+};
+
+/// The epoch with which a member leaves.
+pub const LEAVES: i32 = -1;
+/// The epoch with which a static member leaves and keeps its partitions.
+pub const COMES_BACK: i32 = -2;
+/// A member's pattern is matched against the topics at most this often.
+const MATCH_INTERVAL_MS: i64 = 10_000;
+
+/// A consumer group or a share group.
+#[derive(Debug)]
+pub(crate) struct AssignedGroup {
+    id: Arc<str>,
+    head: Head,
+    members: BTreeMap<Arc<str>, Member>,
+    /// The partitions that have an owner.
+    owned: HashSet<PartitionId>,
+    /// The version of the catalog at which the subscribed topics were last looked up.
+    catalog_version: Option<i64>,
+    /// When the targets were computed.
+    assigned_ms: Option<i64>,
+    rebalances: VecDeque<Rebalance>,
+    stored: Stored,
+}
+
+impl AssignedGroup {
+    pub(crate) fn new(id: Arc<str>, kind: Kind, now_ms: i64) -> Self {
+        Self {
+            id,
+            head: Head { kind, epoch: 1, target_epoch: 1, topics: BTreeMap::new(), changed_ms: now_ms },
+            members: BTreeMap::new(),
+            owned: HashSet::new(),
+            catalog_version: None,
+            assigned_ms: None,
+            rebalances: VecDeque::new(),
+            stored: Stored::default(),
+        }
+    }
+
+    /// Starts the timeouts of a group that was just loaded.
+    pub(crate) fn loaded(&mut self, turn: &mut Turn<'_>) {
+        self.owned = self.members.values().flat_map(Member::owned).collect();
+        for (id, member) in &self.members {
+            self.restart_session(id, turn);
+            if !member.revoking.is_empty() {
+                self.await_member(id, turn);
+            }
+        }
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.head.kind
+    }
+
+    pub(crate) fn members(&self) -> usize {
+        self.members.len()
+    }
+
+    pub(crate) fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
+        self.rebalances.iter()
+    }
+
+    pub(crate) fn state(&self) -> State {
+        let is_settled = |it: &Member| it.epoch == self.head.epoch && it.assigned.keys().eq(&it.target);
+        match self.head.kind {
+            _ if self.members.is_empty() => State::Empty,
+            Kind::Consumer if self.head.epoch > self.head.target_epoch => State::Assigning,
+            Kind::Consumer if !self.members.values().all(is_settled) => State::Reconciling,
+            Kind::Consumer | Kind::Share => State::Stable,
+        }
+    }
+
+    pub(crate) fn describe(&self) -> Description {
+        Description {
+            state: self.state(),
+            epoch: self.head.epoch,
+            target_epoch: self.head.target_epoch,
+            assignor: self.assignor(),
+            members: self.members.clone(),
+        }
+    }
+
+    pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
+        self.members
+            .values()
+            .any(|it| it.subscription.names.contains(topic) || it.subscription.matched.contains(topic))
+    }
+
+    /// Since when the group has no members.
+    pub(crate) fn empty_since_ms(&self) -> Option<i64> {
+        self.members.is_empty().then_some(self.head.changed_ms)
+    }
+
+    /// A member's pattern, if it is time to match it again.
+    pub(crate) fn pattern_to_match(&self, id: &str, version: i64, now_ms: i64) -> Option<String> {
+        let member = self.members.get(id)?;
+        let is_due =
+            |(seen, at_ms): (i64, i64)| seen != version && (now_ms - at_ms).abs() >= MATCH_INTERVAL_MS;
+        member.subscription.pattern.clone().filter(|_| member.matched_at.is_none_or(is_due))
+    }
+
+    pub(crate) fn heartbeat(
+        &mut self,
+        mut beat: MemberHeartbeat,
+        turn: &mut Turn<'_>,
+    ) -> Result<Beat, GroupError> {
+        let id = Arc::clone(&beat.member_id);
+        if beat.epoch < 0 {
+            self.leave(&beat, turn)?;
+            return Ok(Beat { epoch: beat.epoch, interval_ms: 0, assignment: None });
+        }
+        if beat.epoch == 0 {
+            let holder = beat.instance_id.as_deref().and_then(|instance| self.holder_of(instance));
+            if holder
+                .is_some_and(|(other, it)| *other != id && it.epoch != COMES_BACK && it.classic.is_none())
+            {
+                return Err(GroupError::UnreleasedInstance);
+            }
+            self.admit(&id, beat.instance_id.as_deref(), turn)?;
+            self.edit(&id).classic = None;
+        } else {
+            self.member(&id, beat.instance_id.as_deref())?.check_epoch(&beat)?;
+        }
+        // A client that lost an answer sends everything again.
+        let is_full = (beat.names.is_some() || beat.pattern.is_some())
+            && (self.head.kind == Kind::Share || beat.owned.is_some() && beat.rebalance_timeout_ms.is_some());
+        let (epoch, owned) = (beat.epoch, beat.owned.take());
+        self.update(beat, turn);
+        let is_changed = self.advance(&id, owned.as_ref(), turn);
+        let member = &self.members[&id];
+        Ok(Beat {
+            epoch: member.epoch,
+            interval_ms: self.rules(turn).heartbeat_interval_ms,
+            assignment: (is_full || is_changed || epoch == 0)
+                .then(|| member.assigned.keys().copied().collect()),
+        })
+    }
+
+    /// Whether a commit is allowed. With an earlier epoch, a member may commit for the partitions that it has had since then (KIP-1251).
+    pub(crate) fn check_commit(&self, commit: &OffsetCommit, in_transaction: bool) -> Result<(), GroupError> {
+        if self.head.kind == Kind::Share {
+            return Err(GroupError::OtherKind);
+        }
+        let generation = commit.generation;
+        let is_nameless = commit.member_id.is_empty() && commit.instance_id.is_none();
+        if generation < 0 && (self.members.is_empty() || in_transaction && is_nameless) {
+            return Ok(());
+        }
+        let member = self.member(&commit.member_id, None)?;
+        let knows_epochs = member.classic.is_none() && !in_transaction;
+        if knows_epochs && !commit.knows_group_not_found {
+            return Err(GroupError::OldCommit);
+        }
+        let has_had = |id: PartitionId| {
+            member.assigned.get(&id).or(member.revoking.get(&id)).is_some_and(|since| *since <= generation)
+        };
+        if generation == member.epoch
+            || generation < member.epoch
+                && commit.offsets.iter().all(|it| has_had((it.topic_id, it.partition)))
+        {
+            return Ok(());
+        }
+        Err(if knows_epochs { GroupError::StaleEpoch } else { GroupError::IllegalGeneration { generation } })
+    }
+
+    /// Whether a member may read offsets with this epoch.
+    pub(crate) fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), GroupError> {
+        if self.member(id, None)?.epoch == epoch { Ok(()) } else { Err(GroupError::StaleEpoch) }
+    }
+
+    /// Removes a member, and frees its partitions.
+    pub(crate) fn expel(&mut self, id: &Arc<str>, cause: RebalanceCause, turn: &mut Turn<'_>) {
+        let Some(member) = self.take(id, turn) else { return };
+        member.owned().for_each(|partition| _ = self.owned.remove(&partition));
+        self.raise_epoch(cause, turn);
+    }
+
+    fn leave(&mut self, beat: &MemberHeartbeat, turn: &mut Turn<'_>) -> Result<(), GroupError> {
+        let id = &beat.member_id;
+        self.member(id, beat.instance_id.as_deref())?;
+        if beat.epoch == COMES_BACK {
+            self.end_revocation(id, turn);
+            let member = self.edit(id);
+            (member.epoch, member.previous_epoch) = (COMES_BACK, COMES_BACK);
+        } else {
+            self.expel(id, RebalanceCause::MemberLeft { member_id: Arc::clone(id), reason: None }, turn);
+        }
+        Ok(())
+    }
+
+    /// Makes sure that there is a member of this id. It takes the place of one with the same instance id.
+    fn admit(
+        &mut self,
+        id: &Arc<str>,
+        instance: Option<&str>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), GroupError> {
+        let holder = instance.and_then(|instance| self.holder_of(instance)).map(|(id, _)| Arc::clone(id));
+        if self.members.contains_key(id) {
+            return if holder.is_none_or(|holder| holder == *id) {
+                Ok(())
+            } else {
+                Err(GroupError::FencedInstance)
+            };
+        }
+        let max_size = self.rules(turn).max_size;
+        let member = match holder.and_then(|holder| self.take(&holder, turn)) {
+            Some(former) => former,
+            None if self.members.len() >= max_size => return Err(GroupError::GroupFull { max_size }),
+            None => {
+                self.raise_epoch(
+                    RebalanceCause::MemberJoined { member_id: Arc::clone(id), reason: None },
+                    turn,
+                );
+                Member { instance_id: instance.map(str::to_owned), ..Member::default() }
+            }
+        };
+        *self.edit(id) = member;
+        Ok(())
+    }
+
+    /// Takes over what a heartbeat says about its member.
+    fn update(&mut self, beat: MemberHeartbeat, turn: &mut Turn<'_>) {
+        let MemberHeartbeat {
+            member_id, names, pattern, matched, assignor, rack, rebalance_timeout_ms, ..
+        } = beat;
+        let subscribes = names.is_some() || pattern.is_some() || matched.is_some() || assignor.is_some();
+        if !subscribes && rack.is_none() && rebalance_timeout_ms.is_none() {
+            return;
+        }
+        let member = self.edit(&member_id);
+        (member.client_id, member.client_host) = (beat.client_id, beat.client_host);
+        member.rack = rack.or(member.rack.take());
+        member.rebalance_timeout_ms = rebalance_timeout_ms.unwrap_or(member.rebalance_timeout_ms);
+        let mut next = if beat.epoch == 0 { Subscription::default() } else { member.subscription.clone() };
+        next.names = names.unwrap_or(next.names);
+        next.pattern = pattern.or(next.pattern).filter(|pattern| !pattern.is_empty());
+        next.assignor = assignor.or(next.assignor);
+        if let Some((version, topics)) = matched {
+            (member.matched_at, next.matched) = (Some((version, turn.now_ms)), topics);
+        }
+        let before = std::mem::replace(&mut member.subscription, next);
+        // The epoch has been raised for a new member.
+        if before != member.subscription && member.epoch != 0 {
+            self.raise_epoch(RebalanceCause::MetadataChanged { member_id, reason: None }, turn);
+        }
+    }
+
+    /// Moves a member towards its target. `has`: the partitions that it says it owns. Returns whether its assignment changed.
+    fn advance(&mut self, id: &Arc<str>, has: Option<&BTreeSet<PartitionId>>, turn: &mut Turn<'_>) -> bool {
+        self.restart_session(id, turn);
+        self.compute_targets(turn);
+        let (is_shared, epoch) = (self.head.kind == Kind::Share, self.head.target_epoch);
+        let still_has = |partition: &PartitionId| !is_shared && has.is_none_or(|has| has.contains(partition));
+        if self.members[id].revoking.keys().any(still_has) {
+            self.await_member(id, turn);
+            return false;
+        }
+        self.end_revocation(id, turn);
+        let member = &self.members[id];
+        let loses = member.assigned.keys().any(|it| !member.target.contains(it));
+        let gains: Vec<_> = self.free_for(member).collect();
+        if !loses && gains.is_empty() && member.epoch == epoch {
+            return false;
+        }
+        let Member { assigned, revoking, target, .. } = self.edit(id);
+        *revoking = assigned.extract_if(.., |it, _| !target.contains(it)).collect();
+        if revoking.keys().any(still_has) {
+            self.await_member(id, turn);
+            return true;
+        }
+        self.end_revocation(id, turn);
+        self.owned.extend(&gains);
+        let member = self.edit(id);
+        member.assigned.extend(gains.iter().map(|it| (*it, epoch)));
+        if member.epoch != epoch {
+            member.previous_epoch = std::mem::replace(&mut member.epoch, epoch);
+        }
+        loses || !gains.is_empty()
+    }
+
+    /// The partitions of a member's target that it lacks and can have now.
+    fn free_for<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = PartitionId> + 'a {
+        let lacking = member.target.iter().copied().filter(|it| !member.assigned.contains_key(it));
+        lacking.filter(|it| self.head.kind == Kind::Share || !self.owned.contains(it))
+    }
+
+    fn end_revocation(&mut self, id: &Arc<str>, turn: &mut Turn<'_>) {
+        turn.deadlines.cancel(&self.revocation(id));
+        if !self.members[id].revoking.is_empty() {
+            std::mem::take(&mut self.edit(id).revoking).keys().for_each(|it| _ = self.owned.remove(it));
+        }
+    }
+
+    /// Gives all members new targets if something has changed, and the last ones are old enough (KIP-1263).
+    fn compute_targets(&mut self, turn: &mut Turn<'_>) {
+        let (catalog, interval_ms) = (turn.catalog, self.rules(turn).assignment_interval_ms);
+        let is_outdated = self.head.epoch > self.head.target_epoch;
+        let version = Some(catalog.version());
+        let is_early =
+            self.assigned_ms.is_some_and(|at_ms| (0..interval_ms.into()).contains(&(turn.now_ms - at_ms)));
+        if is_early || !is_outdated && self.catalog_version == version {
+            return;
+        }
+        self.catalog_version = version;
+        let topics_of =
+            |it: &Member| it.subscription.topics().filter_map(|name| catalog.topic(name)).collect();
+        let wishes: Vec<BTreeMap<_, _>> = self.members.values().map(topics_of).collect();
+        let topics = wishes.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
+        if !is_outdated {
+            if topics == self.head.topics {
+                return;
+            }
+            self.raise_epoch(RebalanceCause::TopicsChanged, turn);
+        }
+        let before: Vec<_> = self.members.values().map(|it| &it.target).collect();
+        let targets = self.assignor().assign(&wishes, &before);
+        for ((id, member), target) in self.members.iter_mut().zip(targets) {
+            if member.target != target {
+                member.target = target;
+                self.stored.touch(id);
+            }
+        }
+        (self.head.target_epoch, self.head.topics, self.assigned_ms) =
+            (self.head.epoch, topics, Some(turn.now_ms));
+    }
+
+    /// The assignor that most members want.
+    fn assignor(&self) -> Assignor {
+        let votes =
+            |wanted| self.members.values().filter(|it| it.subscription.assignor == Some(wanted)).count();
+        match self.head.kind {
+            Kind::Share => Assignor::Simple,
+            Kind::Consumer if votes(Assignor::Range) > votes(Assignor::Uniform) => Assignor::Range,
+            Kind::Consumer => Assignor::Uniform,
+        }
+    }
+
+    fn raise_epoch(&mut self, cause: RebalanceCause, turn: &Turn<'_>) {
+        Rebalance { started_ms: turn.now_ms, generation: self.head.epoch, cause }
+            .keep_in(&mut self.rebalances);
+        (self.head.epoch, self.head.changed_ms) = (self.head.epoch + 1, turn.now_ms);
+        if self.members.is_empty() {
+            self.assigned_ms = None;
+        }
+    }
+
+    fn member(&self, id: &str, instance: Option<&str>) -> Result<&Member, GroupError> {
+        match (self.members.get(id), instance) {
+            (Some(member), _) if instance.is_none() || member.instance_id.as_deref() == instance => {
+                Ok(member)
+            }
+            (_, Some(instance)) if self.holder_of(instance).is_some() => Err(GroupError::FencedInstance),
+            _ => Err(GroupError::UnknownMember),
+        }
+    }
+
+    fn holder_of(&self, instance: &str) -> Option<(&Arc<str>, &Member)> {
+        self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(instance))
+    }
+
+    /// A member, to be changed and then stored.
+    fn edit(&mut self, id: &Arc<str>) -> &mut Member {
+        self.stored.touch(id);
+        self.members.entry(Arc::clone(id)).or_default()
+    }
+
+    /// Takes a member out, and ends its timeouts.
+    fn take(&mut self, id: &Arc<str>, turn: &mut Turn<'_>) -> Option<Member> {
+        turn.deadlines.cancel(&self.session(id));
+        turn.deadlines.cancel(&self.revocation(id));
+        self.stored.touch(id);
+        self.members.remove(id)
+    }
+
+    fn rules(&self, turn: &Turn<'_>) -> Rules {
+        turn.catalog.rules(&self.id, self.head.kind)
+    }
+
+    fn restart_session(&self, id: &Arc<str>, turn: &mut Turn<'_>) {
+        let own = self.members[id].classic.as_ref().map(|classic| classic.session_timeout_ms);
+        let timeout_ms = own.unwrap_or_else(|| self.rules(turn).session_timeout_ms);
+        turn.deadlines.set(self.session(id), turn.now_ms + i64::from(timeout_ms));
+    }
+
+    /// Starts a member's rebalance timeout, unless it runs.
+    fn await_member(&self, id: &Arc<str>, turn: &mut Turn<'_>) {
+        if !turn.deadlines.is_set(&self.revocation(id)) {
+            turn.deadlines
+                .set(self.revocation(id), turn.now_ms + i64::from(self.members[id].rebalance_timeout_ms));
+        }
+    }
+
+    fn session(&self, id: &Arc<str>) -> Deadline {
+        Deadline::Session { group_id: Arc::clone(&self.id), member_id: Arc::clone(id) }
+    }
+
+    fn revocation(&self, id: &Arc<str>) -> Deadline {
+        Deadline::Revocation { group_id: Arc::clone(&self.id), member_id: Arc::clone(id) }
+    }
+}
+
+impl Member {
+    fn owned(&self) -> impl Iterator<Item = PartitionId> {
+        self.assigned.keys().chain(self.revoking.keys()).copied()
+    }
+
+    /// The epoch before is accepted from a member that owns no more than it should: the answer with the new one may have been lost.
+    fn check_epoch(&self, beat: &MemberHeartbeat) -> Result<(), GroupError> {
+        let owns_no_more = || {
+            beat.kind == Kind::Share
+                || beat
+                    .owned
+                    .as_ref()
+                    .is_some_and(|owned| owned.iter().all(|it| self.assigned.contains_key(it)))
+        };
+        match beat.epoch == self.epoch || beat.epoch == self.previous_epoch && owns_no_more() {
+            true => Ok(()),
+            false => Err(GroupError::FencedEpoch),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Members of the classic protocol in a consumer group, so that a program changes its protocol one instance at a time.
+//!
+//! Such a member sees its epoch as the generation, and is never the leader. Its JoinGroup counts as a heartbeat with the partitions that
+//! it still has, SyncGroup gives it its assignment, and Heartbeat tells it to join again when that has to change.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::{
+    AssignedGroup, Catalog, Kind, Member, MemberHeartbeat, PartitionId, Subscription, stored::Classic,
+};
+use crate::{
+    GroupError, RecordError, State,
+    classic::{ClassicGroup, Turn},
+    record::{GroupMetadata, MemberMetadata, Reader, put_string},
+    request::{Heartbeat, JoinGroup, JoinedGroup, LeavingMember, RebalanceCause, SyncGroup, SyncedGroup},
+};
+
+const CONSUMER: &str = "consumer";
+
+impl AssignedGroup {
+    /// The consumer group with the members of a classic one. `None` unless all are plain consumers: data that an assignor of their own
+    /// adds to assignments would be lost.
+    pub(crate) fn upgraded(id: Arc<str>, classic: &ClassicGroup, turn: &Turn<'_>) -> Option<Self> {
+        let GroupMetadata { protocol_type, generation, members, .. } = classic.metadata();
+        let mut group = Self::new(id, Kind::Consumer, turn.now_ms);
+        if *protocol_type != *CONSUMER || !group.rules(turn).upgrades {
+            return None;
+        }
+        (group.head.epoch, group.head.target_epoch) = (generation.max(1), generation.max(1));
+        for old in members {
+            let protocols = classic.protocols_of(&old.member_id);
+            let (names, mut owned) = read_subscription(&protocols.first()?.1, turn.catalog).ok()?;
+            if !old.assignment.is_empty() {
+                let mut reader = Reader::new("an assignment", &old.assignment);
+                reader.int16().ok()?;
+                owned = read_partitions(&mut reader, turn.catalog).ok()?;
+                reader.bytes().ok().filter(Bytes::is_empty)?;
+            } else if classic.state() == State::Stable {
+                owned.clear();
+            }
+            owned.retain(|partition| group.owned.insert(*partition));
+            *group.edit(&old.member_id) = Member {
+                instance_id: old.instance_id.as_deref().map(str::to_owned),
+                client_id: old.client_id.to_string(),
+                client_host: old.client_host.to_string(),
+                subscription: Subscription { names, ..Subscription::default() },
+                epoch: generation,
+                assigned: owned.iter().map(|partition| (*partition, generation)).collect(),
+                target: owned,
+                rebalance_timeout_ms: old.rebalance_timeout_ms,
+                classic: Some(Classic::new(old.session_timeout_ms, protocols)),
+                ..Member::default()
+            };
+        }
+        Some(group)
+    }
+
+    /// The classic group that this one becomes when only classic members are left, and all have their targets.
+    pub(crate) fn downgraded(&self, turn: &Turn<'_>) -> Option<GroupMetadata> {
+        if !self.members.values().all(Member::is_classic)
+            || self.state() != State::Stable
+            || !self.rules(turn).downgrades
+        {
+            return None;
+        }
+        let (protocol, _) = self
+            .members
+            .values()
+            .next()?
+            .classic
+            .as_ref()?
+            .protocols
+            .iter()
+            .find(|(name, _)| self.all_speak(name))?;
+        let members = self.members.iter().map(|(id, member)| {
+            let classic = member.classic.as_ref()?;
+            Some(MemberMetadata {
+                member_id: Arc::clone(id),
+                instance_id: member.instance_id.as_deref().map(Arc::from),
+                client_id: member.client_id.as_str().into(),
+                client_host: member.client_host.as_str().into(),
+                rebalance_timeout_ms: member.rebalance_timeout_ms,
+                session_timeout_ms: classic.session_timeout_ms,
+                subscription: classic.protocols.iter().find(|(name, _)| name == protocol)?.1.clone().into(),
+                assignment: write_assignment(member, turn.catalog),
+            })
+        });
+        let metadata = GroupMetadata {
+            protocol_type: CONSUMER.into(),
+            generation: self.head.epoch,
+            protocol: Some(protocol.as_str().into()),
+            leader: None,
+            state_timestamp_ms: turn.now_ms,
+            members: members.collect::<Option<_>>()?,
+        };
+        (metadata.encode().len() + self.id.len() < turn.config.max_record_bytes).then_some(metadata)
+    }
+
+    pub(crate) fn classic_join(
+        &mut self,
+        join: &JoinGroup,
+        new_id: Arc<str>,
+        turn: &mut Turn<'_>,
+    ) -> Result<JoinedGroup, GroupError> {
+        let fits = self.head.kind == Kind::Consumer && *join.protocol_type == *CONSUMER;
+        let common = join.protocols.iter().find(|(name, _)| fits && self.all_speak(name));
+        let (protocol, metadata) = common.ok_or(GroupError::InconsistentProtocol)?;
+        let (names, owned) =
+            read_subscription(metadata, turn.catalog).map_err(|_| GroupError::InconsistentProtocol)?;
+        let bytes = join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
+        if bytes > turn.config.max_record_bytes / 2 {
+            return Err(GroupError::GroupTooLarge { bytes });
+        }
+        let instance = join.instance_id.as_deref();
+        let member_id = match (&*join.member_id, instance) {
+            ("", None) if join.requires_known_member_id => {
+                return Err(GroupError::MemberIdRequired { member_id: new_id });
+            }
+            ("", _) => new_id,
+            (id, Some(_)) => self.member(id, instance).map(|_| id.into())?,
+            (id, None) => id.into(),
+        };
+        self.admit(&member_id, instance, turn)?;
+        self.edit(&member_id).classic = Some(Classic::new(join.session_timeout_ms, &join.protocols));
+        let beat = MemberHeartbeat {
+            member_id: Arc::clone(&member_id),
+            client_id: join.client_id.to_string(),
+            client_host: join.client_host.to_string(),
+            rebalance_timeout_ms: Some(join.rebalance_timeout_ms),
+            names: Some(names),
+            ..MemberHeartbeat::default()
+        };
+        self.update(beat, turn);
+        self.advance(&member_id, Some(&owned), turn);
+        Ok(JoinedGroup {
+            generation: self.members[&member_id].epoch,
+            protocol_type: Some(CONSUMER.into()),
+            protocol: Some(Arc::clone(protocol)),
+            leader: Arc::default(),
+            skip_assignment: false,
+            member_id,
+            members: Vec::new(),
+        })
+    }
+
+    pub(crate) fn classic_sync(
+        &self,
+        sync: &SyncGroup,
+        turn: &mut Turn<'_>,
+    ) -> Result<SyncedGroup, GroupError> {
+        let member = self.classic_member(&sync.member_id, sync.instance_id.as_deref(), sync.generation)?;
+        self.restart_session(&sync.member_id, turn);
+        let assignment = write_assignment(member, turn.catalog);
+        Ok(SyncedGroup { protocol_type: Some(CONSUMER.into()), protocol: sync.protocol.clone(), assignment })
+    }
+
+    pub(crate) fn classic_heartbeat(
+        &mut self,
+        beat: &Heartbeat,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), GroupError> {
+        self.compute_targets(turn);
+        let member = self.classic_member(&beat.member_id, beat.instance_id.as_deref(), beat.generation)?;
+        self.restart_session(&beat.member_id, turn);
+        if member.epoch == self.head.target_epoch && self.free_for(member).next().is_none() {
+            return Ok(());
+        }
+        self.await_member(&beat.member_id, turn);
+        Err(GroupError::RebalanceInProgress)
+    }
+
+    /// Administrators remove members of either protocol by this, too.
+    pub(crate) fn classic_leave(
+        &mut self,
+        leaving: &LeavingMember,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), GroupError> {
+        let id = match (&*leaving.member_id, leaving.instance_id.as_deref()) {
+            _ if self.head.kind == Kind::Share => return Err(GroupError::UnknownMember),
+            ("", Some(instance)) => Arc::clone(self.holder_of(instance).ok_or(GroupError::UnknownMember)?.0),
+            (id, instance) => self.member(id, instance).map(|_| id.into())?,
+        };
+        self.expel(
+            &id,
+            RebalanceCause::MemberLeft { member_id: Arc::clone(&id), reason: leaving.reason.clone() },
+            turn,
+        );
+        Ok(())
+    }
+
+    fn classic_member(
+        &self,
+        id: &str,
+        instance: Option<&str>,
+        generation: i32,
+    ) -> Result<&Member, GroupError> {
+        match self.member(id, instance)? {
+            member if !member.is_classic() => Err(GroupError::UnknownMember),
+            member if member.epoch != generation => Err(GroupError::IllegalGeneration { generation }),
+            member => Ok(member),
+        }
+    }
+
+    /// Whether all classic members have this protocol.
+    fn all_speak(&self, protocol: &str) -> bool {
+        let mut classic = self.members.values().filter_map(|member| member.classic.as_ref());
+        classic.all(|classic| classic.protocols.iter().any(|(name, _)| name == protocol))
+    }
+}
+
+impl Classic {
+    fn new(session_timeout_ms: i32, protocols: &[(Arc<str>, Bytes)]) -> Self {
+        let protocols =
+            protocols.iter().map(|(name, metadata)| (name.to_string(), metadata.to_vec())).collect();
+        Self { session_timeout_ms, protocols }
+    }
+}
+
+/// The topics that a consumer subscribes to, and the partitions that it still has.
+fn read_subscription(
+    bytes: &[u8],
+    catalog: &dyn Catalog,
+) -> Result<(BTreeSet<String>, BTreeSet<PartitionId>), RecordError> {
+    let mut reader = Reader::new("a subscription", bytes);
+    let version = reader.int16()?;
+    let names = (0..reader.array()?).map(|_| Ok(reader.string()?.to_string())).collect::<Result<_, _>>()?;
+    reader.bytes()?;
+    Ok((names, if version >= 1 { read_partitions(&mut reader, catalog)? } else { BTreeSet::new() }))
+}
+
+fn read_partitions(
+    reader: &mut Reader<'_>,
+    catalog: &dyn Catalog,
+) -> Result<BTreeSet<PartitionId>, RecordError> {
+    let mut partitions = BTreeSet::new();
+    for _ in 0..reader.array()? {
+        let topic = catalog.topic(&reader.string()?);
+        for _ in 0..reader.array()? {
+            let index = reader.int32()?;
+            partitions
+                .extend(topic.filter(|(_, count)| (0..*count).contains(&index)).map(|(id, _)| (id, index)));
+        }
+    }
+    Ok(partitions)
+}
+
+/// An assignment in version 0, which every consumer reads.
+fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
+    let all: Vec<_> = member.assigned.keys().collect();
+    let topics =
+        all.chunk_by(|one, next| one.0 == next.0).filter_map(|it| Some((catalog.name(it[0].0)?, it)));
+    let topics: Vec<_> = topics.collect();
+    let mut out = BytesMut::new();
+    out.put_i16(0);
+    out.put_i32(topics.len() as i32);
+    for (name, partitions) in topics {
+        put_string(&mut out, &name);
+        out.put_i32(partitions.len() as i32);
+        partitions.iter().for_each(|(_, index)| out.put_i32(*index));
+    }
+    // no data of an assignor
+    out.put_i32(0);
+    out.freeze()
+}

@@ -1,0 +1,76 @@
+use proptest::{collection::vec, prelude::*};
+use uuid::Uuid;
+
+use super::*;
+use crate::{Coordinator, GroupConfig, Outcome};
+
+#[derive(Debug)]
+struct OneTopic;
+
+impl Catalog for OneTopic {
+    fn version(&self) -> i64 {
+        0
+    }
+
+    fn topic(&self, _: &str) -> Option<(Uuid, i32)> {
+        Some((Uuid::max(), 7))
+    }
+
+    fn name(&self, _: Uuid) -> Option<Arc<str>> {
+        Some("t".into())
+    }
+}
+
+#[derive(Clone, Default)]
+struct Client {
+    epoch: i32,
+    reads: BTreeSet<PartitionId>,
+}
+
+proptest! {
+    /// Members come, go, fall silent and lose answers, and the coordinator changes. No two members ever read one partition, and in the
+    /// end all are read.
+    ///
+    /// Proves: N3, N10, N11.
+    #[test]
+    fn no_partition_has_two_readers(steps in vec((0..10, 0..4_usize, 0..3000_i64), 0..120)) {
+        let empty = || Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));
+        let (mut coordinator, mut log, mut now_ms) = (empty(), Outcome::default(), 0);
+        let mut clients = vec![Client::default(); 4];
+        for (step, at, pause_ms) in steps.into_iter().chain((0..32).map(|turn| (9, turn % 4, 500))) {
+            now_ms += pause_ms;
+            log.records.extend(coordinator.tick(now_ms).records);
+            if step == 0 {
+                let before = coordinator.describe("g", Kind::Consumer);
+                if at == 0 {
+                    log.records = coordinator.snapshot_records().collect();
+                }
+                coordinator = empty();
+                log.records.iter().for_each(|it| coordinator.replay(&it.key, it.value.as_deref()).unwrap());
+                coordinator.loaded(now_ms);
+                prop_assert_eq!(coordinator.describe("g", Kind::Consumer), before);
+            }
+            let beat = MemberHeartbeat {
+                group_id: "g".into(),
+                member_id: at.to_string().into(),
+                instance_id: (at == 0).then(|| "static".into()),
+                epoch: match (step, at) { (1, 0) => COMES_BACK, (1, _) => LEAVES, _ => clients[at].epoch },
+                rebalance_timeout_ms: Some(9000),
+                names: Some(["t".to_owned()].into()),
+                owned: Some(clients[at].reads.clone()),
+                ..MemberHeartbeat::default()
+            };
+            match coordinator.heartbeat(beat, now_ms, &mut log) {
+                _ if step == 2 => {}
+                Ok(Beat { epoch, assignment: Some(reads), .. }) => clients[at] = Client { epoch, reads },
+                _ => clients[at] = Client::default(),
+            }
+            coordinator.check_invariants();
+            let members = coordinator.describe("g", Kind::Consumer).map(|it| it.members).unwrap_or_default();
+            let read: Vec<_> = members.keys().flat_map(|id| &clients[id.parse::<usize>().unwrap()].reads).collect();
+            prop_assert_eq!(read.iter().collect::<BTreeSet<_>>().len(), read.len());
+        }
+        prop_assert_eq!(clients.iter().map(|it| it.reads.len()).sum::<usize>(), 7);
+        prop_assert_eq!(coordinator.describe("g", Kind::Consumer).unwrap().state, State::Stable);
+    }
+}

@@ -1,0 +1,73 @@
+//! A group of any kind, with its offsets.
+
+use std::sync::Arc;
+
+use crate::{
+    State,
+    assigned::{AssignedGroup, Kind},
+    classic::ClassicGroup,
+    request::{ListedGroup, OffsetsByTopic, Rebalance},
+};
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// Without members or a record while there is `assigned`.
+    pub(super) classic: ClassicGroup,
+    pub(super) assigned: Option<Box<AssignedGroup>>,
+    pub(super) offsets: OffsetsByTopic,
+}
+
+impl Group {
+    pub(super) fn new(id: &Arc<str>, now_ms: i64) -> Self {
+        Self {
+            classic: ClassicGroup::new(Arc::clone(id), now_ms),
+            assigned: None,
+            offsets: OffsetsByTopic::new(),
+        }
+    }
+
+    pub(super) fn state(&self) -> State {
+        self.assigned.as_ref().map_or(self.classic.state(), |group| group.state())
+    }
+
+    pub(super) fn members(&self) -> usize {
+        self.assigned.as_ref().map_or(self.classic.members(), |group| group.members())
+    }
+
+    pub(super) fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
+        self.classic.rebalances().chain(self.assigned.iter().flat_map(|group| group.rebalances()))
+    }
+
+    pub(super) fn listed(&self, id: &Arc<str>) -> ListedGroup {
+        let kind = self.assigned.as_ref().map(|group| group.kind().name());
+        ListedGroup {
+            group_id: Arc::clone(id),
+            protocol_type: kind
+                .map(Arc::from)
+                .or_else(|| self.classic.protocol_type().cloned())
+                .unwrap_or_default(),
+            state: self.state(),
+            kind: kind.unwrap_or("classic"),
+        }
+    }
+
+    /// Whether it may be removed with its last offset. A share group stays until somebody deletes it.
+    pub(super) fn is_forgettable(&self) -> bool {
+        self.classic.is_forgettable()
+            && self.assigned.as_ref().is_none_or(|it| it.kind() == Kind::Consumer && it.members() == 0)
+    }
+
+    pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
+        self.assigned
+            .as_ref()
+            .map_or(self.classic.is_subscribed_to(topic), |group| group.is_subscribed_to(topic))
+    }
+
+    /// Since when the retention of an offset runs; `None` while it does not.
+    pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
+        match &self.assigned {
+            Some(group) => group.empty_since_ms().max(Some(commit_ms)),
+            None => self.classic.retention_start_ms(commit_ms),
+        }
+    }
+}

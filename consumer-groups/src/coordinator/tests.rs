@@ -1,0 +1,139 @@
+use super::*;
+use crate::{record::MemberMetadata, request::PartitionCommit};
+
+/// A small request must not become gigabytes of records because its group id is long.
+#[test]
+fn a_commit_is_bounded_in_bytes() {
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let offset = PartitionCommit {
+        topic: "t".into(),
+        topic_id: Uuid::from_u128(1),
+        partition: 0,
+        offset: 5,
+        leader_epoch: -1,
+        metadata: "".into(),
+    };
+    for (count, fits) in [(200, true), (300, false)] {
+        let commit = OffsetCommit {
+            group_id: "g".repeat(MAX_STRING_BYTES).into(),
+            member_id: "".into(),
+            instance_id: None,
+            generation: -1,
+            knows_group_not_found: true,
+            retention_ms: None,
+            offsets: vec![offset.clone(); count],
+        };
+        let outcome = coordinator.handle(Request::OffsetCommit(commit), Token(1), 0, 0);
+        let refused = matches!(
+            outcome.replies[..],
+            [(_, Response::OffsetCommit(Err(GroupError::CommitTooLarge { .. })))]
+        );
+        assert_eq!((refused, outcome.records.len()), (!fits, if fits { count } else { 0 }));
+    }
+}
+
+/// Offsets of a transaction are stored with its commit, unless something newer was; until then they are unstable. A coordinator that
+/// reads the log, or the rewritten state, knows the same.
+///
+/// Proves: T8, O8.
+#[test]
+fn offsets_of_a_transaction_are_stored_with_its_commit() {
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let commit = |topic: &str, offset| OffsetCommit {
+        group_id: "g".into(),
+        member_id: "".into(),
+        instance_id: None,
+        generation: -1,
+        knows_group_not_found: true,
+        retention_ms: None,
+        offsets: vec![PartitionCommit {
+            topic: topic.into(),
+            topic_id: Uuid::from_u128(1),
+            partition: 0,
+            offset,
+            leader_epoch: -1,
+            metadata: "".into(),
+        }],
+    };
+    let stored = |coordinator: &Coordinator| {
+        let stored = coordinator.offsets().map(|it| (it.topic.to_string(), it.committed.offset));
+        stored.collect::<Vec<_>>()
+    };
+    let expected = |offsets: &[(&str, i64)]| {
+        offsets.iter().map(|(topic, offset)| ((*topic).to_owned(), *offset)).collect::<Vec<_>>()
+    };
+    for (producer, topic, offset) in [(7, "a", 5), (8, "a", 6), (7, "b", 1), (8, "c", 3), (9, "d", 4)] {
+        let request = Request::TransactionalCommit(commit(topic, offset), (producer, 0));
+        let outcome = coordinator.handle(request, Token(1), 0, 0);
+        assert_eq!(outcome.records[0].transaction, Some((producer, 0)));
+    }
+    coordinator.handle(Request::OffsetCommit(commit("c", 9)), Token(1), 0, 0);
+    assert_eq!(stored(&coordinator), expected(&[("c", 9)]));
+    let fetch = OffsetFetch { group_id: "g".into(), topics: None, names_unstable: true };
+    let topics: Vec<_> = coordinator.unstable(&fetch).into_keys().collect();
+    assert_eq!(topics, ["a", "b", "c", "d"].map(Arc::from));
+    // the whole state as records, read elsewhere
+    let mut replayed = Coordinator::new(GroupConfig::default());
+    for record in coordinator.snapshot_records().collect::<Vec<_>>() {
+        match record.transaction {
+            Some(producer) => {
+                replayed.replay_in_transaction(producer, &record.key, record.value.as_deref()).unwrap();
+            }
+            None => replayed.replay(&record.key, record.value.as_deref()).unwrap(),
+        }
+    }
+    assert_eq!(replayed.live_bytes(), coordinator.live_bytes());
+    assert_eq!(replayed.unstable(&fetch), coordinator.unstable(&fetch));
+    coordinator.end_transaction(8, true, 0);
+    assert_eq!(stored(&coordinator), expected(&[("a", 6), ("c", 9)]), "9 was committed later than 3");
+    coordinator.end_transaction(7, true, 0);
+    assert_eq!(stored(&coordinator), expected(&[("a", 6), ("b", 1), ("c", 9)]), "6 was written after 5");
+    coordinator.end_transaction(9, false, 0);
+    assert!(coordinator.unstable(&fetch).is_empty());
+    assert_eq!(stored(&coordinator).len(), 3);
+    coordinator.check_invariants();
+    // a deleted group does not come back with a transaction
+    coordinator.handle(Request::TransactionalCommit(commit("e", 1), (7, 1)), Token(1), 0, 0);
+    coordinator.handle(Request::DeleteGroup("g".into()), Token(1), 0, 0);
+    coordinator.end_transaction(7, true, 0);
+    assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
+}
+
+/// A wrong record on the disk must not end the coordinator: it is refused, and the group stays as it was.
+#[test]
+fn a_record_that_names_a_member_twice_is_refused() {
+    let member = |id: &str, instance: Option<&str>| MemberMetadata {
+        member_id: id.into(),
+        instance_id: instance.map(Arc::from),
+        client_id: "c".into(),
+        client_host: "h".into(),
+        rebalance_timeout_ms: 1,
+        session_timeout_ms: 1,
+        subscription: Bytes::new(),
+        assignment: Bytes::new(),
+    };
+    let value = |members: Vec<MemberMetadata>| {
+        let metadata = GroupMetadata {
+            protocol_type: "consumer".into(),
+            generation: 1,
+            protocol: Some("range".into()),
+            leader: None,
+            state_timestamp_ms: 1,
+            members,
+        };
+        metadata.encode()
+    };
+    let key = Key::Group { group_id: "g".into() }.encode();
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let good =
+        value(vec![member("a", Some("i")), member("b", Some("j")), member("c", None), member("d", None)]);
+    coordinator.replay(&key, Some(&good)).unwrap();
+    for (twice, id) in [
+        (vec![member("a", None), member("a", None)], "a"),
+        (vec![member("a", Some("i")), member("b", Some("i"))], "i"),
+    ] {
+        let refused = coordinator.replay(&key, Some(&value(twice)));
+        assert_eq!(refused, Err(RecordError::Duplicate { what: "a group", id: id.into() }));
+    }
+    assert_eq!(coordinator.members().map(|(_, members)| members).collect::<Vec<_>>(), [4]);
+}

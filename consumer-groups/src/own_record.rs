@@ -1,0 +1,55 @@
+//! Records of `__consumer_offsets` in a format of our own: consumer groups of KIP-848, share groups, and the progress of queues.
+//!
+//! ```text
+//! key    int16 1000, then the group's id and a [`Part`]
+//! value  int16 0, then what the part names
+//! ```
+//! Both are encoded by `postcard`, so the order of fields and variants of these types is the format. Kafka's tools pass over keys of a
+//! version that they do not know.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::{Record, RecordError, assigned::PartitionId};
+
+/// The version of these keys.
+pub(crate) const KEY_VERSION: i16 = 1000;
+
+/// What of a group a record holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Part {
+    Head,
+    Member(String),
+    Queue(PartitionId),
+    Page(PartitionId, i64),
+}
+
+impl Part {
+    /// The record that stores a value; without one, the record that removes it.
+    pub(crate) fn record(&self, group: &str, value: Option<&impl Serialize>) -> Record {
+        Record::new(encode(KEY_VERSION, &(group, self)), value.map(|value| encode(0, value)))
+    }
+
+    /// The group and the part that a key names.
+    pub(crate) fn of(key: &[u8]) -> Result<(String, Self), RecordError> {
+        decode(KEY_VERSION, key)
+    }
+}
+
+pub(crate) fn value_of<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Option<T>, RecordError> {
+    value.map(|bytes| decode(0, bytes)).transpose()
+}
+
+fn encode(version: i16, value: &impl Serialize) -> Bytes {
+    postcard::to_extend(value, version.to_be_bytes().to_vec()).expect("these types can be encoded").into()
+}
+
+fn decode<T: DeserializeOwned>(known: i16, bytes: &[u8]) -> Result<T, RecordError> {
+    let what = "a record of a consumer or share group";
+    let cut_off = || RecordError::Truncated { what, position: bytes.len() };
+    let (version, body) = bytes.split_first_chunk().ok_or_else(cut_off)?;
+    match i16::from_be_bytes(*version) {
+        version if version == known => postcard::from_bytes(body).map_err(|_| cut_off()),
+        version => Err(RecordError::UnknownVersion { what, version }),
+    }
+}

@@ -1,0 +1,234 @@
+//! The stored progress of queues, at their groups' coordinator.
+//!
+//! A leader that loads a queue names a random lease, and numbers its changes. Changes under another lease and late ones are refused.
+//! An administrator who moves or deletes the progress ends the lease.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Page, Progress};
+use crate::{
+    GroupError, Record, RecordError,
+    assigned::PartitionId,
+    own_record::{Part, value_of},
+};
+
+/// Who may change the progress of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The epoch of the partition's leader.
+    pub leader_epoch: i32,
+    /// Random, and not 0.
+    pub id: u64,
+    /// The number of the last change.
+    pub sequence: u64,
+}
+
+/// Where a queue stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// The first unfinished offset.
+    pub start: i64,
+    /// How many offsets after it are finished.
+    pub finished: i64,
+    /// The epoch of the leader that loaded it last.
+    pub leader_epoch: i32,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Head {
+    lease: Lease,
+    end: i64,
+    delay_ms: i64,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    head: Option<Head>,
+    pages: BTreeMap<i64, Page>,
+}
+
+/// The progress of the queues of one coordinator.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
+    bytes: usize,
+}
+
+impl Ledger {
+    /// Gives a leader the progress of a queue. A new queue begins at `start`.
+    ///
+    /// # Errors
+    /// [`GroupError::FencedLeader`].
+    pub fn load(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        lease: Lease,
+        start: i64,
+        records: &mut Vec<Record>,
+    ) -> Result<Progress, GroupError> {
+        let head = self.head(group, partition).unwrap_or(Head { lease, end: start, delay_ms: 0 });
+        if head.lease.leader_epoch > lease.leader_epoch {
+            return Err(GroupError::FencedLeader);
+        }
+        records.push(self.put_head(group, partition, Some(Head { lease, ..head })));
+        let pages =
+            self.groups[group][&partition].pages.iter().map(|(base, page)| (*base, Some(page.clone())));
+        Ok(Progress { end: head.end, delay_ms: head.delay_ms, pages: pages.collect() })
+    }
+
+    /// Stores a change. The pages come first: an end that was stored without them would finish their records.
+    ///
+    /// # Errors
+    /// [`GroupError::FencedProgress`].
+    pub fn store(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        lease: Lease,
+        change: Progress,
+        records: &mut Vec<Record>,
+    ) -> Result<(), GroupError> {
+        let is_next = |head: &Head| head.lease.id == lease.id && head.lease.sequence < lease.sequence;
+        let head = self.head(group, partition).filter(is_next).ok_or(GroupError::FencedProgress)?;
+        let Progress { end, delay_ms, pages } = change;
+        if !pages.is_empty() || (end, delay_ms) != (head.end, head.delay_ms) {
+            records.extend(pages.into_iter().map(|(base, page)| self.put_page(group, partition, base, page)));
+            records.push(self.put_head(group, partition, Some(Head { lease, end, delay_ms })));
+        }
+        Ok(())
+    }
+
+    /// Has a queue begin anew at an offset.
+    pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
+        let lease = Lease { id: 0, ..self.head(group, partition).map(|head| head.lease).unwrap_or_default() };
+        self.replace(group, partition, Some(Head { lease, end: start, delay_ms: 0 }), records);
+    }
+
+    /// Removes a group's queues over some topics. Returns whether it had any.
+    pub fn forget(
+        &mut self,
+        group: &str,
+        is_meant: impl Fn(Uuid) -> bool,
+        records: &mut Vec<Record>,
+    ) -> bool {
+        let all = self.groups.get(group).into_iter().flat_map(BTreeMap::keys);
+        let meant: Vec<_> = all.copied().filter(|(topic, _)| is_meant(*topic)).collect();
+        meant.iter().for_each(|partition| self.replace(group, *partition, None, records));
+        !meant.is_empty()
+    }
+
+    /// The groups that have queues.
+    pub fn groups(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.groups.keys()
+    }
+
+    /// Where the queues of a group stand.
+    pub fn standings(&self, group: &str) -> BTreeMap<PartitionId, Standing> {
+        let standings =
+            self.groups.get(group).into_iter().flatten().filter_map(|(partition, Entry { head, pages })| {
+                let Head { lease, end, .. } = (*head)?;
+                let start = pages
+                    .iter()
+                    .find_map(|(base, page)| page.open.offsets(*base).next())
+                    .unwrap_or(end)
+                    .min(end);
+                let open: i64 = pages.values().map(|page| page.open.count()).sum();
+                Some((
+                    *partition,
+                    Standing {
+                        start,
+                        finished: (end - start - open).max(0),
+                        leader_epoch: lease.leader_epoch,
+                    },
+                ))
+            });
+        standings.collect()
+    }
+
+    pub(crate) fn forget_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool, records: &mut Vec<Record>) {
+        for group in self.groups().cloned().collect::<Vec<_>>() {
+            self.forget(&group, &is_deleted, records);
+        }
+    }
+
+    pub(crate) fn replay(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        page: Option<i64>,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
+        match page {
+            Some(base) => self.put_page(group, partition, base, value_of(value)?),
+            None => self.put_head(group, partition, value_of(value)?),
+        };
+        Ok(())
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
+        self.groups.iter().flat_map(|(group, entries)| {
+            entries.iter().flat_map(|(partition, Entry { head, pages })| {
+                let pages =
+                    pages.iter().map(|(base, page)| Part::Page(*partition, *base).record(group, Some(page)));
+                pages.chain(head.map(|head| Part::Queue(*partition).record(group, Some(&head))))
+            })
+        })
+    }
+
+    fn head(&self, group: &str, partition: PartitionId) -> Option<Head> {
+        self.groups.get(group)?.get(&partition)?.head
+    }
+
+    fn replace(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        head: Option<Head>,
+        records: &mut Vec<Record>,
+    ) {
+        records.push(self.put_head(group, partition, head));
+        let pages: Vec<_> = self.edit(group, partition, |entry| entry.pages.keys().copied().collect());
+        records.extend(pages.into_iter().map(|base| self.put_page(group, partition, base, None)));
+    }
+
+    fn put_head(&mut self, group: &str, partition: PartitionId, head: Option<Head>) -> Record {
+        let before = self.edit(group, partition, |entry| std::mem::replace(&mut entry.head, head));
+        self.count([before, head].map(|head| Part::Queue(partition).record(group, head.as_ref())))
+    }
+
+    fn put_page(&mut self, group: &str, partition: PartitionId, base: i64, page: Option<Page>) -> Record {
+        let before = self.edit(group, partition, |entry| match page.clone() {
+            Some(page) => entry.pages.insert(base, page),
+            None => entry.pages.remove(&base),
+        });
+        self.count([before, page].map(|page| Part::Page(partition, base).record(group, page.as_ref())))
+    }
+
+    /// Counts the bytes of a record in place of those of the one before, and returns it.
+    fn count(&mut self, [before, record]: [Record; 2]) -> Record {
+        let live = |record: &Record| if record.value.is_some() { record.size() } else { 0 };
+        self.bytes = self.bytes + live(&record) - live(&before);
+        record
+    }
+
+    fn edit<T>(&mut self, group: &str, partition: PartitionId, edit: impl FnOnce(&mut Entry) -> T) -> T {
+        let entries = self.groups.entry(group.into()).or_default();
+        let entry = entries.entry(partition).or_default();
+        let result = edit(entry);
+        if entry.head.is_none() && entry.pages.is_empty() {
+            entries.remove(&partition);
+        }
+        if entries.is_empty() {
+            self.groups.remove(group);
+        }
+        result
+    }
+}

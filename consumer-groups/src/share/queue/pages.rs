@@ -1,0 +1,168 @@
+//! Which records of a queue are unfinished, and when the waiting ones among them are due.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use super::Sighting;
+use crate::share::{Bits, PAGE, Page, Tried};
+
+/// How many waiting records a page remembers. More take memory; with fewer the log is read more often.
+const NEXT: usize = 32;
+
+#[derive(Debug)]
+struct Entry {
+    open: Bits,
+    /// Those of `open` that wait.
+    waiting: Bits,
+    /// The waiting records that are due first, the last of them first.
+    next: Vec<Sighting>,
+    /// When the first of the other waiting records is due.
+    rest_ms: i64,
+}
+
+impl Entry {
+    fn due_ms(&self) -> i64 {
+        self.next.last().map_or(self.rest_ms, |record| record.due_ms.min(self.rest_ms))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pages {
+    /// By first offset.
+    entries: BTreeMap<i64, Entry>,
+    /// (time, first offset) of the pages with waiting records.
+    timers: BTreeSet<(i64, i64)>,
+    changed: BTreeSet<i64>,
+}
+
+fn base_of(offset: i64) -> i64 {
+    offset - offset.rem_euclid(PAGE)
+}
+
+impl Pages {
+    pub(super) fn load(stored: BTreeMap<i64, Option<Page>>) -> Self {
+        let mut pages = Self::default();
+        for (base, page) in stored {
+            let Some(Page { open, due_ms, .. }) = page else { continue };
+            pages.entries.insert(base, Entry { open, waiting: open, next: Vec::new(), rest_ms: due_ms });
+            pages.timers.insert((due_ms, base));
+        }
+        pages
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn is_open(&self, offset: i64) -> bool {
+        self.entries.get(&base_of(offset)).is_some_and(|entry| entry.open.has(offset))
+    }
+
+    pub(super) fn first_open(&self) -> Option<i64> {
+        self.entries.iter().find_map(|(base, entry)| entry.open.offsets(*base).next())
+    }
+
+    pub(super) fn open_in(&self, range: Range<i64>) -> impl Iterator<Item = i64> + use<> {
+        let pages: Vec<_> = self
+            .entries
+            .range(base_of(range.start)..range.end)
+            .map(|(base, entry)| (*base, entry.open))
+            .collect();
+        pages
+            .into_iter()
+            .flat_map(|(base, open)| open.offsets(base))
+            .filter(move |offset| range.contains(offset))
+    }
+
+    pub(super) fn open(&mut self, offset: i64) {
+        let new =
+            || Entry { open: Bits::default(), waiting: Bits::default(), next: Vec::new(), rest_ms: i64::MAX };
+        self.entries.entry(base_of(offset)).or_insert_with(new).open.set(offset, true);
+        self.touch(offset);
+    }
+
+    pub(super) fn close(&mut self, offset: i64) {
+        self.touch(offset);
+        self.edit(offset, |entry| {
+            entry.open.set(offset, false);
+            entry.waiting.set(offset, false);
+            entry.next.retain(|record| record.offset != offset);
+        });
+    }
+
+    pub(super) fn wait(&mut self, record: Sighting) {
+        self.edit(record.offset, |Entry { waiting, next, rest_ms, .. }| {
+            waiting.set(record.offset, true);
+            if record.due_ms < *rest_ms && next.len() == NEXT {
+                *rest_ms = if record.due_ms < next[0].due_ms { next.remove(0).due_ms } else { record.due_ms };
+            }
+            if record.due_ms < *rest_ms {
+                next.insert(next.partition_point(|later| later.due_ms > record.due_ms), record);
+            }
+        });
+    }
+
+    /// When the next record is due, and its page.
+    pub(super) fn next_due(&self) -> Option<(i64, i64)> {
+        self.timers.first().copied()
+    }
+
+    /// The next record if it is due, unless its page has to be read again.
+    pub(super) fn take_due(&mut self, now_ms: i64) -> Option<Sighting> {
+        let (_, base) = self.next_due().filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        self.edit(base, |entry| entry.next.pop().inspect(|record| entry.waiting.set(record.offset, false)))?
+    }
+
+    /// Forgets when the records of a page are due, because it was read again. Returns its unfinished offsets.
+    pub(super) fn begin_anew(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
+        let open = self.edit(base, |entry| {
+            (entry.waiting, entry.next, entry.rest_ms) = (Bits::default(), Vec::new(), i64::MAX);
+            entry.open
+        });
+        self.touch(base);
+        open.unwrap_or_default().offsets(base)
+    }
+
+    /// Has all pages read again.
+    pub(super) fn forget_times(&mut self) {
+        self.entries.values_mut().for_each(|entry| (entry.next, entry.rest_ms) = (Vec::new(), 0));
+        self.timers = self.entries.keys().map(|base| (0, *base)).collect();
+        self.changed.extend(self.entries.keys());
+    }
+
+    pub(super) fn touch(&mut self, offset: i64) {
+        self.changed.insert(base_of(offset));
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    pub(super) fn take_changed(&mut self, tried: &BTreeMap<i64, Tried>) -> BTreeMap<i64, Option<Page>> {
+        let page = |base: i64, entry: &Entry| Page {
+            open: entry.open,
+            due_ms: if entry.waiting == entry.open { entry.due_ms() } else { 0 },
+            tried: tried.range(base..base + PAGE).map(|(offset, tried)| (*offset, *tried)).collect(),
+        };
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        changed.map(|base| (base, self.entries.get(&base).map(|entry| page(base, entry)))).collect()
+    }
+
+    /// Changes the page of an offset, and moves its timer.
+    fn edit<T>(&mut self, offset: i64, edit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        let base = base_of(offset);
+        let entry = self.entries.get_mut(&base)?;
+        let before = entry.due_ms();
+        let result = edit(entry);
+        if entry.open == Bits::default() {
+            self.entries.remove(&base);
+            self.timers.remove(&(before, base));
+        } else if entry.due_ms() != before {
+            self.timers.remove(&(before, base));
+            self.timers.insert((entry.due_ms(), base));
+        }
+        Some(result)
+    }
+}

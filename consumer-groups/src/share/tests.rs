@@ -1,0 +1,257 @@
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use proptest::{collection::vec, prelude::*};
+use uuid::Uuid;
+
+use super::{
+    ledger::{Lease, Ledger},
+    queue::{Policy, Queue, Room, Sighting, Verdict},
+};
+use crate::{Coordinator, GroupConfig, GroupError, Record, assigned::PartitionId, own_record::Part};
+
+const PARTITION: PartitionId = (Uuid::max(), 0);
+const POLICY: Policy = Policy {
+    lock_ms: 100,
+    delivery_limit: 5,
+    max_locks: 2000,
+    lookahead: 2000,
+    backoff_ms: 0,
+    max_backoff_ms: 35,
+    delay_ms: 0,
+    has_dead_letters: true,
+};
+
+/// A log, a leader and a coordinator.
+struct World {
+    log: Vec<Sighting>,
+    policy: Policy,
+    queue: Queue,
+    ledger: Ledger,
+    lease: Lease,
+    stored: Vec<Record>,
+    now_ms: i64,
+    /// How many records were read from the log.
+    read: usize,
+}
+
+impl World {
+    /// `of`: when the record at an offset is due, and its priority.
+    fn new(policy: Policy, records: i64, of: impl Fn(i64) -> (i64, u8)) -> Self {
+        let record = |offset| Sighting {
+            offset,
+            due_ms: of(offset).0,
+            priority: of(offset).1,
+            batch: offset / 5 * 5,
+            batch_bytes: 100,
+        };
+        let mut world = Self {
+            log: (0..records).map(record).collect(),
+            policy,
+            queue: Queue::new(Default::default(), policy),
+            ledger: Ledger::default(),
+            lease: Lease::default(),
+            stored: Vec::new(),
+            now_ms: 0,
+            read: 0,
+        };
+        world.fail_over();
+        world
+    }
+
+    /// Replaces both leader and coordinator.
+    fn fail_over(&mut self) {
+        self.ledger = Ledger::default();
+        for Record { key, value, .. } in &self.stored {
+            let page = if let (_, Part::Page(_, base)) = Part::of(key).unwrap() { Some(base) } else { None };
+            self.ledger.replay("g", PARTITION, page, value.as_deref()).unwrap();
+        }
+        assert_eq!(self.ledger.bytes(), self.ledger.records().map(|it| it.size()).sum::<usize>());
+        self.lease = Lease { leader_epoch: self.lease.leader_epoch + 1, id: self.lease.id + 1, sequence: 0 };
+        self.queue = Queue::new(
+            self.ledger.load("g", PARTITION, self.lease, 0, &mut self.stored).unwrap(),
+            self.policy,
+        );
+    }
+
+    fn store(&mut self) {
+        self.lease.sequence += 1;
+        self.ledger.store("g", PARTITION, self.lease, self.queue.take_change(), &mut self.stored).unwrap();
+    }
+
+    fn take(&mut self, owner: &str, records: usize) -> Vec<i64> {
+        loop {
+            self.queue.tick(self.now_ms);
+            let Some(wanted) = self.queue.wanted(self.log.len() as i64, self.now_ms) else { break };
+            let range = wanted.start..wanted.end.min(wanted.start + 1100);
+            self.read += range.clone().count();
+            self.queue.seen(range.clone(), &self.log[range.start as usize..range.end as usize], self.now_ms);
+        }
+        let room = &mut Room { records, bytes: usize::MAX, whole_batches: false, is_empty: true };
+        self.queue.acquire(&Arc::from(owner), room, self.now_ms).iter().map(|(it, _)| it.offset).collect()
+    }
+
+    fn say(&mut self, owner: &str, offsets: &[i64], verdict: Verdict) -> Result<(), GroupError> {
+        self.queue.tick(self.now_ms);
+        self.queue.acknowledge(
+            owner,
+            &offsets.iter().map(|it| (*it..=*it, verdict)).collect::<Vec<_>>(),
+            self.now_ms,
+        )
+    }
+}
+
+proptest! {
+    /// Through failovers and changes that are stored in part: no record comes early, has two owners, comes again after its end was
+    /// stored, or is lost.
+    ///
+    /// Proves: S16, S31.
+    #[test]
+    fn no_record_is_lost_or_has_two_owners(spread in 1..900_i64, lookahead in 1..3000_usize, steps in vec((0..12, 0..3_usize, 1..400_usize), 0..80)) {
+        let policy = Policy { backoff_ms: 10, lookahead, ..POLICY };
+        let mut world = World::new(policy, 2500, |offset| (offset * 7919 % spread, (offset % 7 / 6) as u8));
+        let mut locks: BTreeMap<i64, (usize, i64)> = BTreeMap::new();
+        let (mut ever, mut unstored, mut stored) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for (step, reader, amount) in steps {
+            let name = reader.to_string();
+            locks.retain(|_, (_, until_ms)| *until_ms > world.now_ms);
+            match step {
+                0..4 => for offset in world.take(&name, amount) {
+                    prop_assert!(locks.insert(offset, (reader, world.now_ms + 100)).is_none());
+                    prop_assert!(world.log[offset as usize].due_ms <= world.now_ms);
+                    prop_assert!(!stored.contains(&offset) && !unstored.contains(&offset));
+                },
+                4..7 => {
+                    let own: Vec<_> = locks.extract_if(.., |_, lock| lock.0 == reader).take(amount).map(|it| it.0).collect();
+                    prop_assert_eq!(world.say("other", &own, Verdict::Accept).is_ok(), own.is_empty());
+                    world.say(&name, &own, [Verdict::Accept, Verdict::Reject, Verdict::Release][step as usize - 4]).unwrap();
+                    ever.extend(own.iter().copied().filter(|_| step == 4));
+                    unstored.extend(own.into_iter().filter(|_| step < 6));
+                }
+                7 | 8 => world.now_ms += amount as i64 / 3,
+                9 => {
+                    world.store();
+                    stored.append(&mut unstored);
+                }
+                10 => {
+                    let lost = world.queue.take_change();
+                    world.queue.keep_change(&lost);
+                }
+                _ => {
+                    let kept = world.stored.len() + reader;
+                    world.store();
+                    world.stored.truncate(kept);
+                    world.fail_over();
+                    (locks, unstored) = Default::default();
+                }
+            }
+        }
+        for _ in 0..2 {
+            world.now_ms += 1000;
+            while let taken = world.take("last", 500) && !taken.is_empty() {
+                world.say("last", &taken, Verdict::Accept).unwrap();
+                ever.extend(taken);
+            }
+        }
+        for (offset, ..) in world.queue.dead().collect::<Vec<_>>() {
+            ever.insert(offset);
+            world.queue.finish(offset);
+        }
+        world.store();
+        prop_assert_eq!((ever.len(), world.ledger.standings("g")[&PARTITION].start), (2500, 2500));
+    }
+
+    #[test]
+    fn any_bytes_can_be_replayed(part in 0..4_usize, noise in vec(any::<u8>(), 0..80), value in vec(0..3_u8, 0..60)) {
+        let mut coordinator = Coordinator::new(GroupConfig::default());
+        let parts = [Part::Head, Part::Member("m".into()), Part::Queue(PARTITION), Part::Page(PARTITION, 0)];
+        let key = parts[part].record("g", None::<&()>).key;
+        for (key, value) in [(&key[..], &value), (&key[..], &noise), (&[&key[..2], &noise].concat(), &value)] {
+            _ = coordinator.replay(key, Some(&[&[0, 0], &value[..]].concat()));
+        }
+        coordinator.loaded(0);
+        coordinator.check_invariants();
+    }
+}
+
+/// Proves: S11.
+#[test]
+fn a_poison_record_harms_no_neighbour() {
+    for delivery_limit in 2..=10 {
+        let mut world = World::new(Policy { delivery_limit, ..POLICY }, 50, |_| (0, 0));
+        while let taken = world.take("a", 20)
+            && !taken.is_empty()
+        {
+            match taken.contains(&7) {
+                true => world.queue.abandon("a", 0),
+                false => world.say("a", &taken, Verdict::Accept).unwrap(),
+            }
+        }
+        assert_eq!(world.queue.dead().collect::<Vec<_>>(), [(7, delivery_limit, super::Cause::Abandoned)]);
+    }
+}
+
+#[test]
+fn pauses_grow_and_survive_failovers() {
+    let mut world = World::new(Policy { backoff_ms: 10, ..POLICY }, 1, |_| (0, 0));
+    let delivered = (0..200).filter(|now_ms| {
+        world.now_ms = *now_ms;
+        let taken = world.take("a", 1);
+        world.say("a", &taken, Verdict::Release).unwrap();
+        world.store();
+        world.fail_over();
+        !taken.is_empty()
+    });
+    assert_eq!(delivered.collect::<Vec<_>>(), [0, 10, 30, 65, 100]);
+}
+
+/// Waiting records are read once, not again by the next leader, and hold up no other record.
+#[test]
+fn waiting_costs_no_reads() {
+    let mut world = World::new(POLICY, 100_000, |offset| {
+        (if offset == 99_999 { 0 } else { 1000 + offset * 7919 % 100_000 }, 0)
+    });
+    assert_eq!(world.take("a", 10), [99_999]);
+    world.say("a", &[99_999], Verdict::Accept).unwrap();
+    world.store();
+    world.fail_over();
+    assert_eq!((world.take("a", 10), world.read, world.queue.next_deadline()), (vec![], 100_000, 1000));
+    assert!(world.ledger.bytes() < 25_000);
+}
+
+/// Proves: S12, S15, S18.
+#[test]
+fn locks_are_limited_renewed_and_run_out() {
+    let mut world = World::new(Policy { max_locks: 3, ..POLICY }, 9, |offset| (0, u8::from(offset == 8)));
+    assert_eq!([world.take("a", 9), world.take("a", 9), world.take("b", 9)], [vec![8], vec![0, 1], vec![]]);
+    world.now_ms = 99;
+    world.say("a", &[8], Verdict::Renew).unwrap();
+    world.now_ms = 100;
+    assert_eq!(world.say("a", &[0], Verdict::Accept), Err(GroupError::NotLocked));
+    assert_eq!(world.take("b", 9), [0, 1]);
+    world.say("a", &[8], Verdict::Accept).unwrap();
+}
+
+/// Proves: S25 (former leaders and leases).
+#[test]
+fn late_changes_are_refused() {
+    let mut world = World::new(POLICY, 9, |_| (0, 0));
+    let former = Lease { sequence: 9, ..world.lease };
+    world.fail_over();
+    world.take("a", 1);
+    world.store();
+    let World { mut ledger, lease, stored: ref mut records, .. } = world;
+    assert_eq!(ledger.load("g", PARTITION, former, 0, records), Err(GroupError::FencedLeader));
+    for late in [former, lease] {
+        assert_eq!(
+            ledger.store("g", PARTITION, late, Default::default(), records),
+            Err(GroupError::FencedProgress)
+        );
+    }
+    ledger.reset("g", PARTITION, 3, records);
+    assert!(
+        ledger.store("g", PARTITION, Lease { sequence: 9, ..lease }, Default::default(), records).is_err()
+    );
+}

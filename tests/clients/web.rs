@@ -1,0 +1,52 @@
+//! Python's requests and a real Chromium against the demo: the examples of `broker/HTTP.md`, and the console.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{
+    broker::program,
+    toolchain::{self, run_well},
+};
+
+struct Demo(Child);
+
+impl Drop for Demo {
+    fn drop(&mut self) {
+        _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
+        _ = self.0.wait();
+    }
+}
+
+#[test]
+fn scripts_and_browsers_work_against_the_demo() {
+    let mut command = Command::new(program());
+    command
+        .args(["demo", "--port", "0", "--rate", "20"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut demo = Demo(command.spawn().expect("the demo"));
+    let mut card = BufReader::new(demo.0.stdout.as_mut().expect("its output")).lines().map_while(Result::ok);
+    let base = card
+        .find_map(|line| Some(line.split_once("Console: ")?.1.to_owned()))
+        .expect("the console's address");
+    let manual = include_str!("../../broker/HTTP.md").replace("http://127.0.0.1:8082", &base);
+    let example = |language: &str| {
+        manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
+    };
+    if let Some(python) = toolchain::requests() {
+        assert_eq!(example("python").lines().count(), 5);
+        assert_eq!(
+            run_well(Command::new(python).env("no_proxy", "*"), example("python")).stdout,
+            "resize cat.png True\n"
+        );
+    }
+    let Some(mut node) = toolchain::browser() else { return };
+    node.arg(toolchain::sources().join("js/console.cjs"))
+        .args([&base, concat!(env!("CARGO_TARGET_TMPDIR"), "/console")]);
+    assert_eq!(run_well(&mut node, example("html")).stdout, "ok\n");
+}

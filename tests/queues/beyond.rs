@@ -1,0 +1,154 @@
+//! Dead letters, delays and priorities.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::{
+    eventually, run, start,
+    support::{
+        broker::Broker,
+        http::{ask, each, ok},
+    },
+    well,
+};
+
+fn receive(broker: &Broker, group: &str, wait: u32) -> Value {
+    ok(&broker.http, &format!("POST /v1/queues/{group}/receive?topic=jobs&limit=99&wait={wait}"), Value::Null)
+        ["records"]
+        .take()
+}
+
+/// Receives and settles. Returns the values.
+fn handle(broker: &Broker, group: &str, wait: u32, verb: &str) -> Value {
+    let records = receive(broker, group, wait);
+    ok(
+        &broker.http,
+        &format!("POST /v1/queues/{group}/{verb}"),
+        json!({"receipts": each(&records, "receipt")}),
+    );
+    each(&records, "value")
+}
+
+fn send(broker: &Broker, records: Value) {
+    ok(&broker.http, "POST /v1/topics/jobs/records", json!({"records": records}));
+}
+
+/// Letters say where they come from and why. They go back once, and only to their group.
+#[test]
+fn dead_letters_are_kept_and_sent_back() {
+    let broker = start(&[]);
+    let at = &broker.bootstrap;
+    send(
+        &broker,
+        json!([{"key": "k", "value": "rejected", "headers": {"own": "1"}}, {"value": "released"}, {"value": "fine"}]),
+    );
+    assert!(
+        run(at, "group config a errors.deadletterqueue.topic.name=jobs", "")
+            .stderr
+            .contains("errors.deadletterqueue.group.enable=true")
+    );
+    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    well(
+        at,
+        "group config a errors.deadletterqueue.topic.name=dead share.delivery.count.limit=2 share.auto.offset.reset=earliest",
+        "",
+    );
+    let taken = ["--reject -n 1", "--release -n 1", "--release -n 1", "--ack -e"]
+        .map(|how| well(at, &format!("consume jobs --share-group a -f %v {how}"), ""));
+    assert_eq!(taken, ["rejected", "released", "released", "fine"]);
+    let origin = "topic=jobs,partition=0,offset";
+    assert_eq!(
+        well(at, "consume dead -n 2 -f %k:%v:%h{%k=%v,}\\n", "")
+            .replace("__dlq.errors.", "")
+            .lines()
+            .collect::<Vec<_>>(),
+        [
+            format!("k:rejected:own=1,{origin}=0,group=a,delivery.count=1,message=rejected by its reader,"),
+            format!(
+                ":released:{origin}=1,group=a,delivery.count=2,message=delivery limit reached: released by its reader,"
+            ),
+        ]
+    );
+    for row in ["dead,2,0", "dead,0,0"] {
+        assert!(well(at, "queue redrive a -O csv", "").contains(row));
+    }
+    assert_eq!(handle(&broker, "b", 9, "ack"), json!(["rejected", "released", "fine"]));
+
+    // Without their topic, letters wait.
+    well(at, "topic delete dead --yes", "");
+    assert_eq!(handle(&broker, "a", 9, "reject"), json!(["rejected", "released"]));
+    broker.wait_for_log("dead letters wait in their queue");
+    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    eventually(|| (ok(&broker.http, "POST /v1/queues/a/redrive", Value::Null)["sent"] == 2).then_some(()));
+    assert_eq!(each(&receive(&broker, "a", 9), "delivery_count"), json!([1, 1]));
+}
+
+/// Proves: S16, S24 (the progress survives).
+#[test]
+fn delays_and_pauses_survive_a_power_cut() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let start = || {
+        Broker::on(
+            data.path(),
+            &[
+                "--simulate-power-cuts",
+                "seed=1",
+                "--set=offsets.topic.num.partitions=1",
+                "--set=wal.file.bytes=4194304",
+            ],
+        )
+    };
+    let (mut broker, begun) = (start(), Instant::now());
+    ok(&broker.http, "PATCH /v1/groups/a/settings", json!({"share.retry.backoff.ms": 3000}));
+    send(
+        &broker,
+        json!([{"value": "never", "headers": {"alluvium-deliver-at": "2200-01-01T00:00Z"}}, {"value": "done"}]),
+    );
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["done"]));
+    send(&broker, json!([{"value": "again"}]));
+    assert_eq!(handle(&broker, "a", 9, "release"), json!(["again"]));
+    send(&broker, json!([{"value": "later", "headers": {"alluvium-delay": "3s"}}]));
+    broker.kill();
+    let (broker, mut seen) = (start(), Vec::new());
+    while seen.len() < 2 {
+        let records = receive(&broker, "a", 20);
+        assert!(begun.elapsed() >= Duration::from_secs(3) && records != json!([]));
+        seen.extend(
+            records.as_array().expect("records").iter().map(|it| json!([it["value"], it["delivery_count"]])),
+        );
+    }
+    assert_eq!(json!(seen), json!([["again", 2], ["later", 1]]));
+}
+
+#[test]
+fn settings_delay_and_headers_go_first() {
+    let broker = start(&[]);
+    ok(
+        &broker.http,
+        "POST /v1/topics",
+        json!({"name": "jobs", "settings": {"delivery.delay.ms": 3_600_000}}),
+    );
+    assert!(well(&broker.bootstrap, "cluster features -O csv", "").contains("share.version,1"));
+    send(
+        &broker,
+        json!([{"value": "low"}, {"value": "now", "headers": {"alluvium-delay": "0"}}, {"value": "high", "headers": {"alluvium-priority": "9"}}]),
+    );
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["now"]));
+    ok(&broker.http, "PATCH /v1/groups/a/settings", json!({"share.delivery.delay.ms": 0}));
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["high"]));
+    let receipts = json!({"receipts": each(&receive(&broker, "a", 9), "receipt")});
+    let settled = ["renew", "release", "ack", "eat"]
+        .map(|verb| ask(&broker.http, &format!("POST /v1/queues/a/{verb}"), receipts.clone()).0);
+    assert_eq!(settled, [200, 200, 409, 400]);
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["low"]));
+    assert_eq!(
+        ok(&broker.http, "POST /v1/groups/a/seek", json!({"topic": "jobs", "to": "-1"}))["partitions"][0]["lag"],
+        1
+    );
+    assert_eq!(handle(&broker, "a", 0, "ack"), json!(["high"]));
+    // A new topic of the same name has a new queue.
+    ok(&broker.http, "DELETE /v1/topics/jobs", Value::Null);
+    send(&broker, json!([{"value": "new"}]));
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["new"]));
+}

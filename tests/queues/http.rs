@@ -1,0 +1,215 @@
+//! Records by HTTP.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream},
+    time::Duration,
+};
+
+use proptest::{
+    prop_assert,
+    test_runner::{Config, TestRunner},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    start,
+    support::{
+        broker::Broker,
+        cluster::{Cluster, Fall},
+        http::{ask, each, ok, send},
+    },
+    well,
+};
+
+const POST: &str = "POST /v1/topics/t/records";
+
+fn read(base: &str, query: &str) -> Value {
+    ok(base, &format!("GET /v1/topics/t/records?{query}"), Value::Null)
+}
+
+/// The lines of a stream of events.
+fn tail(base: &str, last_id: &str) -> impl Iterator<Item = String> + use<> {
+    let mut stream = TcpStream::connect(base.trim_start_matches("http://")).expect("a connection");
+    stream.set_read_timeout(Some(Duration::from_secs(14))).expect("a timeout");
+    write!(stream, "GET /v1/topics/t/tail HTTP/1.0\r\nHost: localhost\r\nLast-Event-ID: {last_id}\r\n\r\n")
+        .expect("a request");
+    BufReader::new(stream).lines().map_while(Result::ok)
+}
+
+#[test]
+fn records_go_in_and_out_in_every_form() {
+    let broker = start(&[]);
+    let base = &broker.http;
+    let records = json!([{"key": "k", "value": "é", "headers": {"h": "x"}, "timestamp": "2026-01-01T00:00Z"}, {"value": {"n": 1}}]);
+    assert_eq!(
+        ok(base, POST, json!({"records": records})),
+        json!({"offsets": [{"partition": 0, "offset": 0}, {"partition": 0, "offset": 1}]})
+    );
+    let utf16: Vec<u8> =
+        "\u{feff}{\"value\": \"line\"}\r\n".encode_utf16().flat_map(u16::to_be_bytes).collect();
+    assert_eq!(send(base, POST, &[("Content-Type", "application/x-ndjson")], &utf16).0, 200);
+    assert_eq!(
+        send(base, &format!("{POST}?key=raw"), &[("Content-Type", "application/octet-stream")], &[0xff, 0]).0,
+        200
+    );
+    let all = read(base, "");
+    assert_eq!(
+        (each(&all["records"], "value"), &all["next"]),
+        (json!(["é", "{\"n\":1}", "line", {"base64": "/wA="}]), &json!("0:4"))
+    );
+    let printed = well(&broker.bootstrap, "consume t -e --jsonl", "");
+    assert_eq!(
+        all["records"],
+        printed.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")).collect::<Value>()
+    );
+    for (query, offsets) in [
+        ("offset=1&limit=2", json!([1, 2])),
+        ("offset=-1", json!([3])),
+        ("filter=raw", json!([3])),
+        ("offset=@-1h&limit=1", json!([1])),
+        ("offset=end&wait=50ms", json!([])),
+    ] {
+        assert_eq!(each(&read(base, query)["records"], "offset"), offsets, "{query}");
+    }
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| read(base, "offset=0:4&wait=50"));
+        well(&broker.bootstrap, "produce t", "awaited");
+        assert_eq!(waiting.join().expect("an answer")["records"][0]["value"], "awaited");
+    });
+    well(&broker.bootstrap, "topic trim t --before 4 --yes", "");
+    assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
+}
+
+#[test]
+fn wrong_requests_say_why_and_change_nothing() {
+    let broker = start(&["num.partitions=2", "http.allowed.origins=http://localhost:*"]);
+    let base = &broker.http;
+    for (second, status, words) in [
+        (json!({"key": "k", "valu": "x"}), 400, "records[1]: unknown field 'valu'; did you mean 'value'?"),
+        (json!(7), 400, "records[1] is not an object"),
+        (json!({"value": "x", "partition": 2}), 404, "has partitions 0 to 1, not 2"),
+        (json!({"value": "x".repeat(2 << 20), "partition": 1}), 413, "max.message.bytes"),
+        (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "its time"),
+        (json!({"value": "x", "headers": {"alluvium-delay": "soon"}}), 400, "a duration such as"),
+    ] {
+        let answer = ask(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
+        assert!(
+            answer.0 == status && answer.1["message"].as_str().is_some_and(|it| it.contains(words)),
+            "{answer:?}"
+        );
+    }
+    for header in [
+        ("Origin", "http://pages.invalid"),
+        ("Origin", "null"),
+        ("Origin", "http://localhost.invalid"),
+        ("Host", "pages.invalid"),
+    ] {
+        assert_eq!(send(base, POST, &[header, ("Content-Type", "text/plain")], b"x").0, 403, "{header:?}");
+    }
+    assert_eq!(
+        send(base, "GET /v1/topics/t/records", &[("Origin", "http://localhost:8000")], b"").1["records"],
+        json!([])
+    );
+    for (line, status) in [
+        ("GET /v1/topics/none/records", 404),
+        ("GET /v1/topics/t/records?ofset=1", 400),
+        ("PUT /v1/topics", 405),
+        ("GET /v1/none", 404),
+        ("GET /v1/groups/none", 404),
+    ] {
+        let answer = ask(base, line, Value::Null);
+        assert!(answer.0 == status && answer.1["message"].is_string(), "{line}: {answer:?}");
+    }
+    let fuzzed = TestRunner::new(Config { cases: 150, failure_persistence: None, ..Config::default() }).run(&"([-:,.@hT]|[0-9]{1,20}|%2B|%C3%A9){0,7}", |text| {
+        prop_assert!([200, 400, 404].contains(&ask(base, &("GET /v1/topics/t/records?offset=".to_owned() + &text), Value::Null).0));
+        let header = json!({"records": [{"value": "", "headers": {"alluvium-deliver-at": text, "alluvium-delay": text}}]});
+        prop_assert!([200, 400].contains(&ask(base, POST, header).0));
+        let receipt = json!({"receipts": [text]});
+        prop_assert!([400, 404].contains(&ask(base, "POST /v1/queues/a/ack", receipt).0));
+        Ok(())
+    });
+    fuzzed.expect("an answer to each");
+}
+
+/// A repeated request is stored once, and a stream goes on where it was, also at another node after the first has died.
+#[test]
+fn any_node_goes_on_for_one_that_died() {
+    let mut cluster = Cluster::start(&mut || {
+        vec!["--set=num.partitions=3".to_owned(), "--set=http.listen=127.0.0.1:0".to_owned()]
+    });
+    let bases: Vec<_> = cluster.nodes.iter().flatten().map(|node| node.http.clone()).collect();
+    ok(&bases[0], "POST /v1/topics", json!({"name": "t"}));
+    let post = |at: usize, first: u32| {
+        let records: Value =
+            (first..first + 50).map(|it| json!({"key": (it % 2 == 0).then_some(it), "value": it})).collect();
+        send(
+            &bases[at],
+            POST,
+            &[("Idempotency-Key", "once")],
+            json!({"records": records}).to_string().as_bytes(),
+        )
+    };
+    let (mut values, mut last_id) = (Vec::new(), String::new());
+    let mut follow = |lines: &mut dyn Iterator<Item = String>, count: usize| {
+        while values.len() < count {
+            match lines.next().expect("an event").split_once(": ") {
+                Some(("id", id)) => last_id = id.to_owned(),
+                Some(("data", data)) => values.extend(
+                    serde_json::from_str::<Value>(data).expect("JSON")["value"]
+                        .as_str()
+                        .and_then(|it| it.parse::<u32>().ok()),
+                ),
+                _ => {}
+            }
+        }
+        last_id.clone()
+    };
+    let mut lines = tail(&bases[0], "");
+    assert!(lines.any(|line| line == "id: 0:0,1:0,2:0"));
+    let (first, id) = (post(0, 0), follow(&mut lines, 20));
+    cluster.end(0, Fall::Killed);
+    assert_eq!((first.0, post(1, 0), post(2, 50).0), (200, first, 200));
+    follow(&mut tail(&bases[2], &id), 100);
+    values.sort_unstable();
+    assert_eq!(values, Vec::from_iter(0..100));
+    assert_eq!(
+        each(&ok(&bases[1], "GET /v1/cluster", Value::Null)["nodes"], "alive"),
+        json!([false, true, true])
+    );
+}
+
+/// The manual names every path that OpenAPI describes, and every reference in that has its schema.
+#[test]
+fn the_api_describes_itself() {
+    let described = ok(&start(&[]).http, "GET /v1/openapi.json", Value::Null);
+    let paths = described["paths"].as_object().expect("paths");
+    for (path, operations) in paths {
+        assert!(include_str!("../../broker/HTTP.md").contains(&format!("{path}`")), "{path}");
+        for operation in operations.as_object().expect("operations").values() {
+            assert_eq!(
+                each(&operation["parameters"], "in").to_string().matches("path").count(),
+                path.matches('{').count(),
+                "{operation}"
+            );
+        }
+    }
+    for rest in described.to_string().split("#/components/schemas/").skip(1) {
+        assert!(
+            described["components"]["schemas"][rest.split('"').next().expect("a name")].is_object(),
+            "{rest:.40}"
+        );
+    }
+    assert!(paths.len() > 10);
+}
+
+#[test]
+fn a_port_that_was_asked_for_has_to_be_free() {
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let setting = format!("--set=http.listen={}", taken.local_addr().expect("its address"));
+    assert!(
+        Broker::try_start(&["--ephemeral", &setting])
+            .is_err_and(|refused| refused.log.contains("(http.listen)"))
+    );
+    assert_eq!(start(&["http.listen="]).http, "");
+}

@@ -1,0 +1,122 @@
+//! Groups of KIP-848, share groups, what queues have beyond them, and HTTP, against the real binary. Outside clients and the browser are
+//! in `tests/clients`.
+
+#[macro_use]
+#[path = "../support/make.rs"]
+mod make;
+#[path = "../support/mod.rs"]
+mod support;
+
+mod beyond;
+mod consumers;
+mod http;
+mod rest_proxy;
+mod shares;
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use support::{
+    broker::{Broker, program},
+    toolchain::{self, Printed},
+    wire::Wire,
+};
+use uuid::Uuid;
+
+/// The settings that this broker and Kafka share.
+const SETTINGS: [&str; 6] = [
+    "offsets.topic.num.partitions=1",
+    "transaction.state.log.num.partitions=1",
+    "group.consumer.assignment.interval.ms=0",
+    "group.share.assignment.interval.ms=0",
+    "group.share.min.record.lock.duration.ms=1000",
+    "group.consumer.max.size=3",
+];
+
+fn start(more: &[&str]) -> Broker {
+    Broker::ephemeral_with(
+        &SETTINGS.iter().chain(more).flat_map(|setting| ["--set", setting]).collect::<Vec<_>>(),
+    )
+}
+
+fn run(at: &str, line: &str, input: &str) -> Printed {
+    toolchain::run(
+        Command::new(program()).args(line.split(' ')).args(["--brokers", at, "--timeout", "30s"]),
+        input,
+    )
+}
+
+#[track_caller]
+fn well(at: &str, line: &str, input: &str) -> String {
+    let ran = run(at, line, input);
+    assert!(ran.success, "{line}: {}{}", ran.stdout, ran.stderr);
+    ran.stdout
+}
+
+#[track_caller]
+fn eventually<T>(mut find: impl FnMut() -> Option<T>) -> T {
+    let end = Instant::now() + Duration::from_secs(40);
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(Instant::now() < end, "it never came");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Creates a topic, and waits for it and for the coordinator of the group of the same name.
+fn topic(at: &str, name: &str, partitions: i32) -> Uuid {
+    well(at, &format!("topic create {name} --partitions {partitions}"), "");
+    eventually(|| (run(at, &format!("group describe {name}"), "").code == Some(3)).then_some(()));
+    let topics = Some(vec![make!(metadata::MetadataRequestTopic { name: Some(name.into()) })]);
+    let request = make!(metadata::MetadataRequest { topics });
+    eventually(|| Some(Wire::open(at).call(&request, 12).topics[0].topic_id).filter(|id| !id.is_nil()))
+}
+
+/// Sets something on a group, and waits until it counts.
+fn configure(at: &str, group: &str, setting: &str) {
+    let shown = setting.replace('=', ",");
+    eventually(|| {
+        well(at, &format!("group config {group} {setting} -O csv"), "").contains(&shown).then_some(())
+    });
+}
+
+/// Checks that take the address of a broker.
+const CHECKS: [fn(&str); 10] = [
+    consumers::partitions_change_hands,
+    consumers::wrong_requests,
+    consumers::static_members,
+    consumers::patterns,
+    shares::members,
+    shares::sessions,
+    shares::acknowledgements,
+    shares::limits_and_locks,
+    shares::places,
+    shares::administration,
+];
+
+fn check_all(at: &str) {
+    std::thread::scope(|scope| CHECKS.into_iter().for_each(|check| _ = scope.spawn(move || check(at))));
+}
+
+/// Proves: N1, N2, N3, N4, N5, N6, N9, N10, N12, N13, N14, N15.
+/// Proves: S1, S2, S3, S5, S6, S8, S9, S10, S11, S12, S13, S14, S15, S17, S19, S22, S26, S27, S28, S29, S30.
+#[test]
+fn groups_behave_on_the_wire() {
+    check_all(&start(&[]).bootstrap);
+}
+
+#[test]
+fn a_real_kafka_passes_the_same_checks() {
+    let state = ["num.partitions", "replication.factor", "min.isr"]
+        .map(|name| format!("share.coordinator.state.topic.{name}=1"));
+    let Some(kafka) =
+        toolchain::kafka_with(|_| SETTINGS.map(str::to_owned).into_iter().chain(state).collect())
+    else {
+        return;
+    };
+    check_all(&kafka.bootstrap);
+}

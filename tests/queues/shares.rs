@@ -1,0 +1,372 @@
+//! Share groups on the wire. Each group has the name of its topic, which has one partition.
+
+use alluvium::protocol::messages::{
+    share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, ShareFetchRequest, ShareFetchResponse},
+    share_group_heartbeat::ShareGroupHeartbeatRequest,
+};
+use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
+use uuid::Uuid;
+
+use crate::{
+    configure,
+    consumers::commit,
+    eventually, run, start,
+    support::{
+        cluster::Cluster,
+        peer::{self, Connection},
+        wire::Wire,
+    },
+    topic, well,
+};
+
+/// First offset, last offset, number of the delivery.
+type Acquired = Vec<(i64, i64, i16)>;
+/// First offset, last offset, types.
+type Said<'a> = &'a [(i64, i64, &'a [i8])];
+
+struct Member {
+    wire: Wire,
+    heartbeat: ShareGroupHeartbeatRequest,
+    topic_id: Uuid,
+    /// Of the session.
+    epoch: i32,
+}
+
+fn joining(group: &str) -> ShareGroupHeartbeatRequest {
+    let member_id = log_store::data_directory::kafka_uuid(Uuid::new_v4()).into();
+    ShareGroupHeartbeatRequest {
+        group_id: group.into(),
+        member_id,
+        subscribed_topic_names: Some(vec![group.into()]),
+        ..Default::default()
+    }
+}
+
+/// Appends a batch of so many records.
+fn append(at: &str, name: &str, count: usize) {
+    let batch = peer::batch(&vec!["x".to_owned(); count]);
+    eventually(|| {
+        peer::produce(&mut Connection::open(at).ok()?, name, 0, batch.clone())
+            .ok()
+            .filter(|(code, _)| *code == 0)
+    });
+}
+
+/// A topic with batches of these sizes, and the first member of a group that begins at its start.
+fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
+    topic(at, name, 1);
+    configure(at, name, "share.auto.offset.reset=earliest");
+    batches.iter().for_each(|count| append(at, name, *count));
+    Member::join(at, name)
+}
+
+fn acquired(answer: &ShareFetchResponse) -> Acquired {
+    assert_eq!(answer.error_code, 0);
+    let ranges = answer.responses.iter().flat_map(|it| &it.partitions).flat_map(|it| &it.acquired_records);
+    ranges.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
+}
+
+impl Member {
+    fn join(at: &str, group: &str) -> Self {
+        let (mut wire, mut heartbeat) = (Wire::open(at), joining(group));
+        let topic_id = eventually(|| {
+            let answer = wire.call(&heartbeat, 1);
+            assert_eq!((answer.error_code, answer.heartbeat_interval_ms), (0, 5000));
+            heartbeat.member_epoch = answer.member_epoch;
+            Some(answer.assignment?.topic_partitions.first()?.topic_id)
+        });
+        Self { wire, heartbeat, topic_id, epoch: 0 }
+    }
+
+    fn leave(mut self) {
+        assert_eq!(
+            self.wire
+                .call(&ShareGroupHeartbeatRequest { member_epoch: -1, ..self.heartbeat }, 1)
+                .member_epoch,
+            -1
+        );
+    }
+
+    /// The next request of its session.
+    fn next(&mut self, max_records: i32, said: Said<'_>) -> ShareFetchRequest {
+        let batch = |&(first_offset, last_offset, types): &(i64, i64, &[i8])| AcknowledgementBatch {
+            first_offset,
+            last_offset,
+            acknowledge_types: types.to_vec(),
+        };
+        let partitions = vec![FetchPartition {
+            partition_index: 0,
+            acknowledgement_batches: said.iter().map(batch).collect(),
+        }];
+        self.epoch += 1;
+        ShareFetchRequest {
+            group_id: Some(self.heartbeat.group_id.clone()),
+            member_id: Some(self.heartbeat.member_id.clone()),
+            share_session_epoch: self.epoch - 1,
+            max_wait_ms: 300,
+            min_bytes: 1,
+            max_records,
+            batch_size: 500,
+            topics: vec![FetchTopic { topic_id: self.topic_id, partitions }],
+            ..Default::default()
+        }
+    }
+
+    fn fetch(&mut self, max_records: i32, share_acquire_mode: i8) -> Acquired {
+        let request = ShareFetchRequest { share_acquire_mode, ..self.next(max_records, &[]) };
+        acquired(&self.wire.call(&request, 1 + i16::from(share_acquire_mode)))
+    }
+
+    #[track_caller]
+    fn take(&mut self, max_records: i32, mode: i8) -> Acquired {
+        eventually(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
+    }
+
+    fn say(&mut self, said: Said<'_>, is_renew_ack: bool) -> i16 {
+        let ShareFetchRequest { group_id, member_id, share_session_epoch, topics, .. } = self.next(0, said);
+        let request = make!(share_acknowledge::ShareAcknowledgeRequest {
+            group_id,
+            member_id,
+            share_session_epoch,
+            topics,
+            is_renew_ack
+        });
+        let answer = self.wire.call(&request, 1 + i16::from(is_renew_ack));
+        answer.responses.first().map_or(answer.error_code, |topic| topic.partitions[0].error_code)
+    }
+}
+
+pub(crate) fn members(at: &str) {
+    let Member { wire, heartbeat, .. } = &mut begin(at, "members", &[]);
+    let join = || joining("members");
+    for (request, code) in [
+        (ShareGroupHeartbeatRequest { member_id: "x".repeat(37).into(), ..join() }, 42),
+        (ShareGroupHeartbeatRequest { subscribed_topic_names: Some(Vec::new()), ..join() }, 42),
+        (ShareGroupHeartbeatRequest { member_epoch: -2, ..join() }, 42),
+        (ShareGroupHeartbeatRequest { member_epoch: 1, ..join() }, 25),
+        (ShareGroupHeartbeatRequest { member_epoch: 1, ..joining("none") }, 69),
+        (ShareGroupHeartbeatRequest { member_epoch: 99, ..heartbeat.clone() }, 110),
+    ] {
+        assert_eq!(wire.call(&request, 1).error_code, code, "{request:?}");
+    }
+    let group_id = || heartbeat.group_id.clone();
+    let classic = make!(join_group::JoinGroupRequest {
+        group_id: group_id(),
+        session_timeout_ms: 10_000,
+        protocol_type: "consumer".into(),
+        protocols: vec![Default::default()]
+    });
+    assert_eq!((wire.call(&classic, 5).error_code, commit(wire, "members", ("", -1), 0, 9)), (23, 69));
+    assert_eq!(wire.call(&make!(heartbeat::HeartbeatRequest { group_id: group_id() }), 4).error_code, 25);
+    Member::join(at, "members");
+    let groups = wire
+        .call(
+            &make!(share_group_describe::ShareGroupDescribeRequest {
+                group_ids: vec![group_id(), "none".into()]
+            }),
+            1,
+        )
+        .groups;
+    assert_eq!(
+        (&*groups[0].group_state, &*groups[0].assignor_name, groups[0].members.len(), groups[1].error_code),
+        ("Stable", "simple", 2, 69)
+    );
+    let listed =
+        wire.call(&make!(list_groups::ListGroupsRequest { types_filter: vec!["share".into()] }), 5).groups;
+    assert!(
+        listed.iter().any(|it| it.group_id == group_id())
+            && listed.iter().all(|it| &*it.protocol_type == "share")
+    );
+    assert!(well(at, "cluster features -O csv", "").contains("share.version,1"));
+}
+
+pub(crate) fn sessions(at: &str) {
+    let mut a = begin(at, "sessions", &[3]);
+    for (epoch, said, code) in
+        [(5, &[][..], 122), (0, &[(0, 0, &[1_i8][..])], 42), (0, &[], 0), (5, &[], 123)]
+    {
+        let request = ShareFetchRequest { share_session_epoch: epoch, ..a.next(0, said) };
+        assert_eq!(a.wire.call(&request, 1).error_code, code);
+    }
+    a.epoch = 0;
+    assert_eq!(a.say(&[], false), 123);
+    assert_eq!(a.take(9, 0), [(0, 2, 1)]);
+    let mut b = Member::join(at, "sessions");
+    assert_eq!(b.fetch(9, 0), []);
+    let waiting = ShareFetchRequest { max_wait_ms: 20_000, topics: Vec::new(), ..b.next(9, &[]) };
+    let sent = b.wire.send(&waiting, 1);
+    drop(a);
+    assert_eq!(acquired(&b.wire.receive::<ShareFetchRequest>(1, sent)), [(0, 2, 2)]);
+    b.epoch = -1;
+    assert_eq!(b.say(&[(0, 1, &[1])], false), 0);
+    assert_eq!(Member::join(at, "sessions").take(9, 0), [(2, 2, 3)]);
+    b.topic_id = Uuid::new_v4();
+    let unknown = b.next(9, &[]);
+    let answer = b.wire.call(&unknown, 1);
+    assert!(answer.responses.first().is_some_and(|it| it.partitions[0].error_code == 100), "{answer:?}");
+}
+
+pub(crate) fn acknowledgements(at: &str) {
+    let (mut a, mut b) = (begin(at, "acks", &[5, 5]), Member::join(at, "acks"));
+    assert_eq!([a.take(3, 0), b.take(2, 1)], [[(0, 4, 1)], [(5, 6, 1)]]);
+    let wrong: [(Said<'_>, i16); 8] = [
+        (&[(2, 1, &[1])], 42),
+        (&[(2, 3, &[1]), (0, 1, &[1])], 42),
+        (&[(0, 1, &[])], 42),
+        (&[(0, 2, &[1, 1])], 42),
+        (&[(0, 0, &[9])], 42),
+        (&[(0, 0, &[4])], 42),
+        (&[(50, 50, &[1])], 42),
+        (&[(0, 0, &[1]), (5, 5, &[1])], 121),
+    ];
+    wrong.into_iter().for_each(|(said, code)| assert_eq!(a.say(said, false), code, "{said:?}"));
+    assert_eq!(a.say(&[(0, 4, &[4])], true), 0);
+    assert_eq!(a.say(&[(0, 4, &[1, 3, 2, 0, 1])], false), 0);
+    assert_eq!([a.say(&[(0, 0, &[1])], false), a.say(&[(4, 4, &[1])], false)], [0, 121]);
+    assert_eq!(b.take(1, 1), [(2, 2, 2)]);
+    configure(at, "acks", "share.renew.acknowledge.enable=false");
+    eventually(|| (b.say(&[(2, 2, &[4])], true) == 121).then_some(()));
+    let renewing = ShareFetchRequest { is_renew_ack: true, ..b.next(1, &[]) };
+    assert_eq!(b.wire.call(&renewing, 2).error_code, 42);
+}
+
+pub(crate) fn limits_and_locks(at: &str) {
+    let mut a = begin(at, "limits", &[1]);
+    for count in 1..=5 {
+        assert_eq!((a.take(9, 0), a.say(&[(0, 0, &[2])], false)), (vec![(0, 0, count)], 0));
+    }
+    configure(at, "limits", "share.record.lock.duration.ms=1000");
+    assert_eq!(a.fetch(9, 0), []);
+    append(at, "limits", 1);
+    assert_eq!([a.take(9, 0), Member::join(at, "limits").take(9, 0)], [[(1, 1, 1)], [(1, 1, 2)]]);
+    assert_eq!(a.say(&[(1, 1, &[1])], false), 121);
+}
+
+pub(crate) fn places(at: &str) {
+    topic(at, "places", 1);
+    let mut a = Member::join(at, "places");
+    append(at, "places", 2);
+    eventually(|| {
+        (a.fetch(9, 0).is_empty() && run(at, "queue describe places -O csv", "").stdout.contains("places,0,"))
+            .then_some(())
+    });
+    let first = eventually(|| {
+        append(at, "places", 1);
+        a.fetch(1, 1).first().copied()
+    });
+    assert!(first.0 >= 2, "a new queue begins at the end");
+
+    let mut b = begin(at, "trimmed", &[2, 2, 2]);
+    assert_eq!((b.take(1, 0), b.say(&[(0, 1, &[2])], false)), (vec![(0, 1, 1)], 0));
+    well(at, "topic trim trimmed --before 4 --yes", "");
+    assert_eq!(b.take(9, 0), [(4, 5, 1)]);
+
+    topic(at, "recent", 1);
+    configure(at, "recent", "share.auto.offset.reset=by_duration:PT1H");
+    well(at, "produce recent --jsonl", r#"{"value": "old", "timestamp": "2020-01-01T00:00Z"}"#);
+    well(at, "produce recent", "new");
+    assert_eq!(Member::join(at, "recent").take(9, 0), [(1, 1, 1)]);
+}
+
+pub(crate) fn administration(at: &str) {
+    let (mut a, wire) = (begin(at, "admin", &[4, 4]), &mut Wire::open(at));
+    let stands = |row: &str| {
+        eventually(|| run(at, "queue describe admin -O csv", "").stdout.contains(row).then_some(()))
+    };
+    assert_eq!((a.take(4, 0), a.say(&[(0, 3, &[2, 1, 1, 1])], false)), (vec![(0, 3, 1)], 0));
+    stands("admin,0,0,5");
+    let forget = |wire: &mut Wire, group: &str| {
+        let topics = vec![make!(delete_share_group_offsets::RequestTopic { topic_name: "admin".into() })];
+        let answer = wire.call(
+            &make!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest {
+                group_id: group.into(),
+                topics
+            }),
+            0,
+        );
+        answer.responses.first().map_or(answer.error_code, |topic| topic.error_code)
+    };
+    let delete = make!(delete_groups::DeleteGroupsRequest { groups_names: vec!["admin".into()] });
+    assert_eq!(
+        [forget(wire, "admin"), forget(wire, "none"), wire.call(&delete, 2).results[0].error_code],
+        [68, 69, 68]
+    );
+    assert!(run(at, "queue seek admin admin --to 6", "").stderr.contains("NON_EMPTY_GROUP"));
+    a.leave();
+    well(at, "queue seek admin admin --to 6", "");
+    stands("admin,0,6,");
+    assert_eq!(well(at, "consume admin --share-group admin -n 2 -f %o", ""), "67");
+    assert_eq!(
+        [forget(wire, "admin"), forget(wire, "admin"), wire.call(&delete, 2).results[0].error_code],
+        [0, 3, 0]
+    );
+    let groups = vec![make!(describe_share_group_offsets::RequestGroup { group_id: "admin".into() })];
+    let group = wire
+        .call(&make!(describe_share_group_offsets::DescribeShareGroupOffsetsRequest { groups }), 0)
+        .groups
+        .remove(0);
+    assert_eq!((group.error_code, group.topics.len()), (0, 0));
+}
+
+/// Proves: S7, S23.
+#[test]
+fn sessions_and_bytes_are_limited() {
+    let broker = start(&["group.share.max.share.sessions=1"]);
+    let at = &broker.bootstrap;
+    let (mut a, mut b) = (begin(at, "few", &[9, 9]), Member::join(at, "few"));
+    well(at, "quota set --for-client * consumer_byte_rate=10", "");
+    let (first, refused) = (a.next(1, &[]), b.next(1, &[]));
+    assert!(a.wire.call(&first, 1).throttle_time_ms > 0);
+    assert_eq!(b.wire.call(&refused, 1).error_code, 133);
+    let throttled = Wire::open(at).call(&a.next(9, &[]), 1);
+    assert!(throttled.throttle_time_ms > 0 && acquired(&throttled).is_empty());
+}
+
+/// Proves: S20.
+#[test]
+fn aborted_records_are_never_delivered() {
+    let broker = start(&[]);
+    let (at, wire) = (&broker.bootstrap, &mut Wire::open(&broker.bootstrap));
+    let mut a = begin(at, "isolated", &[]);
+    configure(at, "isolated", "share.isolation.level=read_committed");
+    wire.call(&make!(find_coordinator::FindCoordinatorRequest { key: "x".into(), key_type: 1 }), 3);
+    let init = make!(init_producer_id::InitProducerIdRequest {
+        transactional_id: Some("x".into()),
+        transaction_timeout_ms: 60_000
+    });
+    let producer_id = eventually(|| Some(wire.call(&init, 5).producer_id).filter(|id| *id >= 0));
+    let mut batch = BatchBuilder::default().producer(producer_id, 0, 0).attributes(TRANSACTIONAL_BIT);
+    batch.append(1, None, Some(b"aborted"), &[]);
+    let partitions = vec![make!(produce::PartitionData { records: Some(batch.build().to_bytes()) })];
+    let topics = vec![make!(produce::TopicData { topic_id: a.topic_id, partitions })];
+    wire.call(
+        &make!(produce::ProduceRequest {
+            transactional_id: Some("x".into()),
+            acks: -1,
+            timeout_ms: 30_000,
+            topics
+        }),
+        13,
+    );
+    append(at, "isolated", 1);
+    assert_eq!(a.fetch(9, 0), []);
+    wire.call(&init, 5);
+    assert_eq!(a.take(9, 0), [(1, 1, 1)]);
+}
+
+/// Proves: S21.
+#[test]
+fn other_nodes_name_the_leader() {
+    let cluster = Cluster::start(&mut || vec!["--set=offsets.topic.num.partitions=1".to_owned()]);
+    let topic_id = topic(&cluster.bootstrap[0], "led", 1);
+    let leader = peer::leader(&cluster.brokers(), "led", 0).expect("a leader");
+    for at in cluster.bootstrap.iter().filter(|at| **at != leader) {
+        let mut member = Member { wire: Wire::open(at), heartbeat: joining("led"), topic_id, epoch: 0 };
+        let request = member.next(1, &[]);
+        let answer =
+            eventually(|| Some(member.wire.call(&request, 1)).filter(|it| !it.node_endpoints.is_empty()));
+        let (partition, named) = (&answer.responses[0].partitions[0], &answer.node_endpoints[0]);
+        assert_eq!((partition.error_code, partition.current_leader.leader_id), (6, named.node_id));
+        assert_eq!(format!("{}:{}", named.host, named.port), leader);
+    }
+}

@@ -1,0 +1,104 @@
+//! HTTP has the TLS and the sign-in of a listener, and the same ACLs.
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use replication::access::acl::{
+    Operation::{Describe, Read, Write},
+    Permission::Allow,
+    ResourceType::{Group, Topic},
+};
+use serde_json::json;
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+
+use crate::{
+    PASSWORD,
+    requests::acl,
+    start,
+    support::{broker::Broker, http::send, tokens::Issuer, wire::Wire},
+    tls::certificates,
+    well,
+};
+
+#[test]
+fn requests_sign_in_and_need_permissions() {
+    assert_eq!(start(&[]).0.http, "", "a guarded broker opens no door that nobody asked for");
+    let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
+    std::fs::write(&keys, issuer.keys()).expect("the keys");
+    let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
+    let (broker, doors) =
+        start(&["http.listen=127.0.0.1:0", "sasl.enabled.mechanisms=SCRAM-SHA-256,OAUTHBEARER", &url]);
+    well(&doors.open, "user create ann");
+    well(&doors.open, "topic create t");
+    let basic = |pair: &str| format!("Basic {}", BASE64_STANDARD.encode(pair));
+    let bearer = |exp: u64| format!("Bearer {}", issuer.token(&json!({"sub": "ann", "exp": exp})));
+    let ann = basic(&format!("ann:{PASSWORD}"));
+    let call = |who: &str, line: &str| {
+        send(&broker.http, line, &[("Authorization", who), ("Content-Type", "text/plain")], b"")
+    };
+    for wrong in ["", "Basic *", &basic("ann:wrong"), &basic(&format!("u0:{PASSWORD}")), &bearer(1000)] {
+        assert_eq!(
+            ["GET /", "GET /v1/topics", "GET /topics"].map(|line| call(wrong, line).0),
+            [401; 3],
+            "{wrong}"
+        );
+    }
+    assert_eq!(call(&bearer(1 << 34), "GET /v1/topics"), (200, json!({"topics": []})));
+    let steps = [
+        ((Topic, Describe), "GET /v1/topics/t"),
+        ((Topic, Write), "POST /v1/topics/t/records"),
+        ((Topic, Read), "GET /v1/topics/t/records"),
+        ((Group, Read), "POST /v1/queues/g/receive?topic=t"),
+    ];
+    for (at, (right, line)) in steps.into_iter().enumerate() {
+        assert!(steps[at..].iter().all(|(_, line)| call(&ann, line).0 == 403), "{line}");
+        Wire::open(&doors.open)
+            .call(&make!(create_acls::CreateAclsRequest { creations: vec![acl("ann", Allow, right)] }), 3);
+        assert_eq!(call(&ann, line).0, 200, "{line}");
+    }
+    for line in [
+        "DELETE /v1/topics/t",
+        "PATCH /v1/topics/t/settings",
+        "DELETE /v1/groups/g",
+        "GET /v1/groups/g/settings",
+        "GET /v1/topics/secret/tail",
+        "POST /consumers/other",
+    ] {
+        assert_eq!(call(&ann, line).0, 403, "{line}");
+    }
+    well(&doors.open, "user delete ann --yes");
+    assert_eq!(call(&ann, "GET /v1/topics").0, 401);
+    assert!(!broker.log().contains(PASSWORD));
+}
+
+#[test]
+fn a_certificate_says_who_asks() {
+    let (_folder, certs) = certificates();
+    let line = format!(
+        "--listen=SSL://127.0.0.1:0 --set=http.listen=127.0.0.1:0 --set=ssl.client.auth=required \
+         --set=ssl.keystore.location={certs}/broker.pem --set=ssl.truststore.location={certs}/ca.pem"
+    );
+    let broker = Broker::ephemeral_with(&line.split(' ').collect::<Vec<_>>());
+    let [ca, client] =
+        ["ca", "client"].map(|name| std::fs::read(format!("{certs}/{name}.pem")).expect("a file"));
+    let certificate = |pem: &[u8]| [Certificate::from_pem(pem).expect("a certificate")];
+    let is_served = |own| {
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+        let tls = tls.root_certs(RootCerts::new_with_certs(&certificate(&ca))).client_cert(own).build();
+        ureq::Agent::config_builder()
+            .proxy(None)
+            .https_only(true)
+            .tls_config(tls)
+            .build()
+            .new_agent()
+            .get(&broker.http)
+            .call()
+            .is_ok()
+    };
+    assert!(
+        is_served(Some(ClientCert::new_with_certs(
+            &certificate(&client),
+            PrivateKey::from_pem(&client).expect("a key")
+        ))) && !is_served(None)
+    );
+    broker.wait_for_log("User:CN=");
+}

@@ -1,0 +1,37 @@
+//! A client of `http.listen`.
+
+use serde_json::Value;
+use ureq::{Agent, http::Request};
+
+/// Sends a request such as `GET /v1/topics`. Returns the status, or 0 without an answer, and the body.
+pub(crate) fn send(base: &str, line: &str, headers: &[(&str, &str)], body: &[u8]) -> (u16, Value) {
+    let (method, path) = line.split_once(' ').expect("a method and a path");
+    let request = Request::builder().method(method).uri(format!("{base}{path}"));
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let agent = Agent::config_builder().proxy(None).http_status_as_error(false).build().new_agent();
+    let answer = agent
+        .run(request.body(body).expect("a request"))
+        .and_then(|mut it| Ok((it.status().as_u16(), it.body_mut().read_to_vec()?)));
+    answer.map_or_else(
+        |error| (0, error.to_string().into()),
+        |(status, body)| (status, serde_json::from_slice(&body).unwrap_or_default()),
+    )
+}
+
+/// The same with a body of JSON; null is none.
+pub(crate) fn ask(base: &str, line: &str, body: Value) -> (u16, Value) {
+    send(base, line, &[], if body.is_null() { String::new() } else { body.to_string() }.as_bytes())
+}
+
+/// The body of an answer that has to be a success.
+#[track_caller]
+pub(crate) fn ok(base: &str, line: &str, body: Value) -> Value {
+    let (status, answer) = ask(base, line, body);
+    assert!((200..300).contains(&status), "{line}: {status} {answer}");
+    answer
+}
+
+/// One field of each item.
+pub(crate) fn each(items: &Value, field: &str) -> Value {
+    items.as_array().into_iter().flatten().map(|item| item[field].clone()).collect()
+}

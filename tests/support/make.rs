@@ -1,0 +1,9 @@
+//! Short requests.
+
+/// A message whose other fields have their defaults.
+macro_rules! make {
+    ($module:ident::$name:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
+        #[allow(clippy::needless_update, reason = "some messages have no other fields")]
+        alluvium::protocol::messages::$module::$name { $($field $(: $value)?,)* ..Default::default() }
+    }};
+}
