@@ -91,6 +91,16 @@ impl Space {
         }
     }
 
+    /// Waits for the next check that finds enough space.
+    pub(crate) async fn freed(&self) {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_millis(INTERVAL_MS.unsigned_abs())).await;
+            if self.admit().is_ok() {
+                return;
+            }
+        }
+    }
+
     /// Notes that the flusher wrote `bytes`.
     pub(crate) fn wrote(&self, bytes: u64) {
         let before = self.written.fetch_add(bytes, Ordering::Relaxed);

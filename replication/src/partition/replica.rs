@@ -461,6 +461,14 @@ impl Partition {
     pub(crate) fn break_off(&self, reason: &str) {
         if self.stop_writing(Role::Broken(reason.to_owned())) {
             tracing::error!(partition = ?self, reason, "a write failed: the partition stops, and starts again by itself");
+            // An append asks for a restart at once. Readers and coordinators do not.
+            let (space, revive, replica) = (Arc::clone(&self.space), self.revive.clone(), self.replica);
+            self.lane.runtime().spawn(async move {
+                tokio::select! {
+                    () = space.freed() => revive.send(replica).unwrap_or_default(),
+                    () = revive.closed() => {}
+                }
+            });
         }
     }
 
