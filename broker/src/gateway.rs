@@ -85,7 +85,9 @@ impl Port {
         if address.is_empty() || is_default && config.is_guarded() {
             return Ok(None);
         }
-        let usual = (!is_default || config.listeners[0].port != 0).then_some(address.as_str());
+        // The other ports do not listen yet, so the system would not refuse this one.
+        let is_ours = config.listeners.iter().any(|it| address.ends_with(&format!(":{}", it.port)));
+        let usual = (!is_default || config.listeners[0].port != 0 && !is_ours).then_some(address.as_str());
         let bound = usual.map(std::net::TcpListener::bind).filter(|bound| bound.is_ok() || !is_default);
         let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
         let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;

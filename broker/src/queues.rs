@@ -75,20 +75,24 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Waits until these partitions have so many bytes ready, or one has an error.
+    /// Loads the queues of these partitions, and waits until they have so many bytes ready or one has an error. `unset`: where a new
+    /// queue begins if its group does not say.
     pub(crate) async fn wait(
         &self,
         broker: &Arc<Broker>,
         group: &str,
         partitions: &[PartitionId],
+        unset: Reset,
         min_bytes: usize,
         wait: Duration,
     ) {
+        let queues: Vec<_> =
+            partitions.iter().filter_map(|id| self.open(broker, group, *id, Some(unset)).ok()?).collect();
+        if queues.is_empty() || queues.len() < partitions.len() {
+            return;
+        }
         let begun = Instant::now();
         loop {
-            let queues: Result<Vec<_>, _> =
-                partitions.iter().map(|id| self.open(broker, group, *id)).collect();
-            let Some(queues) = queues.ok().filter(|queues| !queues.is_empty()) else { return };
             let changed = select_all(queues.iter().map(|queue| Box::pin(queue.readers.notified())));
             let (mut bytes, mut wait) = (0, wait);
             for queue in &queues {
@@ -121,9 +125,10 @@ impl Queues {
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
-            let taken =
-                async { self.open(broker, &reader.group, id)?.take(broker, &reader.member, &mut room).await }
-                    .await;
+            let taken = match self.open(broker, &reader.group, id, None) {
+                Ok(Some(queue)) => queue.take(broker, &reader.member, &mut room).await,
+                other => other.map(|_| None),
+            };
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
                 TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);
             }
@@ -140,7 +145,7 @@ impl Queues {
         id: PartitionId,
         verdicts: &Verdicts,
     ) -> Result<impl Future<Output = Result<(), Refused>> + use<>, Refused> {
-        let queue = self.open(broker, &reader.group, id)?;
+        let queue = self.open(broker, &reader.group, id, None)?.ok_or(GroupError::NotLocked)?;
         let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Renew).count();
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
@@ -172,19 +177,14 @@ impl Queues {
         lock(&self.by_group).get(group).into_iter().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// The queue of a partition that is led here; it begins to load if there is none.
-    fn open(&self, broker: &Arc<Broker>, group: &str, id: PartitionId) -> Result<Arc<Hosted>, Refused> {
-        self.open_at(broker, group, id, Reset::Latest)
-    }
-
-    /// `unset`: where a new queue begins if its group does not say.
-    fn open_at(
+    /// The queue of a partition that is led here. If there is none and `unset` is given, it begins to load.
+    fn open(
         &self,
         broker: &Arc<Broker>,
         group: &str,
         id: PartitionId,
-        unset: Reset,
-    ) -> Result<Arc<Hosted>, Refused> {
+        unset: Option<Reset>,
+    ) -> Result<Option<Arc<Hosted>>, Refused> {
         let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = match broker.partitions.partition(&topic, id.1) {
             Lookup::Here(partition) if !broker.node.may_be_replaced(&partition) => partition,
@@ -196,11 +196,12 @@ impl Queues {
         if let Some(queue) =
             by_group.get(group).and_then(|queues| queues.get(&id)).filter(|queue| queue.epoch == epoch)
         {
-            return Ok(Arc::clone(queue));
+            return Ok(Some(Arc::clone(queue)));
         }
+        let Some(unset) = unset else { return Ok(None) };
         let queue = Hosted::start(broker, group, partition, epoch, unset);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
-        Ok(queue)
+        Ok(Some(queue))
     }
 
     fn remove(&self, queue: &Arc<Hosted>) {

@@ -14,7 +14,7 @@ use uuid::Uuid;
 pub(crate) use self::group::Group;
 use crate::{
     State,
-    assigned::{Catalog, Kind, NoTopics},
+    assigned::{Catalog, NoTopics},
     classic::{ClassicGroup, Turn},
     deadlines::{Deadline, Deadlines},
     error::{GroupError, RecordError},
@@ -536,9 +536,7 @@ impl Coordinator {
         }
         let group_id = join.group_id.clone();
         let new_member_id = member_id(join.instance_id.as_ref().unwrap_or(&join.client_id), entropy);
-        if self.assigned(&group_id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
-            self.end_assigned(&group_id, outcome);
-        }
+        self.open_to_classic(&group_id, now_ms, outcome);
         let joined = self.assigned_turn(&group_id, now_ms, outcome, |group, turn| {
             group.classic_join(&join, new_member_id.clone(), turn)
         });

@@ -28,6 +28,11 @@ use crate::{BatchHeader, Marker, batch::crc32c};
 /// Batches remembered for each producer: clients keep at most as many in flight.
 pub const REMEMBERED_BATCHES: usize = 5;
 
+/// Ids from here on are never given out. Each stands for one request, so a partition keeps only the newest [`MOST_SINGLE_USE`].
+pub const FIRST_SINGLE_USE: i64 = 1 << 62;
+/// They take about 10 MB.
+pub const MOST_SINGLE_USE: usize = 50_000;
+
 /// A batch that was appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RememberedBatch {
@@ -170,6 +175,8 @@ pub struct ProducerState {
     producers: HashMap<i64, Producer>,
     /// Where open transactions begin, with their producers.
     open: BTreeSet<(i64, i64)>,
+    /// The ids from [`FIRST_SINGLE_USE`] on, each after the offset at which it first wrote.
+    single_use: BTreeSet<(i64, i64)>,
     /// Aborted since [`ProducerState::begin_segment`], in the order of their markers.
     aborted: Vec<EndedTransaction>,
 }
@@ -202,6 +209,7 @@ impl ProducerState {
             return;
         }
         let epoch = header.producer_epoch;
+        self.make_room(header.producer_id, header.last_offset());
         let producer =
             self.producers.entry(header.producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
@@ -213,6 +221,20 @@ impl ProducerState {
             producer.transaction_start = Some(header.base_offset);
             self.open.insert((header.base_offset, header.producer_id));
         }
+    }
+
+    /// Forgets the oldest id of single use, if this is a new one and one too many.
+    fn make_room(&mut self, producer_id: i64, offset: i64) {
+        if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
+            return;
+        }
+        if self.single_use.len() >= MOST_SINGLE_USE
+            && let Some((_, oldest)) = self.single_use.pop_first()
+            && self.get(oldest).is_some_and(|it| it.transaction_start.is_none())
+        {
+            self.producers.remove(&oldest);
+        }
+        self.single_use.insert((offset, producer_id));
     }
 
     /// Applies a control batch with the marker that it contains.
@@ -254,6 +276,7 @@ impl ProducerState {
         self.producers.retain(|id, producer| {
             producer.last_write_ms >= before_ms || producer.transaction_start.is_some() || keep(*id)
         });
+        self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }
 
     /// The bytes of a `.snapshot` file.
@@ -306,6 +329,7 @@ impl ProducerState {
                 state.aborted.push(EndedTransaction { producer_id, first_offset, last_offset });
                 continue;
             }
+            state.make_room(row.producer_id, row.batch.last_offset);
             let producer =
                 state.producers.entry(row.producer_id).or_insert_with(|| Producer::new(row.epoch, now_ms));
             producer.enter_epoch(row.epoch);
@@ -460,6 +484,16 @@ mod tests {
 
     fn newest(state: &ProducerState, producer: i64) -> Option<(i16, i32)> {
         state.get(producer).map(|producer| (producer.epoch, producer.last_sequence()))
+    }
+
+    #[test]
+    fn only_the_newest_ids_of_single_use_are_kept() {
+        let (mut state, most) = (ProducerState::default(), MOST_SINGLE_USE as i64);
+        state.apply(&header(7, 0, 0, 1, 0), NOW);
+        (1..=most).for_each(|offset| state.apply(&header(i64::MAX - offset, 0, 0, 1, offset), NOW));
+        let mut state = ProducerState::from_snapshot(&state.to_snapshot(), NOW).unwrap();
+        state.apply(&header(FIRST_SINGLE_USE, 0, 0, 1, most + 1), NOW);
+        assert_eq!([7, i64::MAX - 1, i64::MAX - 2].map(|id| state.get(id).is_some()), [true, false, true]);
     }
 
     /// Proves: I3, I4, I6 (the rules, case by case).

@@ -190,7 +190,7 @@ fn rows(ran: &Ran) -> Vec<Value> {
 }
 
 /// Commands that print rows, and a word of their tables' headers.
-const PRINT_ROWS: [(&str, &str); 27] = [
+const PRINT_ROWS: [(&str, &str); 30] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -201,6 +201,9 @@ const PRINT_ROWS: [(&str, &str); 27] = [
     ("topic trim every --before 1 --dry-run", "RECORDS"),
     ("topic delete every --dry-run", "RECORDS"),
     ("topic offsets every", "TOPIC"),
+    ("queue seek workers every --to start", "UNFINISHED"),
+    ("queue describe workers", "UNFINISHED"),
+    ("group config workers share.delivery.count.limit=3", "VALUE"),
     ("group list", "GROUP"),
     ("group describe readers", "GROUP"),
     ("group lag readers", "GROUP"),
@@ -220,8 +223,9 @@ const PRINT_ROWS: [(&str, &str); 27] = [
     ("bench produce --duration 1s --rate 200", "P99-MS"),
 ];
 
-/// Commands whose output is a text or a stream, or that need files or a broker with ACLs; each has tests of its own.
-const PRINT_OTHERWISE: [&str; 27] = [
+/// Commands whose output is a text or a stream, or that need files, dead letters or a broker with ACLs; each has tests of its own.
+const PRINT_OTHERWISE: [&str; 28] = [
+    "queue redrive",
     "generate certs",
     "user create",
     "user list",

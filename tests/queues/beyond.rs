@@ -1,14 +1,18 @@
 //! Dead letters, delays and priorities.
 
-use std::time::{Duration, Instant};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use serde_json::{Value, json};
 
 use crate::{
     eventually, run, start,
     support::{
-        broker::Broker,
+        broker::{Broker, program},
         http::{ask, each, ok},
+        toolchain::run_well,
     },
     well,
 };
@@ -82,6 +86,51 @@ fn dead_letters_are_kept_and_sent_back() {
     well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
     eventually(|| (ok(&broker.http, "POST /v1/queues/a/redrive", Value::Null)["sent"] == 2).then_some(()));
     assert_eq!(each(&receive(&broker, "a", 9), "delivery_count"), json!([1, 1]));
+}
+
+#[test]
+fn the_commands_of_the_manual_work() {
+    let broker = start(&[]);
+    let script = include_str!("../../broker/QUEUES.md").split("```").nth(1).expect("commands");
+    let script = format!("alluvium() {{ \"$0\" \"$@\" --brokers {}; }}{script}", broker.bootstrap);
+    let printed = run_well(Command::new("sh").args(["-ec", &script]).arg(program()), "").stdout;
+    assert_eq!(printed.matches("resize cat.png").count(), 3, "{printed}");
+}
+
+#[test]
+fn a_letter_that_cannot_go_back_holds_up_no_other() {
+    let broker = start(&[]);
+    let (at, agrees) = (&broker.bootstrap, "--config errors.deadletterqueue.group.enable=true");
+    well(at, &format!("topic create keyed --config cleanup.policy=compact {agrees}"), "");
+    assert!(
+        run(at, "group config a errors.deadletterqueue.topic.name=keyed", "")
+            .stderr
+            .contains("not compacted")
+    );
+    well(at, &format!("topic create dead {agrees}"), "");
+    send(&broker, json!([{"value": "x".repeat(9000)}, {"value": "small"}]));
+    for group in ["a", "b"] {
+        well(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
+        handle(&broker, group, 9, "reject");
+    }
+    well(at, "consume dead -n 4", "");
+    ok(&broker.http, "PATCH /v1/topics/jobs/settings", json!({"max.message.bytes": 1000}));
+    let ran = run(at, "queue redrive a -O csv", "");
+    assert!(!ran.success && ran.stdout.contains("dead,1,0,1"), "{}{}", ran.stdout, ran.stderr);
+    assert_eq!(
+        ok(&broker.http, "POST /v1/queues/b/redrive", Value::Null),
+        json!({"sent": 1, "omitted": 0, "refused": 1})
+    );
+}
+
+#[test]
+fn a_late_receipt_makes_no_queue() {
+    let broker = start(&[]);
+    send(&broker, json!([{"value": "job"}]));
+    let receipts = json!({"receipts": each(&receive(&broker, "a", 9), "receipt")});
+    ok(&broker.http, "DELETE /v1/groups/a", Value::Null);
+    assert_eq!(ask(&broker.http, "POST /v1/queues/a/ack", receipts).0, 409);
+    assert_eq!(handle(&broker, "a", 9, "ack"), json!(["job"]));
 }
 
 /// Proves: S16, S24 (the progress survives).

@@ -82,6 +82,24 @@ fn records_go_in_and_out_in_every_form() {
 }
 
 #[test]
+fn json_keeps_its_text() {
+    let (broker, text) = (start(&[]), r#"{"z": 19.90,"id":123456789012345678901234}"#);
+    let body = format!(r#"{{"records": [{{"value": {text}}}]}}"#);
+    let post = |line, kind, key| {
+        send(&broker.http, line, &[("Content-Type", kind), ("Idempotency-Key", key)], body.as_bytes()).0
+    };
+    let proxied = || post("POST /topics/t", "application/vnd.kafka.json.v2+json", "once");
+    assert_eq!(
+        [post(POST, "application/json", ""), post(POST, "text/plain", ""), proxied(), proxied()],
+        [200, 400, 200, 200]
+    );
+    assert_eq!(each(&read(&broker.http, "")["records"], "value"), json!([text, text]));
+    assert_eq!(read(&broker.http, "offset=0:999")["next"], "0:2");
+    let (_, refusal) = ask(&broker.http, POST, json!({"records": vec![0; 250_001]}));
+    assert!(refusal["message"].to_string().contains("at most 250000"), "{refusal}");
+}
+
+#[test]
 fn wrong_requests_say_why_and_change_nothing() {
     let broker = start(&["num.partitions=2", "http.allowed.origins=http://localhost:*"]);
     let base = &broker.http;

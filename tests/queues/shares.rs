@@ -203,7 +203,8 @@ pub(crate) fn sessions(at: &str) {
     b.topic_id = Uuid::new_v4();
     let unknown = b.next(9, &[]);
     let answer = b.wire.call(&unknown, 1);
-    assert!(answer.responses.first().is_some_and(|it| it.partitions[0].error_code == 100), "{answer:?}");
+    // Kafka 4.3.1 fails the whole request with -1.
+    assert!(answer.error_code == -1 || answer.responses[0].partitions[0].error_code == 100, "{answer:?}");
 }
 
 pub(crate) fn acknowledgements(at: &str) {

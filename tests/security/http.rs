@@ -73,7 +73,7 @@ fn requests_sign_in_and_need_permissions() {
 fn a_certificate_says_who_asks() {
     let (_folder, certs) = certificates();
     let line = format!(
-        "--listen=SSL://127.0.0.1:0 --set=http.listen=127.0.0.1:0 --set=ssl.client.auth=required \
+        "--listen SSL://127.0.0.1:0 --set=http.listen=127.0.0.1:0 --set=ssl.client.auth=required \
          --set=ssl.keystore.location={certs}/broker.pem --set=ssl.truststore.location={certs}/ca.pem"
     );
     let broker = Broker::ephemeral_with(&line.split(' ').collect::<Vec<_>>());

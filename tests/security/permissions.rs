@@ -625,6 +625,17 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
         admin.call(&commit("t"), 8).topics[0].partitions[0].error_code == 0
             && admin.call(&begin, 4).error_code == 0
     });
+    // Kafka looks for a share group before it says which topics are denied.
+    for member_epoch in [0, -1] {
+        let (group_id, subscribed_topic_names) = ("g-share".into(), Some(vec!["t-none".into()]));
+        let beat = make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
+            group_id,
+            member_id: "m".into(),
+            member_epoch,
+            subscribed_topic_names
+        });
+        eventually("there is a share group", || admin.call(&beat, 1).error_code == 0);
+    }
     let is_ours = admin.call(&make!(api_versions::ApiVersionsRequest {}), 0).api_keys.len() == APIS.len();
     let (asked, wrong, operations) = Default::default();
     let mut survey =

@@ -21,6 +21,7 @@ use crate::{
     broker::{Broker, Context},
     features,
     groups::settings::GroupSettings,
+    groups::settings::Reset,
     protocol::{
         ErrorCode, Refused, Str,
         messages::{
@@ -228,8 +229,18 @@ async fn deliver(
     screen(&asker, &mut partitions);
     broker
         .queues
-        .wait(broker, &reader.group, &partitions, request.min_bytes.max(1) as usize, wait_of(request))
+        .wait(
+            broker,
+            &reader.group,
+            &partitions,
+            Reset::Latest,
+            request.min_bytes.max(1) as usize,
+            wait_of(request),
+        )
         .await;
+    if broker.queues.sessions.has_moved(context, reader) {
+        return Err(ErrorCode::ShareSessionNotFound.into());
+    }
     if asker.is_outdated() {
         let asker = Asker::new(broker, context);
         asker.joins(&reader.group)?;

@@ -76,8 +76,8 @@ pub(super) struct ConsumeArgs {
     /// Finish the records that were printed [default]
     #[arg(long, requires = "share_group", conflicts_with_all = ["release", "reject"])]
     ack: bool,
-    /// Give them back: they come again, until the group's delivery limit
-    #[arg(long, requires = "share_group", conflicts_with = "reject")]
+    /// Give them back: they come again, until the group's delivery limit; needs -n
+    #[arg(long, requires_all = ["share_group", "num"], conflicts_with = "reject")]
     release: bool,
     /// Give up on them: they go to the group's dead letters, if it has any
     #[arg(long, requires = "share_group")]

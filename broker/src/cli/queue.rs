@@ -16,15 +16,19 @@ use super::{
     failure::{CommandError, Exit, Failure},
     group::settings_of,
     group_member::commit_topics,
+    notice::warn,
     offset_spec::OffsetSpec,
     output::{Column, Report},
     producer::{Producer, ProducerOptions},
 };
 use crate::{
     groups::settings::DEAD_LETTERS,
-    protocol::messages::{
-        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-        offset_commit::OffsetCommitRequest,
+    protocol::{
+        ErrorCode,
+        messages::{
+            alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+            offset_commit::OffsetCommitRequest,
+        },
     },
     queues::dead_letters::{Return, redrive_group, way_back},
     records::json::ProducedRecord,
@@ -136,7 +140,7 @@ async fn redrive(
         Failure::usage(group, format!("group '{group}' keeps no dead letters"))
             .hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC"))
     })?;
-    let (progress, mut sent, mut omitted) = (redrive_group(group), 0, 0);
+    let (progress, mut sent, mut omitted, mut refused) = (redrive_group(group), 0, 0, 0);
     let before = client.committed(&progress).await?;
     for (partition, (start, end)) in client.watermarks(&client.partitions(&[(*topic).into()]).await?).await? {
         let mut next = before.get(&partition).map_or(start, |offset| start.max(*offset));
@@ -152,12 +156,13 @@ async fn redrive(
                 match way_back(group, letter, |topic| read.contains(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
                     Return::Omitted => omitted += 1,
+                    Return::Refused => refused += 1,
                     Return::Foreign => {}
                 }
             }
             for (topic, records) in by_topic {
-                sent += records.len();
-                send(context, client, &topic, records).await?;
+                let (all, taken) = (records.len(), send(context, client, &topic, records).await?);
+                (sent, refused) = (sent + taken, refused + all - taken);
             }
             next = fetched.next_offset.min(end);
             commit(client, &progress, &partition, next).await?;
@@ -169,28 +174,36 @@ async fn redrive(
             Column::left("FROM", "topic"),
             Column::right("SENT", "sent"),
             Column::right("WITHOUT-RECORD", "omitted"),
+            Column::right("REFUSED", "refused"),
         ],
     );
-    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted}));
-    report.print(&context.terminal)
+    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": refused}));
+    report.print(&context.terminal).map(|exit| if refused > 0 { Exit::Failed } else { exit })
 }
 
+/// Returns how many records the topic took. One that it will never take holds up no other.
 async fn send(
     context: &Context,
     client: &Arc<Client>,
     topic: &str,
     records: Vec<ProducedRecord>,
-) -> Result<(), Failure> {
+) -> Result<usize, Failure> {
     let (mut producer, mut deliveries) =
         Producer::new(Arc::clone(client), topic, ProducerOptions::default(), context.clock.clone()).await?;
     for record in records {
-        producer.send(record, 0).await?;
+        producer.send(record, 0).await.unwrap_or_else(|failure| warn(failure.message));
     }
     drop(producer);
+    let (mut taken, lasting) =
+        (0, [ErrorCode::MessageTooLarge, ErrorCode::InvalidRecord].map(|it| Some(it.number())));
     while let Some(delivery) = deliveries.recv().await {
-        delivery.result?;
+        match delivery.result {
+            Ok(_) => taken += 1,
+            Err(failure) if lasting.contains(&failure.code) => warn(failure.message),
+            Err(failure) => return Err(failure),
+        }
     }
-    Ok(())
+    Ok(taken)
 }
 
 async fn commit(

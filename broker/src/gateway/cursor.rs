@@ -97,6 +97,8 @@ pub(super) struct Cursor {
     /// Whether partitions without a position are read from their start, also those that are added later.
     pub(super) reads_all: bool,
     pub(super) reads_committed: bool,
+    /// Whether a position beyond the end means the start, not the end.
+    pub(super) restarts: bool,
     /// A text that the key, the value or a header has.
     pub(super) filter: String,
     /// An answer ends with the record by which it has so many bytes.
@@ -110,6 +112,7 @@ impl Cursor {
             positions,
             reads_all: false,
             reads_committed: false,
+            restarts: false,
             filter: String::new(),
             max_bytes: BODY_BYTES / 2,
         }
@@ -218,14 +221,10 @@ impl Cursor {
         let Some(position) = self.positions.get_mut(&index).filter(|_| !found.is_full()) else {
             return Ok(());
         };
-        if answer.error_code == ErrorCode::OffsetOutOfRange.number()
-            && let Some(start) = caller
-                .offsets(&self.topic.info, vec![index], START)
-                .await
-                .remove(&index)
-                .filter(|start| start > position)
-        {
-            *position = start;
+        if answer.error_code == ErrorCode::OffsetOutOfRange.number() {
+            let start = locate(caller, &self.topic, Some(index), "start").await?[&index];
+            let end = locate(caller, &self.topic, Some(index), "end").await?[&index];
+            *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
             return Ok(());
         }
         Refused::check(answer.error_code, None)?;
@@ -243,7 +242,6 @@ impl Cursor {
                 let parts = || {
                     record
                         .headers
-                        .clone()
                         .flat_map(|(name, value)| [Some(name), value])
                         .chain([record.key, record.value])
                         .flatten()

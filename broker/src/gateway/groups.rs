@@ -256,7 +256,10 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
             format!("group '{group}' has members: stop them first"),
         ));
     }
-    let positions = locate(&user, &*find(&user, &seek.topic, false).await?, seek.partition, &seek.to).await?;
+    let topic = find(&user, &seek.topic, false).await?;
+    let mut positions = locate(&user, &topic, seek.partition, &seek.to).await?;
+    let ends = locate(&user, &topic, seek.partition, "end").await?;
+    positions.iter_mut().for_each(|(index, offset)| *offset = ends[index].min(*offset));
     if kind == "share" {
         let partitions = positions
             .into_iter()

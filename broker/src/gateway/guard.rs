@@ -20,7 +20,7 @@ use axum::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use replication::access::Quota;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Deserializer, Error, SeqAccess, Visitor};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, sleep_until, timeout},
@@ -100,6 +100,32 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
     let text = decode_text(body).map_err(|why| Refused::invalid(why).of("the body"))?;
     serde_json::from_str(if text.trim().is_empty() { "{}" } else { &text })
         .map_err(|error| Refused::invalid(format!("the body: {error}")))
+}
+
+/// Most records or receipts of a request.
+pub(super) const MOST_ITEMS: usize = 250_000;
+
+/// Reads a list, and gives up as soon as it has too many items.
+pub(super) fn bounded<'a, D: Deserializer<'a>, T: DeserializeOwned>(list: D) -> Result<Vec<T>, D::Error> {
+    struct Items<T>(Vec<T>);
+    impl<'a, T: DeserializeOwned> Visitor<'a> for Items<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(out, "a list of at most {MOST_ITEMS} items")
+        }
+
+        fn visit_seq<A: SeqAccess<'a>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() == MOST_ITEMS {
+                    return Err(Error::invalid_length(MOST_ITEMS + 1, &self));
+                }
+                self.0.push(item);
+            }
+            Ok(self.0)
+        }
+    }
+    list.deserialize_seq(Items(Vec::new()))
 }
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
@@ -225,11 +251,14 @@ impl Guard {
         let bytes = Some(body.size_hint().exact().unwrap_or(BODY_BYTES as u64))
             .filter(|bytes| *bytes <= BODY_BYTES as u64)
             .ok_or_else(too_large)?;
-        let _room = self.bodies.acquire_many(bytes as u32).await;
-        let body = timeout(BODY_TIME, to_bytes(body, BODY_BYTES))
+        let read = async { (self.bodies.acquire_many(bytes as u32).await, to_bytes(body, BODY_BYTES).await) };
+        let (room, body) = timeout(BODY_TIME, read)
             .await
             .map_err(|_| Refused::from(ErrorCode::RequestTimedOut).of("the body"))?;
-        Ok(next.run(Request::from_parts(head, Body::from(body.map_err(|_| too_large())?))).await)
+        let body = body.map_err(|_| too_large())?;
+        // A body that did not say its length gives back the rest.
+        let _room = room.map(|mut room| room.split(body.len()));
+        Ok(next.run(Request::from_parts(head, Body::from(body))).await)
     }
 
     /// Checks a password as PLAIN does, and a token as OAUTHBEARER does.

@@ -1,29 +1,29 @@
 //! Records come in.
 //!
 //! A request with an idempotency key is a producer of its own, whose id is a hash of user, key and records. So partitions know a
-//! repetition as they know that of any producer: on every node, after failovers, for `producer.id.expiration.ms`.
+//! repetition as they know that of any producer: on every node, and after failovers.
 
 use std::{collections::BTreeMap, io::Cursor};
 
 use aws_lc_rs::digest::{self, SHA256};
 use axum::{
     Json,
-    extract::{Path, Query, RawQuery},
+    extract::{Path, Query},
     http::{HeaderMap, StatusCode, header},
 };
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
-use log_store::producer_state::REMEMBERED_BATCHES;
+use log_store::producer_state::{FIRST_SINGLE_USE, REMEMBERED_BATCHES};
 use replication::access::Quota;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, User,
     failure::status_of,
-    guard::{parse, pay, text},
+    guard::{MOST_ITEMS, bounded, parse, pay, text},
     topics::{find, partition_of},
 };
 use crate::{
@@ -40,6 +40,9 @@ use crate::{
     text_input::TextInput,
 };
 
+/// Most text of a field beside key and value, which takes many times that as a tree.
+const FIELD_BYTES: usize = 1 << 20;
+
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(produce))
 }
@@ -49,8 +52,9 @@ pub(super) fn routes() -> OpenApiRouter {
 struct NewRecords {
     /// Each has `value`, and perhaps `key`, `headers`, `timestamp` and `partition`. Key and value are text, `{"base64": ".."}` or null;
     /// other JSON is stored as its text.
-    #[schema(example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
-    records: Vec<Value>,
+    #[serde(deserialize_with = "bounded")]
+    #[schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
+    records: Vec<Box<RawValue>>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -104,7 +108,6 @@ async fn produce(
     user: User,
     Path(topic): Path<String>,
     Query(defaults): Query<Defaults>,
-    RawQuery(query): RawQuery,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Produced>), Refused> {
@@ -119,6 +122,12 @@ async fn produce(
         lines if ["ndjson", "jsonl", "jsonlines", "json-lines"].iter().any(|end| lines.ends_with(end)) => {
             from_lines(body.clone())?
         }
+        // What a browser's `fetch` says of any string.
+        "text/plain" if parse::<NewRecords>(&body).is_ok() => {
+            return Err(Refused::invalid(
+                "the body lists records: say Content-Type: application/json, or application/octet-stream to store it as one",
+            ));
+        }
         _ => vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }],
     };
     let key = defaults.key.map(Bytes::from);
@@ -126,55 +135,67 @@ async fn produce(
         (record.key, record.partition) =
             (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
     }
-    let producer = headers.get("idempotency-key").filter(|key| !key.is_empty()).map(|key| {
-        producer_id(&[
-            user.context.principal.as_str().as_bytes(),
-            key.as_bytes(),
-            kind.as_bytes(),
-            query.unwrap_or_default().as_bytes(),
-            &body,
-        ])
-    });
+    let producer = producer_id(&user, &headers, &body, key.as_deref());
     append(&user, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
         .await
         .map(Produced::of)
 }
 
-/// An id far above those that the cluster gives out.
-fn producer_id(parts: &[&[u8]]) -> i64 {
+/// The producer of a request with an idempotency key. `record_key`: the one in its query.
+pub(super) fn producer_id(
+    user: &User,
+    headers: &HeaderMap,
+    body: &[u8],
+    record_key: Option<&[u8]>,
+) -> Option<i64> {
+    let key = headers.get("idempotency-key").filter(|key| !key.is_empty())?;
     let mut hash = digest::Context::new(&SHA256);
-    for part in parts {
+    for part in
+        [user.context.principal.as_str().as_bytes(), key.as_bytes(), body].into_iter().chain(record_key)
+    {
         hash.update(&(part.len() as u64).to_be_bytes());
         hash.update(part);
     }
-    hash.finish().as_ref().get_i64() & i64::MAX | 1 << 62
+    Some(hash.finish().as_ref().get_i64() & i64::MAX | FIRST_SINGLE_USE)
 }
 
 pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, Refused> {
-    let records = parse::<NewRecords>(body)?.records.into_iter().enumerate().map(|(at, mut record)| {
-        let Some(fields) =
-            record.as_object_mut().filter(|it| it.contains_key("value") || it.contains_key("key"))
-        else {
-            return Err(Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'")));
-        };
-        for (_, value) in fields.iter_mut().filter(|(name, _)| ["key", "value"].contains(&name.as_str())) {
-            if !(value.is_null()
-                || value.is_string()
-                || value.as_object().is_some_and(|it| it.keys().eq(["base64"])))
-            {
-                *value = value.to_string().into();
-            }
-        }
-        record_of(&record).map_err(|why| Refused::invalid(format!("records[{at}]: {why}")))
+    let records = parse::<NewRecords>(body)?.records.into_iter().enumerate().map(|(at, record)| {
+        let fields = fields_of(&record).filter(|it| it.contains_key("value") || it.contains_key("key"));
+        let fields = fields.ok_or_else(|| {
+            Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))
+        })?;
+        let record: Result<Value, String> =
+            fields.into_iter().map(|(name, json)| field(&name, json).map(|value| (name, value))).collect();
+        record.and_then(|it| record_of(&it)).map_err(|why| Refused::invalid(format!("records[{at}]: {why}")))
     });
     records.collect()
+}
+
+fn fields_of(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
+    serde_json::from_str(json.get()).ok()
+}
+
+/// A field as the command line's JSON lines have it. A key or value that is other JSON keeps its text: its digits, order and spaces.
+fn field(name: &str, json: &RawValue) -> Result<Value, String> {
+    let is_string = |json: &RawValue| json.get().starts_with('"');
+    let is_bytes = || fields_of(json).is_some_and(|it| it.keys().eq(["base64"]) && is_string(it["base64"]));
+    let (text, is_content) = (json.get(), ["key", "value"].contains(&name));
+    if is_content && !(text == "null" || is_string(json) || is_bytes()) {
+        return Ok(text.into());
+    }
+    if !is_content && text.len() > FIELD_BYTES {
+        return Err(format!("'{name:.100}' has more than {FIELD_BYTES} bytes"));
+    }
+    serde_json::from_str(text).map_err(|error| format!("'{name:.100}': {error}"))
 }
 
 fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
     let (mut text, mut reader) =
         (TextInput::new("the body".to_owned(), Box::new(Cursor::new(body))), JsonReader::default());
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
-    let records: Result<_, _> = lines.map(|line| line.map(|(_, record)| record)).collect();
+    let records: Result<_, _> =
+        lines.take(MOST_ITEMS + 1).map(|line| line.map(|(_, record)| record)).collect();
     // Advice about flags of the command line is of no use here.
     records.map_err(|wrong| {
         Refused::invalid(format!(
@@ -200,7 +221,7 @@ pub(super) async fn append(
     let mut bytes = 0;
     for (at, record) in records.iter().enumerate() {
         bytes += record.batch_bytes();
-        if bytes > 8 * super::guard::BODY_BYTES {
+        if at == MOST_ITEMS || bytes > 8 * super::guard::BODY_BYTES {
             return Err(Refused::new(
                 ErrorCode::MessageTooLarge,
                 "the request has too many records: split it",
@@ -209,9 +230,7 @@ pub(super) async fn append(
         let index = record.partition.unwrap_or_else(|| {
             record.key.as_ref().map_or(keyless, |key| partition_of_key(key, count)) as i32
         });
-        let index = check(topic, record, now_ms)
-            .and_then(|()| partition_of(topic, index))
-            .map_err(|it| it.of(format_args!("records[{at}]")))?;
+        check(topic, record, now_ms).map_err(|it| it.of(format_args!("records[{at}]")))?;
         by_partition.entry(index).or_default().push(at);
     }
     let batches: Vec<_> = by_partition
@@ -241,8 +260,9 @@ pub(super) async fn append(
 }
 
 /// What a partition would refuse, after others have stored their parts.
-fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), Refused> {
+pub(super) fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), Refused> {
     let config = &topic.config;
+    record.partition.map(|index| partition_of(topic, index)).transpose()?;
     if record.batch_bytes() > config.max_message_bytes as usize {
         return Err(Refused::new(
             ErrorCode::MessageTooLarge,

@@ -27,8 +27,8 @@ use super::{
     cursor::{Cursor, locate, turned},
     failure::status_of,
     groups::{commit, committed, dead_letters_of, queues_of},
-    guard::{BODY_BYTES, Sent, pay},
-    producing::append,
+    guard::{BODY_BYTES, Sent, bounded, pay},
+    producing::{append, check},
     reading::{Record, limit_of, wait_of},
     topics::{find, partition_of},
 };
@@ -136,7 +136,10 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             _ if !records.is_empty() => break,
             Some(refused) => patience.bear(refused).await?,
             None if Instant::now() >= end => break,
-            None => (_, patience) = (select_all(waits).await, Patience::new()),
+            None => tokio::select! {
+                _ = select_all(waits) => patience = Patience::new(),
+                () = user.broker.stopping.wait() => break,
+            },
         }
     }
     Ok(Json(Received { records }))
@@ -203,6 +206,7 @@ enum Verb {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Receipts {
+    #[serde(deserialize_with = "bounded")]
     receipts: Vec<String>,
 }
 
@@ -268,6 +272,8 @@ struct Redriven {
     sent: usize,
     /// Letters that do not have their records.
     omitted: usize,
+    /// Letters whose topics do not take them, are not read by the group, or are hidden from the user.
+    refused: usize,
 }
 
 /// Send back the dead letters that have come since the last time
@@ -297,11 +303,14 @@ async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
                 match way_back(&group, letter, |topic| read.contains(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
                     Return::Omitted => done.omitted += 1,
+                    Return::Refused => done.refused += 1,
                     Return::Foreign => {}
                 }
             }
-            for (topic, records) in by_topic {
-                append(&user, &*find(&user, &topic, false).await?, &records, None)
+            for (topic, mut records) in by_topic {
+                let (topic, now_ms) = (find(&user, &topic, false).await?, user.broker.clock.now_ms());
+                done.refused += records.extract_if(.., |it| check(&topic, it, now_ms).is_err()).count();
+                append(&user, &topic, &records, None)
                     .await?
                     .into_iter()
                     .try_for_each(|(_, offset)| offset.map(drop))?;

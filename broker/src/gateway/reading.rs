@@ -195,7 +195,12 @@ async fn tail(
         Ok(Streamed { record: Some(record), next }) => {
             Event::default().id(next).data(json!(record).to_string())
         }
-        Ok(Streamed { record: None, next }) => Event::default().id(next).retry(Duration::from_secs(1)),
+        // Firefox forgets the id of an event without data.
+        Ok(Streamed { record: None, next }) => Event::default()
+            .event("position")
+            .id(&next)
+            .data(json!({"next": next}).to_string())
+            .retry(Duration::from_secs(1)),
         Err(refused) => Event::default().event("failure").data(json!(Failure::from(refused)).to_string()),
     });
     Ok(Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default()).into_response())
@@ -227,8 +232,9 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
                 None => break,
             },
             message = socket.recv() => match message {
-                Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
-                Some(Ok(Message::Close(_)) | Err(_)) | None => break,
+                // The next read sends the answers to these.
+                Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_))) => continue,
+                Some(Err(_)) | None => break,
                 Some(Ok(message)) => append_message(&user, &topic, message).await,
             },
             // Keeps proxies from closing it, and finds a client that is gone.

@@ -13,12 +13,15 @@ use axum::{
 };
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{
+    Map, Value, json,
+    value::{RawValue, to_raw_value},
+};
 
 use super::{
     Reply, User,
-    guard::{Sent, text},
-    producing::append,
+    guard::{bounded, parse, text},
+    producing::{append, producer_id},
     settings,
     topics::{Partition, find, metadata, partitions_of},
 };
@@ -65,12 +68,12 @@ impl Format {
         }
     }
 
-    fn read(self, value: Option<Value>) -> Result<Option<Bytes>, Refused> {
+    fn read(self, value: Option<Box<RawValue>>) -> Result<Option<Bytes>, Refused> {
         let bytes = value.map(|value| match self {
             Self::Json => Ok(value.to_string().into()),
-            Self::Binary => value
-                .as_str()
-                .and_then(decode_base64)
+            Self::Binary => serde_json::from_str(value.get())
+                .ok()
+                .and_then(|text: String| decode_base64(&text))
                 .map(Bytes::from)
                 .ok_or(Refused::invalid("its key or value is not base64")),
         });
@@ -78,13 +81,15 @@ impl Format {
     }
 
     /// What is not JSON is shown as text, so that it stops no reader.
-    fn write(self, bytes: Option<Bytes>) -> Value {
-        bytes.map_or(Value::Null, |bytes| match self {
+    fn write(self, bytes: Option<Bytes>) -> Option<Box<RawValue>> {
+        let bytes = bytes?;
+        let json = match self {
             Self::Json => {
-                serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into())
+                serde_json::from_slice(&bytes).or_else(|_| to_raw_value(&String::from_utf8_lossy(&bytes)))
             }
-            Self::Binary => encode_base64(&bytes).into(),
-        })
+            Self::Binary => to_raw_value(&encode_base64(&bytes)),
+        };
+        json.ok()
     }
 }
 
@@ -148,14 +153,15 @@ async fn offsets(user: User, Path(target): Path<Target>) -> Reply<Value> {
 
 #[derive(Deserialize)]
 struct NewRecords {
+    #[serde(deserialize_with = "bounded")]
     records: Vec<NewRecord>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NewRecord {
-    key: Option<Value>,
-    value: Option<Value>,
+    key: Option<Box<RawValue>>,
+    value: Option<Box<RawValue>>,
     partition: Option<i32>,
 }
 
@@ -163,7 +169,7 @@ async fn produce(
     user: User,
     Path(target): Path<Target>,
     headers: HeaderMap,
-    Sent(sent): Sent<NewRecords>,
+    body: Bytes,
 ) -> Result<Response, Refused> {
     let formats = [Format::Json, Format::Binary];
     let Some(format) =
@@ -173,17 +179,21 @@ async fn produce(
             Refused::invalid(format!("Content-Type is {}", formats.map(Format::content_type).join(" or ")));
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, refused).into_response());
     };
-    let records = sent.records.into_iter().enumerate().map(|(at, NewRecord { key, value, partition })| {
-        let read = |value| format.read(value).map_err(|it| it.of(format_args!("records[{at}]")));
-        Ok(ProducedRecord {
-            key: read(key)?,
-            value: read(value)?,
-            partition: target.partition.or(partition),
-            ..Default::default()
-        })
-    });
+    let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
+        |(at, NewRecord { key, value, partition })| {
+            let read = |value| format.read(value).map_err(|it| it.of(format_args!("records[{at}]")));
+            Ok(ProducedRecord {
+                key: read(key)?,
+                value: read(value)?,
+                partition: target.partition.or(partition),
+                ..Default::default()
+            })
+        },
+    );
     let records = records.collect::<Result<Vec<_>, Refused>>()?;
-    let offsets = append(&user, &*find(&user, &target.topic, true).await?, &records, None).await?.into_iter().map(|(partition, result)| match result {
+    let producer = producer_id(&user, &headers, &body, None);
+    let results = append(&user, &*find(&user, &target.topic, true).await?, &records, producer).await?;
+    let offsets = results.into_iter().map(|(partition, result)| match result {
         Ok(offset) => json!({"partition": partition, "offset": offset, "error_code": null, "error": null}),
         Err(it) => json!({"partition": null, "offset": null, "error_code": 1 + i32::from(it.error.is_retriable()), "error": it.reason}),
     });

@@ -160,7 +160,9 @@ pub(crate) fn checked(
             return Err(wrong("latest, earliest, or a duration such as by_duration:P1DT12H"));
         }
         if name == DEAD_LETTERS && !normal.is_empty() && !takes_dead_letters(image, &normal) {
-            return Err(wrong("a topic that exists and has errors.deadletterqueue.group.enable=true"));
+            return Err(wrong(
+                "a topic that exists, is not compacted and has errors.deadletterqueue.group.enable=true",
+            ));
         }
         *value = normal;
     }
@@ -176,10 +178,14 @@ pub(crate) fn checked(
 }
 
 /// Whether a topic's owner lets groups write to it. Brokers write dead letters, so no ACL would keep them out.
+/// A compacted topic would refuse letters without a key, and lose others.
 pub(crate) fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
-    let enabled =
-        image.topics.get(topic).and_then(|topic| topic.configs.get("errors.deadletterqueue.group.enable"));
-    !topic.starts_with("__") && enabled.is_some_and(|value| value == "true")
+    let has = |name, word| {
+        image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
+    };
+    !topic.starts_with("__")
+        && has("errors.deadletterqueue.group.enable", "true")
+        && !has("cleanup.policy", "compact")
 }
 
 /// Where a new queue begins.

@@ -26,6 +26,8 @@ use crate::{
 };
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
+/// Where a new queue begins for HTTP: a script that sends and then receives expects its records.
+const UNSET: Reset = Reset::Earliest;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
@@ -95,12 +97,6 @@ impl Call {
 
     async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, Refused> {
         let Broker { groups, queues, .. } = &**broker;
-        if let Self::Wait { group, partitions, .. }
-        | Self::Take { reader: Reader { group, .. }, partitions, .. } = &self
-        {
-            // A script that sends and then receives expects its records. Errors come again below.
-            partitions.iter().for_each(|id| _ = queues.open_at(broker, group, *id, Reset::Earliest));
-        }
         match self {
             Self::Load { group, partition, lease, start } => {
                 let loaded = groups.act(broker, &group, |groups, now_ms, outcome| {
@@ -131,10 +127,10 @@ impl Call {
                 _ = join_all(queues.of_group(&group).iter().map(|queue| queue.stored())).await
             }
             Self::Wait { group, partitions, wait } => {
-                queues.wait(broker, &group, &partitions, 1, wait.min(ANSWER / 2)).await
+                queues.wait(broker, &group, &partitions, UNSET, 1, wait.min(ANSWER / 2)).await
             }
             Self::Take { reader, partitions, room } => {
-                queues.wait(broker, &reader.group, &partitions, 1, Duration::ZERO).await;
+                queues.wait(broker, &reader.group, &partitions, UNSET, 1, Duration::ZERO).await;
                 let mut all = queues.take(broker, &reader, partitions, room).await;
                 if all.iter().any(|(_, taken)| taken.is_ok()) {
                     all.retain(|(_, taken)| taken.is_ok());

@@ -36,13 +36,12 @@ pub(super) async fn write(
     if settings.dead_letters.is_empty() {
         return Ok(dead.len());
     }
-    let topic = broker
-        .partitions
-        .topic(&settings.dead_letters)
-        .filter(|it| takes_dead_letters(&broker.node.metadata(), &it.info.name));
+    let topic = broker.partitions.topic(&settings.dead_letters).filter(|it| {
+        !it.config.cleanup_policy.compact && takes_dead_letters(&broker.node.metadata(), &it.info.name)
+    });
     let topic = topic.ok_or(Refused::new(
         ErrorCode::InvalidConfig,
-        "the topic is missing, or lacks errors.deadletterqueue.group.enable=true",
+        "the topic is missing, is compacted, or lacks errors.deadletterqueue.group.enable=true",
     ))?;
     // A group that reads its own dead letters would make new ones for ever.
     if topic.info.id == queue.id().0 {
@@ -70,11 +69,16 @@ pub(super) async fn write(
     });
     let letters: Vec<_> = letters.collect();
     let index = queue.id().1 % topic.info.partitions.len() as i32;
+    let mut written = 0;
     for batch in records::pack(letters.iter(), max_bytes, None, broker.clock.now_ms()) {
-        Caller::of(broker).produce(&topic.info, index, &batch).await?;
+        match Caller::of(broker).produce(&topic.info, index, &batch).await {
+            Ok(_) => written += batch.record_count() as usize,
+            Err(refused) if written == 0 => return Err(refused),
+            Err(_) => break,
+        }
     }
-    broker.metrics.dead_letters.inc_by(letters.len() as u64);
-    Ok(letters.len())
+    broker.metrics.dead_letters.inc_by(written as u64);
+    Ok(written)
 }
 
 fn letter(
@@ -123,6 +127,8 @@ pub(crate) enum Return {
     To(String, ProducedRecord),
     /// It does not have its record.
     Omitted,
+    /// It names a topic that the group does not read, or that the user may not see.
+    Refused,
     /// It is not of this group.
     Foreign,
 }
@@ -136,13 +142,14 @@ pub(crate) fn way_back(group: &str, letter: ConsumedRecord, reads: impl Fn(&str)
             .rfind(|(name, _)| name.strip_prefix(PREFIX.as_bytes()) == Some(fact.as_bytes()))?;
         str::from_utf8(value.as_deref()?).ok()
     };
-    let Some(topic) =
-        fact("topic").filter(|topic| fact("group") == Some(group) && reads(topic)).map(str::to_owned)
-    else {
+    let Some(topic) = fact("topic").filter(|_| fact("group") == Some(group)).map(str::to_owned) else {
         return Return::Foreign;
     };
     if fact(OMITTED).is_some() {
         return Return::Omitted;
+    }
+    if !reads(&topic) {
+        return Return::Refused;
     }
     let partition = fact("partition").and_then(|index| index.parse().ok());
     let mut record = ProducedRecord { partition, ..copy(letter) };

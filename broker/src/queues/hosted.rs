@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Taken, calls::Call, dead_letters, lock, reading};
+use super::{CATCH_UP, Taken, calls::Call, dead_letters, lock, reading};
 use crate::{
     broker::Broker,
     caller::{ANSWER, Site},
@@ -36,6 +36,8 @@ const LATER: Duration = Duration::from_secs(1);
 const CONFIRM: Duration = Duration::from_secs(10);
 /// A queue ends when no reader has asked for so long.
 const UNUSED: Duration = Duration::from_secs(120);
+/// How long other records go first after a page could not be read.
+const READ_AGAIN_MS: i64 = 10_000;
 /// Most dead letters that are written at a time.
 const LETTERS: usize = 1000;
 
@@ -152,7 +154,7 @@ impl Hosted {
                 .await
                 .unwrap_or_else(|_| Err(gone()));
             let was_loaded =
-                matches!(std::mem::replace(&mut lock(&this.state).queue, Err(end.clone())), Ok(Some(_)));
+                !matches!(std::mem::replace(&mut lock(&this.state).queue, Err(end.clone())), Ok(None));
             this.stored.send_modify(|stored| *stored = Err(end));
             this.readers.notify_waiters();
             if !was_loaded {
@@ -194,6 +196,11 @@ impl Hosted {
         member: &str,
         room: &mut Room,
     ) -> Result<Option<Taken>, Refused> {
+        // A queue that takes long to load must not look empty.
+        if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP)
+        {
+            return Err(gone());
+        }
         if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
             return Ok(None);
         }
@@ -292,12 +299,15 @@ impl Hosted {
         let for_readers = |refused: Refused| if refused.error.is_retriable() { gone() } else { refused };
         let progress = load.insist(&broker, Site::Coordinator(&self.group)).await.map_err(for_readers)?;
         lock(&self.state).queue = Ok(Some(Queue::new(progress, policy)));
-        tokio::select! {
+        let Err(end) = tokio::select! {
             end = self.feed(&broker) => end,
             end = self.store(&broker, lease) => end,
             end = self.bury(&broker) => end,
             () = broker.stopping.wait() => Err(gone()),
-        }
+        };
+        // Before any other task runs, so that no reader gets locks that are about to be dropped.
+        lock(&self.state).queue = Err(end.clone());
+        Err(end)
     }
 
     /// Reads what the queue wants of the log, and wakes whoever has something to do.
@@ -324,7 +334,7 @@ impl Hosted {
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
                 let scan = wanted.map(|range| reading::Scan {
-                    is_whole: range.start < queue.end(),
+                    unfinished: queue.unfinished(&range),
                     range,
                     group: self.group.clone(),
                     settings: settings.clone(),
@@ -343,16 +353,27 @@ impl Hosted {
     }
 
     async fn read(&self, broker: &Broker, scan: reading::Scan) -> Result<(), Refused> {
-        let before = scan.settings.clone();
+        let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
         let read = reading::aside(&self.partition, move |partition| scan.run(partition)).await;
-        lock(&self.state).unreadable = read.as_ref().err().cloned();
-        match read {
-            Ok((range, records)) => {
+        lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
+        match (read, page) {
+            (Ok((range, records)), _) => {
                 _ = self.with(broker, |queue, settings, now_ms| {
                     (*settings == before).then(|| queue.seen(range, &records, now_ms))
                 })?
             }
-            Err(_) => sleep(LATER).await,
+            (Err(Refused { reason, .. }), Some(offset)) => {
+                let (topic, partition) = (&**self.partition.topic(), self.partition.index());
+                tracing::warn!(
+                    group = self.group,
+                    topic,
+                    partition,
+                    offset,
+                    "records of a queue cannot be read: {reason}"
+                );
+                self.with(broker, |queue, _, now_ms| queue.postpone(offset, now_ms + READ_AGAIN_MS))?;
+            }
+            (Err(_), None) => sleep(LATER).await,
         }
         Ok(())
     }

@@ -62,8 +62,8 @@ pub(super) fn read(
 /// A look at the records in a range.
 pub(super) struct Scan {
     pub(super) range: Range<i64>,
-    /// Whether the range was read before. Then all of it is read, and its aborted records are finished already.
-    pub(super) is_whole: bool,
+    /// If the range was read before, its unfinished offsets. All of them are read; aborted records are not among them.
+    pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,
 }
@@ -72,11 +72,16 @@ impl Scan {
     /// The part of the range that was read, and its records for the group.
     pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), Refused> {
         let Range { start, mut end } = self.range;
-        let isolation = if self.is_whole { Isolation::ReadUncommitted } else { self.settings.isolation };
-        let (mut offset, mut seen) = (start, Vec::new());
+        let isolation =
+            if self.unfinished.is_some() { Isolation::ReadUncommitted } else { self.settings.isolation };
+        let needed_from = |offset| match &self.unfinished {
+            Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
+            None => offset,
+        };
+        let (mut offset, mut seen) = (needed_from(start), Vec::new());
         while offset < end {
             let (batches, next) = read(partition, offset, READ_BYTES, isolation)?;
-            if !self.is_whole {
+            if self.unfinished.is_none() {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
@@ -85,7 +90,7 @@ impl Scan {
                 })
                 .map_err(damaged)?;
             }
-            offset = next;
+            offset = needed_from(next);
         }
         Ok((start..end, seen))
     }

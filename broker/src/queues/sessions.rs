@@ -51,7 +51,12 @@ impl Sessions {
             if sessions.len() >= most && !sessions.contains_key(reader) {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
-            sessions.insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection });
+            let before =
+                sessions.insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection });
+            // The client has given up its last connection, and what was on its way there.
+            if before.is_some_and(|it| it.connection != connection) {
+                broker.queues.abandon(broker, reader);
+            }
         }
         let session = sessions.get_mut(reader).ok_or(ErrorCode::ShareSessionNotFound)?;
         if session.epoch != epoch {
@@ -61,9 +66,15 @@ impl Sessions {
         change(&mut session.partitions);
         if session.partitions.len() > MOST_PARTITIONS {
             sessions.remove(reader);
+            broker.queues.abandon(broker, reader);
             return Err(ErrorCode::InvalidRequest);
         }
         Ok(session.partitions.iter().copied().collect())
+    }
+
+    /// Whether a reader's session has gone on at another connection.
+    pub(crate) fn has_moved(&self, context: &Context, reader: &Reader) -> bool {
+        lock(&self.0).get(reader).is_some_and(|it| it.connection != (context.peer, context.listener))
     }
 
     /// Ends the sessions of a connection. Returns their readers.

@@ -29,9 +29,11 @@ impl AssignedGroup {
             return None;
         }
         (group.head.epoch, group.head.target_epoch) = (generation.max(1), generation.max(1));
+        let mut claims = Vec::new();
         for old in members {
             let protocols = classic.protocols_of(&old.member_id);
             let (names, mut owned) = read_subscription(&protocols.first()?.1, turn.catalog).ok()?;
+            claims.push((Arc::clone(&old.member_id), owned.clone()));
             if !old.assignment.is_empty() {
                 let mut reader = Reader::new("an assignment", &old.assignment);
                 reader.int16().ok()?;
@@ -53,6 +55,11 @@ impl AssignedGroup {
                 classic: Some(Classic::new(old.session_timeout_ms, protocols)),
                 ..Member::default()
             };
+        }
+        // Between the two rounds of a cooperative rebalance, a member still has partitions that are assigned to nobody.
+        for (id, claimed) in claims {
+            let unassigned = claimed.into_iter().filter(|it| group.owned.insert(*it));
+            group.edit(&id).revoking = unassigned.map(|it| (it, generation)).collect();
         }
         Some(group)
     }

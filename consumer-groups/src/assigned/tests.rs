@@ -2,7 +2,10 @@ use proptest::{collection::vec, prelude::*};
 use uuid::Uuid;
 
 use super::*;
-use crate::{Coordinator, GroupConfig, Outcome};
+use crate::{
+    Coordinator, GroupConfig, Outcome,
+    record::{GroupMetadata, Key, MemberMetadata},
+};
 
 #[derive(Debug)]
 struct OneTopic;
@@ -73,4 +76,42 @@ proptest! {
         prop_assert_eq!(clients.iter().map(|it| it.reads.len()).sum::<usize>(), 7);
         prop_assert_eq!(coordinator.describe("g", Kind::Consumer).unwrap().state, State::Stable);
     }
+}
+
+#[test]
+fn a_partition_that_a_classic_member_is_giving_up_is_not_free() {
+    // version 1, the topic, no user data, and partition 6 as its own
+    let subscription = b"\0\x01\0\0\0\x01\0\x01t\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\x06";
+    let old = MemberMetadata {
+        member_id: "old".into(),
+        instance_id: None,
+        client_id: "".into(),
+        client_host: "".into(),
+        rebalance_timeout_ms: 9000,
+        session_timeout_ms: 9000,
+        subscription: subscription[..].into(),
+        assignment: vec![0; 10].into(),
+    };
+    let group = GroupMetadata {
+        protocol_type: "consumer".into(),
+        generation: 3,
+        protocol: Some("cooperative-sticky".into()),
+        leader: None,
+        state_timestamp_ms: 0,
+        members: vec![old],
+    };
+    let mut coordinator = Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));
+    coordinator.replay(&Key::Group { group_id: "g".into() }.encode(), Some(&group.encode())).unwrap();
+    coordinator.loaded(0);
+    let beat = MemberHeartbeat {
+        group_id: "g".into(),
+        member_id: "new".into(),
+        rebalance_timeout_ms: Some(9000),
+        names: Some(["t".to_owned()].into()),
+        owned: Some(BTreeSet::new()),
+        ..MemberHeartbeat::default()
+    };
+    coordinator.heartbeat(beat, 5000, &mut Outcome::default()).unwrap();
+    let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
+    assert_eq!(["old", "new"].map(|id| members[id].owned().any(|it| it.1 == 6)), [true, false]);
 }

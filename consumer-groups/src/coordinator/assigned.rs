@@ -8,6 +8,7 @@ use crate::{
     assigned::{AssignedGroup, Beat, Description, Kind, MemberHeartbeat},
     classic::{ClassicGroup, Turn},
     own_record::Part,
+    record::GroupMetadata,
     share::ledger::Ledger,
 };
 
@@ -143,13 +144,7 @@ impl Coordinator {
                     (group.classic_heartbeat(beat, turn), group.downgraded(turn))
                 })?;
                 if let Some(metadata) = classic {
-                    self.end_assigned(id, outcome);
-                    let value = metadata.encode();
-                    outcome.records.push(Record::new(
-                        Key::Group { group_id: Arc::clone(id) }.encode(),
-                        Some(value.clone()),
-                    ));
-                    self.replace_group(id, ClassicGroup::load(Arc::clone(id), metadata, value));
+                    self.make_classic(id, metadata, outcome);
                     self.turn(id, now_ms, outcome, ClassicGroup::take_over);
                 }
                 Some(Response::Heartbeat(answer))
@@ -173,6 +168,30 @@ impl Coordinator {
         group.store(&mut outcome.records);
         self.live_bytes = self.live_bytes - before + group.stored_bytes();
         Some(result)
+    }
+
+    /// Makes a consumer group without members a classic one. It stays a group of consumers, whose offsets do not expire by their age.
+    pub(super) fn open_to_classic(&mut self, id: &Arc<str>, now_ms: i64, outcome: &mut Outcome) {
+        if self.assigned(id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
+            let empty = GroupMetadata {
+                protocol_type: "consumer".into(),
+                generation: 0,
+                protocol: None,
+                leader: None,
+                state_timestamp_ms: now_ms,
+                members: Vec::new(),
+            };
+            self.make_classic(id, empty, outcome);
+        }
+    }
+
+    fn make_classic(&mut self, id: &Arc<str>, metadata: GroupMetadata, outcome: &mut Outcome) {
+        self.end_assigned(id, outcome);
+        let value = metadata.encode();
+        outcome
+            .records
+            .push(Record::new(Key::Group { group_id: Arc::clone(id) }.encode(), Some(value.clone())));
+        self.replace_group(id, ClassicGroup::load(Arc::clone(id), metadata, value));
     }
 
     /// Leaves of a group an empty classic one with its offsets.

@@ -135,7 +135,7 @@ impl Queue {
             tried,
         };
         // Of a change that was stored in part, pages may lie beyond the end. Their records are read again as new ones.
-        queue.discard(end..i64::MAX);
+        queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
         queue.configure(policy);
         queue
     }
@@ -169,7 +169,7 @@ impl Queue {
             .map_or(expiry_ms, |(due_ms, _)| due_ms.min(expiry_ms))
     }
 
-    /// The offsets to read next, after a [`Queue::tick`]. Of those below [`Queue::end`] all have to be read.
+    /// The offsets to read next, after a [`Queue::tick`]. All of [`Queue::unfinished`] among them have to be read.
     pub fn wanted(&self, log_end: i64, now_ms: i64) -> Option<Range<i64>> {
         match self.pages.next_due() {
             _ if self.ready.len() >= self.policy.lookahead => None,
@@ -179,9 +179,14 @@ impl Queue {
         }
     }
 
-    /// The first offset that was never looked at.
-    pub fn end(&self) -> i64 {
-        self.end
+    /// The unfinished offsets in a wanted range; `None` if it was never read.
+    pub fn unfinished(&self, range: &Range<i64>) -> Option<Vec<i64>> {
+        (range.start < self.end).then(|| self.pages.open_in(range.clone()).collect())
+    }
+
+    /// Lets other records go first, because the wanted page that begins at `base` could not be read.
+    pub fn postpone(&mut self, base: i64, until_ms: i64) {
+        self.pages.postpone(base, until_ms);
     }
 
     /// Takes the records that were read in a wanted range, in order. Its other offsets have nothing to deliver.
@@ -204,10 +209,10 @@ impl Queue {
         }
     }
 
-    /// Finishes the records in a range that the log no longer has, except for those that a reader has.
+    /// Finishes the records in a range that the log no longer has, except for those that a reader has or that need a letter.
     pub fn discard(&mut self, range: Range<i64>) {
         for offset in self.pages.open_in(range) {
-            if !self.locked.contains_key(&offset) {
+            if !self.locked.contains_key(&offset) && !self.dead.contains(&offset) {
                 self.finish(offset);
             }
         }

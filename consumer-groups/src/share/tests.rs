@@ -87,7 +87,12 @@ impl World {
             let Some(wanted) = self.queue.wanted(self.log.len() as i64, self.now_ms) else { break };
             let range = wanted.start..wanted.end.min(wanted.start + 1100);
             self.read += range.clone().count();
-            self.queue.seen(range.clone(), &self.log[range.start as usize..range.end as usize], self.now_ms);
+            let offsets = self.queue.unfinished(&range).unwrap_or_else(|| range.clone().collect());
+            self.queue.seen(
+                range,
+                &Vec::from_iter(offsets.iter().map(|it| self.log[*it as usize])),
+                self.now_ms,
+            );
         }
         let room = &mut Room { records, bytes: usize::MAX, whole_batches: false, is_empty: true };
         self.queue.acquire(&Arc::from(owner), room, self.now_ms).iter().map(|(it, _)| it.offset).collect()
@@ -254,4 +259,25 @@ fn late_changes_are_refused() {
     assert!(
         ledger.store("g", PARTITION, Lease { sequence: 9, ..lease }, Default::default(), records).is_err()
     );
+}
+
+#[test]
+fn a_dead_record_that_the_log_drops_still_gets_its_letter() {
+    let mut world = World::new(POLICY, 3, |_| (0, 0));
+    let taken = world.take("a", 1);
+    world.say("a", &taken, Verdict::Reject).unwrap();
+    world.queue.discard(0..2);
+    assert_eq!((world.queue.dead().count(), world.take("a", 9)), (1, vec![2]));
+}
+
+#[test]
+fn a_page_that_cannot_be_read_holds_up_no_other() {
+    let mut world = World::new(POLICY, 1025, |_| (0, 0));
+    world.take("a", 1);
+    world.store();
+    world.fail_over();
+    world.queue.postpone(0, 50);
+    assert_eq!(world.take("a", 9), [1024]);
+    world.now_ms = 50;
+    assert_eq!(world.take("a", 2), [0, 1]);
 }

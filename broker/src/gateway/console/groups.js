@@ -71,9 +71,9 @@ async function deadLetters({ name }) {
     place.replaceChildren(table(columns, records.filter((it) => fact(it, "group") === name).sort(newestFirst), "There are none."));
   };
   const redrive = async () => {
-    const { sent, omitted } = await api(path`queues/${name}/redrive`, "POST");
+    const { sent, omitted, refused } = await api(path`queues/${name}/redrive`, "POST");
     await draw();
-    return omitted ? `${sent} sent back; ${omitted} do not have their records.` : `${sent} sent back.`;
+    return omitted + refused ? `${sent} sent back, ${omitted} without their records, ${refused} refused.` : `${sent} sent back.`;
   };
   await draw();
   return [h("p", {}, "The newest in ", link(path`topics/${topic}`, topic), "."), form([], "Send all back", redrive), place];

@@ -13,8 +13,8 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{delete, get, post},
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json, value::RawValue};
 use tokio::{sync::OwnedMutexGuard, time::Instant};
 use uuid::Uuid;
 
@@ -278,12 +278,22 @@ struct Poll {
     max_bytes: Option<usize>,
 }
 
+#[derive(Serialize)]
+struct Polled {
+    topic: String,
+    key: Option<Box<RawValue>>,
+    value: Option<Box<RawValue>>,
+    partition: i32,
+    offset: i64,
+}
+
 async fn records(Named(mut instance, _): Named, Query(poll): Query<Poll>) -> Result<Response, Refused> {
     let (format, wait) =
         (instance.format, Duration::from_millis(poll.timeout.unwrap_or(1000).min(LONGEST_WAIT_MS)));
-    let records = instance.poll(poll.max_bytes.unwrap_or(usize::MAX).clamp(1, BODY_BYTES / 2), wait).await?.into_iter().map(|it| {
+    let records = instance.poll(poll.max_bytes.unwrap_or(usize::MAX).clamp(1, BODY_BYTES / 2), wait).await?;
+    let records = records.into_iter().map(|it| {
         let (key, value) = (format.write(it.key), format.write(it.value));
-        json!({"topic": *it.topic, "key": key, "value": value, "partition": it.partition, "offset": it.offset})
+        Polled { topic: it.topic.to_string(), key, value, partition: it.partition, offset: it.offset }
     });
-    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(Value::from_iter(records))).into_response())
+    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(Vec::from_iter(records))).into_response())
 }

@@ -115,9 +115,14 @@ impl Instance {
             positions.retain(|index, _| partitions.binary_search(index).is_ok());
             self.cursors
                 .entry(topic_id)
-                .or_insert_with(|| Cursor::new(topic, Positions::new()))
+                .or_insert_with(|| Cursor {
+                    restarts: self.reset == "start",
+                    ..Cursor::new(topic, Positions::new())
+                })
                 .positions
                 .extend(positions);
+            // Else the next owner would begin at a later end.
+            self.has_uncommitted = true;
         }
         Ok(())
     }
@@ -171,7 +176,7 @@ impl Instance {
                     return Ok(records);
                 }
             }
-            if Instant::now() >= end {
+            if Instant::now() >= end || self.caller.broker.stopping.is_set() {
                 return Ok(Vec::new());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

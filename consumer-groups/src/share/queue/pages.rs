@@ -125,6 +125,10 @@ impl Pages {
         open.unwrap_or_default().offsets(base)
     }
 
+    pub(super) fn postpone(&mut self, base: i64, until_ms: i64) {
+        self.edit(base, |entry| entry.rest_ms = until_ms);
+    }
+
     /// Has all pages read again.
     pub(super) fn forget_times(&mut self) {
         self.entries.values_mut().for_each(|entry| (entry.next, entry.rest_ms) = (Vec::new(), 0));
