@@ -291,6 +291,20 @@ fn format_7_of_a_stopped_node_opens_whole() {
     }
 }
 
+/// A static member of KIP-848, and a queue whose records are delayed, accepted, dead, released and new.
+#[test]
+fn format_8_of_a_stopped_node_opens_whole() {
+    opens_whole("format-8", "stopped");
+    let (temporary, _) = unpack("format-8", "stopped");
+    let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
+    let ask = |line| support::http::ok(&broker.http, line, Value::Null);
+    let received = ask("POST /v1/queues/workers/receive?topic=jobs&limit=9&wait=20");
+    let each = |field| support::http::each(&received["records"], field).to_string();
+    assert_eq!([each("value"), each("delivery_count")], [r#"["release","new"]"#, "[2,1]"]);
+    assert_eq!(ask("POST /v1/queues/workers/redrive")["sent"], 1);
+    assert_eq!(ask("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
+}
+
 /// Standard base64 without padding of a topic's id, as Kafka's tools and the files here have it.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
