@@ -301,7 +301,7 @@ fn two_listeners(arguments: &[&str]) -> (Broker, [String; 2]) {
     let port = |address: &str| address.rsplit(':').next().expect("a port").to_owned();
     let (inside, admin) = (port(&broker.bootstrap), port(&broker.admin));
     let mut listening = listening_ports(broker.pid());
-    listening.retain(|port| *port != inside && *port != admin);
+    listening.retain(|port| *port != inside && *port != admin && !broker.http.ends_with(&format!(":{port}")));
     let outside = listening.pop().expect("a second listener");
     (broker, [inside, outside])
 }

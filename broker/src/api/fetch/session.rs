@@ -196,7 +196,7 @@ impl Sessions {
         if request.session_epoch == 0 || request.session_epoch == -1 {
             sessions.remove(&request.session_id);
             let kind = if request.session_epoch == 0 { Kind::New { by_id } } else { Kind::Sessionless };
-            return Ok(Begun { targets: distinct(targets(request)), kind });
+            return Ok(Begun { targets: targets(request), kind });
         }
         let session = sessions.get_mut(&request.session_id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != request.session_epoch {
@@ -288,29 +288,26 @@ impl Session {
     }
 }
 
-fn targets(request: &FetchRequest) -> impl Iterator<Item = Target> + '_ {
-    request.topics.iter().flat_map(|topic| {
-        let named = Arc::new(Named { name: topic.name.clone(), topic_id: topic.topic_id });
-        let wanted = topic.partitions.iter().cloned();
-        wanted.map(move |wanted| Target { topic: Arc::clone(&named), wanted, place: 0 })
-    })
-}
-
 /// Of a partition that is named more than once, keeps the last entry, at the place of the first, as Kafka does.
-fn distinct(targets: impl Iterator<Item = Target>) -> Vec<Target> {
-    let mut places = HashMap::new();
-    let mut distinct: Vec<Target> = Vec::new();
-    for target in targets {
-        let partition = (target.topic.name.clone(), target.topic.topic_id, target.wanted.partition);
-        match places.entry(partition) {
-            Entry::Occupied(place) => distinct[*place.get()] = target,
-            Entry::Vacant(place) => {
-                place.insert(distinct.len());
-                distinct.push(target);
+fn targets(request: &FetchRequest) -> Vec<Target> {
+    let mut places: HashMap<_, HashMap<i32, usize>> = HashMap::new();
+    let mut targets = Vec::new();
+    for topic in &request.topics {
+        let named = Arc::new(Named { name: topic.name.clone(), topic_id: topic.topic_id });
+        // A name may be long, so it is hashed once for all its partitions.
+        let places = places.entry(Arc::clone(&named)).or_default();
+        for wanted in &topic.partitions {
+            let target = Target { topic: Arc::clone(&named), wanted: wanted.clone(), place: 0 };
+            match places.entry(wanted.partition) {
+                Entry::Occupied(place) => targets[*place.get()] = target,
+                Entry::Vacant(place) => {
+                    place.insert(targets.len());
+                    targets.push(target);
+                }
             }
         }
     }
-    distinct
+    targets
 }
 
 /// Whether so many of the partitions do not exist that their session is not kept.
