@@ -19,7 +19,7 @@ use std::{
     fmt,
     net::TcpListener,
     sync::{
-        Arc, RwLock, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64},
     },
     time::Duration,
@@ -109,7 +109,7 @@ pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send +
 /// What this node knows of the others.
 pub(crate) struct Cluster {
     pub(crate) wire: Arc<Wire>,
-    heard: RwLock<HashMap<i32, Heard>>,
+    heard: Mutex<HashMap<i32, Heard>>,
     /// Counts what other nodes told of their leaders.
     told: AtomicU64,
     clients: std::sync::OnceLock<ClientHandler>,
@@ -130,7 +130,7 @@ impl Cluster {
     pub(crate) fn new(wire: Arc<Wire>) -> Self {
         Self {
             wire,
-            heard: RwLock::default(),
+            heard: Mutex::default(),
             told: AtomicU64::new(0),
             clients: std::sync::OnceLock::new(),
             registering: tokio::sync::Mutex::default(),

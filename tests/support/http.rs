@@ -8,7 +8,8 @@ pub(crate) fn send(base: &str, line: &str, headers: &[(&str, &str)], body: &[u8]
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let request = Request::builder().method(method).uri(format!("{base}{path}"));
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    let agent = Agent::config_builder().proxy(None).http_status_as_error(false).build().new_agent();
+    let agent = Agent::config_builder().proxy(None).http_status_as_error(false);
+    let agent = agent.timeout_global(Some(std::time::Duration::from_secs(90))).build().new_agent();
     let answer = agent
         .run(request.body(body).expect("a request"))
         .and_then(|mut it| Ok((it.status().as_u16(), it.body_mut().read_to_vec()?)));

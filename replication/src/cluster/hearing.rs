@@ -60,8 +60,9 @@ impl Heard {
 }
 
 impl Cluster {
-    fn heard(&self) -> std::sync::RwLockReadGuard<'_, HashMap<i32, Heard>> {
-        self.heard.read().unwrap_or_else(std::sync::PoisonError::into_inner)
+    /// Readers exclude each other, so that code that locks twice hangs in every test, not only when a writer comes between.
+    fn heard(&self) -> std::sync::MutexGuard<'_, HashMap<i32, Heard>> {
+        crate::lock(&self.heard)
     }
 
     fn is_alive(&self, node: i32) -> bool {
@@ -100,7 +101,7 @@ impl Node {
     async fn take_pulse(&self, cluster: &Cluster, address: &Arc<str>) -> Result<(), Failure> {
         let answer = cluster.wire.ask(address, Question::Pulse, Bytes::new(), GONE).await;
         if answer == Err(Failure::Down) {
-            let mut heard = cluster.heard.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut heard = cluster.heard();
             heard.values_mut().filter(|heard| heard.address == *address).for_each(|heard| heard.at = None);
         }
         let mut pulse = answer?;
@@ -113,7 +114,7 @@ impl Node {
             hears.push(node);
         }
         let heard = |cluster: &Cluster, told: Option<(u64, Leads)>| {
-            let mut heard = cluster.heard.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut heard = cluster.heard();
             let last = heard.entry(node).or_insert_with(|| Heard {
                 at,
                 address: Arc::clone(address),
@@ -263,6 +264,7 @@ impl Node {
             Some(Leader { node: *node, epoch: *epoch, in_sync: among(*in_sync) })
         });
         let told = told.max_by_key(|leader| leader.epoch);
+        drop(heard);
         // the replica here may have heard of a new leader sooner than the other node said so
         let seen = here.and_then(|here| here.leader());
         match seen {
