@@ -168,11 +168,17 @@ fn well(line: &str) -> Ran {
 
 /// A topic with records `value 0`, `value 1`, ... under the keys `k0`, `k1`, ...
 fn topic(name: &str, records: usize) {
-    well(&format!("topic create {name} --partitions 2"));
+    topic_at(shared(), name, records);
+}
+
+/// [`topic`] on any broker.
+fn topic_at(broker: &str, name: &str, records: usize) {
+    let ran = run_with(broker, &format!("topic create {name} --partitions 2"), "");
+    assert_eq!(ran.code, 0, "{ran:?}");
     let lines: String = (0..records)
         .map(|n| format!("{{\"key\":\"k{n}\",\"value\":\"value {n}\",\"partition\":{}}}\n", n % 2))
         .collect();
-    let ran = run_with(shared(), &format!("produce {name} --jsonl"), &lines);
+    let ran = run_with(broker, &format!("produce {name} --jsonl"), &lines);
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
@@ -212,7 +218,7 @@ const PRINT_ROWS: [(&str, &str); 30] = [
     ("group delete readers --dry-run", "RESULT"),
     ("group delete-offsets readers --topics every --dry-run", "COMMITTED"),
     ("cluster info", "BROKER"),
-    ("cluster health", "CHECK"),
+    ("cluster health --wait", "CHECK"),
     ("cluster maintenance off 1", "LEADS"),
     ("cluster reassign every 0:1", "REPLICAS"),
     ("cluster balance on", "MOVES"),
@@ -276,7 +282,10 @@ fn no_command_is_left_out() {
 /// Every command that prints rows: a table whose header is the one expected, and a JSON document, both with exit code 0.
 #[test]
 fn every_command_prints_a_table_and_json() {
-    topic("every", 10);
+    // Some commands look at the whole cluster. On the shared broker they would meet topics that are half made or half deleted.
+    let broker = Broker::ephemeral();
+    let run = |line: &str| run_with(&broker.bootstrap, line, "");
+    topic_at(&broker.bootstrap, "every", 10);
     assert_eq!(run("consume every -g readers -o start -e").code, 0);
     for (line, header) in PRINT_ROWS {
         let table = run(line);

@@ -85,8 +85,8 @@ fn a_cluster_grows_and_shrinks() {
     let mut cluster = Cluster::alone(&mut more);
     let later = free_addresses(4);
     let brokers = [&cluster.bootstrap[..], &later].concat().join(",");
-    // A node alone on a busy machine takes records faster than new replicas copy them. In a long run they also have to fit the disk.
-    let pause = Duration::from_millis(if minutes() > 0 { 50 } else { 5 });
+    // Each move copies all that was written so far. Faster producers leave gigabytes, which a busy machine does not copy in time.
+    let pause = Duration::from_millis(50);
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
     let mut falls = Vec::new();
     cluster.add(&later[..2], &mut more);
