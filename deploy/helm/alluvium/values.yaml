@@ -23,8 +23,21 @@ resources:
 # Settings of the broker, as in alluvium.toml: {log.retention.hours: 24}
 config: {}
 
+# Names of Secrets in the release's namespace; deploy/README.md says how to make them. Choose these before the first start.
+security:
+  # tls.key and tls.crt: clients and HTTP use TLS.
+  tlsSecret: ""
+  # tls.key, tls.crt and ca.crt, from an issuer that serves nobody else: nodes prove themselves to each other.
+  peerSecret: ""
+  # password, without quotes or backslashes: clients sign in and ACLs count. The user admin has this password and may do everything.
+  adminSecret: ""
+
+# Records, queues and the console at port 8082.
+http:
+  enabled: false
+
 # Clients outside of Kubernetes: each broker gets a load balancer of its own and the name RELEASE-NUMBER.DOMAIN, port 9094.
-# There is no authentication yet: whoever connects from sourceRanges may read and write everything.
+# Without security.adminSecret, whoever connects from sourceRanges may read and write everything.
 external:
   enabled: false
   domain: ""

@@ -8,6 +8,20 @@
 {{- end }}
 {{- end }}
 {{- $name := .Release.Name }}
+{{- /* helm upgrade --reuse-values brings no values that an earlier chart did not have */}}
+{{- $security := .Values.security | default dict }}
+{{- if and $security.adminSecret (not (and $security.tlsSecret $security.peerSecret)) }}
+{{- fail "security.adminSecret needs tlsSecret, which hides passwords, and peerSecret, because no ACL binds a node" }}
+{{- end }}
+{{- $protocol := "PLAINTEXT" }}
+{{- $secrets := dict }}
+{{- with $security.tlsSecret }}
+{{- $protocol = empty $security.adminSecret | ternary "SSL" "SASL_SSL" }}
+{{- $_ := set $secrets "tls" . }}
+{{- end }}
+{{- with $security.peerSecret }}
+{{- $_ := set $secrets "peer" . }}
+{{- end }}
 {{- $seeds := list }}
 {{- range until (int .Values.statefulset.replicas) }}
 {{- $seeds = append $seeds (printf "%s-%d.%s-nodes:9093" $name . $name) }}
@@ -56,17 +70,27 @@ spec:
             - server
             - --data-dir=/data
             - --node-id=$(NODE)
-            - --listen=PLAINTEXT://0.0.0.0:9092
-            - --advertise=PLAINTEXT://$(POD).{{ $name }}-nodes.$(NAMESPACE).svc:9092
+            - --listen={{ $protocol }}://0.0.0.0:9092
+            - --advertise={{ $protocol }}://$(POD).{{ $name }}-nodes.$(NAMESPACE).svc:9092
             {{- if .Values.external.enabled }}
             - --listen=EXTERNAL://0.0.0.0:9094
             - --advertise=EXTERNAL://$(POD).{{ .Values.external.domain }}:9094
-            - --set=listener.security.protocol.map=PLAINTEXT:PLAINTEXT,EXTERNAL:PLAINTEXT
+            - --set=listener.security.protocol.map={{ $protocol }}:{{ $protocol }},EXTERNAL:{{ $protocol }}
             {{- end }}
             - --admin-listen=0.0.0.0:9644
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).{{ $name }}-nodes:9093
             - --seeds={{ join "," $seeds }}
+            {{- if $secrets.tls }}
+            - --set=ssl.keystore.location=/secrets/tls/tls.key,/secrets/tls/tls.crt
+            {{- end }}
+            {{- if $secrets.peer }}
+            - --set=peer.ssl.keystore.location=/secrets/peer/tls.key,/secrets/peer/tls.crt
+            - --set=peer.ssl.truststore.location=/secrets/peer/ca.crt
+            {{- end }}
+            {{- if (.Values.http).enabled }}
+            - --set=http.listen=0.0.0.0:8082
+            {{- end }}
             {{- range $key, $value := .Values.config }}
             - {{ printf "--set=%s=%s" $key (kindIs "string" $value | ternary $value (toJson $value)) | toJson }}
             {{- end }}
@@ -77,6 +101,15 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            {{- with $security.adminSecret }}
+            # as variables: the password stays off the command line, and `config` overrides them
+            - name: ADMIN_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ toJson . }}, key: password}}
+            - {name: ALLUVIUM_SASL_JAAS_CONFIG, value: 'user_admin="$(ADMIN_PASSWORD)"'}
+            - {name: ALLUVIUM_SASL_ENABLED_MECHANISMS, value: "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN"}
+            - {name: ALLUVIUM_AUTHORIZER_CLASS_NAME, value: StandardAuthorizer}
+            - {name: ALLUVIUM_SUPER_USERS, value: "User:admin"}
+            {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
             - {name: peers, containerPort: 9093}
@@ -91,6 +124,18 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- range $use, $_ := $secrets }}
+            - {name: {{ $use }}, mountPath: /secrets/{{ $use }}, readOnly: true}
+            {{- end }}
+      {{- if or $secrets (not .Values.storage.persistentVolume.enabled) }}
+      volumes:
+        {{- if not .Values.storage.persistentVolume.enabled }}
+        - {name: data, emptyDir: {}}
+        {{- end }}
+        {{- range $use, $secret := $secrets }}
+        - {name: {{ $use }}, secret: {secretName: {{ toJson $secret }}, defaultMode: 0440}}
+        {{- end }}
+      {{- end }}
   {{- with .Values.storage.persistentVolume }}
   {{- if .enabled }}
   volumeClaimTemplates:
@@ -101,8 +146,5 @@ spec:
         storageClassName: {{ . }}
         {{- end }}
         resources: {requests: {storage: {{ .size }}}}
-  {{- else }}
-      volumes:
-        - {name: data, emptyDir: {}}
   {{- end }}
   {{- end }}

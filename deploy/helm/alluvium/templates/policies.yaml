@@ -18,7 +18,7 @@ spec:
     matchLabels: {{ include "labels" . }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 9092}, {port: 9644}{{ if .Values.external.enabled }}, {port: 9094}{{ end }}]
+    - ports: [{port: 9092}, {port: 9644}{{ if .Values.external.enabled }}, {port: 9094}{{ end }}{{ if (.Values.http).enabled }}, {port: 8082}{{ end }}]
     - ports: [{port: 9093}]
       from:
         - podSelector:

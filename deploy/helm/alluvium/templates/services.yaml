@@ -23,3 +23,8 @@ spec:
   selector: {{ include "labels" . }}
   ports:
     - {name: kafka, port: 9092}
+    {{- if (.Values.http).enabled }}
+    - {name: http, port: 8082}
+  # a consumer of REST Proxy lives on one node
+  sessionAffinity: ClientIP
+    {{- end }}
