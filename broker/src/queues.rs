@@ -16,7 +16,7 @@ pub(crate) mod reading;
 pub(crate) mod sessions;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     ops::RangeInclusive,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// Even a reader that does not want to wait waits so long for a queue that is being loaded or has records to look at.
-const CATCH_UP: Duration = Duration::from_secs(2);
+pub(crate) const CATCH_UP: Duration = Duration::from_secs(2);
 /// Most bytes of one answer, but for a single larger batch.
 const MOST_BYTES: usize = 16 << 20;
 
@@ -72,6 +72,8 @@ pub(crate) struct Taken {
 pub(crate) struct Queues {
     by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<Hosted>>>>,
     pub(crate) sessions: Sessions,
+    /// The groups whose dead letters this node is sending back.
+    pub(crate) redrives: Mutex<HashSet<String>>,
 }
 
 impl Queues {

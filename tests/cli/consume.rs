@@ -297,3 +297,17 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     assert!(self::document(&deleted)["data"][0]["records"].is_null(), "{deleted:?}");
     assert!(!data.path().join("halved-0").exists(), "{deleted:?}");
 }
+
+/// The second record is held back for longer than a fetch may take.
+#[test]
+fn a_quota_is_waited_for() {
+    let broker = Broker::ephemeral();
+    let record = "x".repeat(8500);
+    for line in
+        ["topic create t -p 1", "produce t", "produce t", "quota set --for-user * consumer_byte_rate=1000"]
+    {
+        assert_eq!(run_with(&broker.bootstrap, line, &record).code, 0, "{line}");
+    }
+    let ran = run_with(&broker.bootstrap, "consume t -o start -e -f %o", "");
+    assert_eq!((ran.code, &*ran.stdout, &*ran.stderr), (0, "01", ""));
+}

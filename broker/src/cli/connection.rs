@@ -224,6 +224,14 @@ impl<R: Request> Pending<R> {
     }
 }
 
+/// Waits for the delay that an answer names. The broker reads nothing meanwhile: a request would time out here, and still use up the
+/// quota when it is read.
+pub(super) async fn obey_quota(throttle_time_ms: i32) {
+    if throttle_time_ms > 0 {
+        tokio::time::sleep(Duration::from_millis(throttle_time_ms.unsigned_abs().into())).await;
+    }
+}
+
 /// Name, lowest and highest version of an API.
 ///
 /// # Panics

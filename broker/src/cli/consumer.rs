@@ -407,6 +407,7 @@ async fn fetch_from_leader(
                 }
             }
         }
+        super::connection::obey_quota(response.throttle_time_ms).await;
         // only now, because the reader may have been slow
         *lock(&shared.answered) = Instant::now();
     }

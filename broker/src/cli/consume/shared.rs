@@ -13,7 +13,7 @@ use super::{ConsumeArgs, Reading};
 use crate::{
     cli::{
         client::{BACKOFF, Client, millis},
-        connection::{Connection, ConnectionError, is_retriable, succeeded},
+        connection::{Connection, ConnectionError, is_retriable, obey_quota, succeeded},
         consumer::PATIENCE,
         failure::{CommandError, Exit, Failure},
         group::settings_of,
@@ -33,6 +33,7 @@ use crate::{
             share_group_heartbeat::ShareGroupHeartbeatRequest,
         },
     },
+    queues::CATCH_UP,
     records::pick,
 };
 
@@ -58,6 +59,8 @@ struct Member<'a> {
     /// Kafka's number of what is said of each record.
     verdict: i8,
     has_lost_verdicts: bool,
+    /// Whether a broker may have records that it did not give in this round.
+    is_held_back: bool,
 }
 
 pub(super) async fn consume(
@@ -100,6 +103,7 @@ pub(super) async fn consume(
             1
         },
         has_lost_verdicts: false,
+        is_held_back: false,
     };
     let ended = tokio::select! {
         ended = member.read(&mut reading, arguments.exit) => ended,
@@ -120,7 +124,7 @@ impl Member<'_> {
         let (mut wait, mut answered) = (Duration::ZERO, Instant::now());
         while reading.left != Some(0) {
             match self.round(reading, wait).await {
-                Ok(0) if ends_when_empty && wait == WAIT && !self.sessions.is_empty() => break,
+                Ok(0) if ends_when_empty && wait == WAIT && !self.is_held_back => break,
                 Ok(count) => {
                     (wait, answered) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
                 }
@@ -150,6 +154,7 @@ impl Member<'_> {
         let mut sessions =
             if self.sessions.is_empty() { self.connect().await? } else { std::mem::take(&mut self.sessions) };
         let (mut count, wait) = (0, wait / sessions.len().max(1) as u32);
+        self.is_held_back = sessions.is_empty();
         for session in &mut sessions {
             count += self.take(session, reading, wait).await?;
         }
@@ -230,8 +235,11 @@ impl Member<'_> {
             topics: std::mem::take(&mut session.topics),
             ..Default::default()
         };
+        let asked = Instant::now();
         let answer =
             session.connection.ask_held(&request, 10 * WAIT).await.map_err(ConnectionError::into_failure)?;
+        // A broker answers so late while it passes over delayed records.
+        self.is_held_back |= answer.throttle_time_ms > 0 || asked.elapsed() >= CATCH_UP;
         let item = format!("group '{}'", self.heartbeat.group_id);
         succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
         session.epoch += 1;
@@ -251,8 +259,9 @@ impl Member<'_> {
             }
             topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
         }
+        reading.sink.flush()?;
+        obey_quota(answer.throttle_time_ms).await;
         if count > 0 {
-            reading.sink.flush()?;
             self.has_lost_verdicts = true;
             let ShareFetchRequest { group_id, member_id, .. } = request;
             let request = ShareAcknowledgeRequest {
