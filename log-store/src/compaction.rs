@@ -10,7 +10,8 @@
 //! ```
 //! Offsets and timestamps of what stays never change. A *deletion* (a record without value) stays for `delete.retention.ms` after the
 //! first compaction that meets it, so that a reader which takes less time for the whole log hears of each. Its deadline stands in the
-//! batch, as in Kafka (KIP-534). It also stays until every replica has it: a replica that missed it would keep the older record for ever.
+//! batch, as in Kafka (KIP-534). It also stays until every other replica has compacted its own log that far. Else a replica that missed it, or a new one that got
+//! the older record from another leader, would keep that record for ever.
 //!
 //! Markers of committed transactions go in the same way, once their records are gone. Those of aborted ones stay: a reader that was told of
 //! an aborted transaction takes all later records of its producer for aborted until it meets the marker.
@@ -100,7 +101,7 @@ pub struct Rules<'a> {
     pub now_ms: i64,
     /// `delete.retention.ms`.
     pub delete_retention_ms: i64,
-    /// Every replica has what is before this offset.
+    /// Every other replica has compacted what is before this offset.
     pub copied_upto: i64,
     /// Whether a batch of a transaction was aborted.
     pub is_aborted: &'a dyn Fn(&BatchHeader) -> bool,
@@ -121,6 +122,8 @@ pub(crate) struct Filter<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) rules: &'a Rules<'a>,
     pub(crate) log_start: i64,
+    /// `keys` has no record from this offset on. A deletion there must get no deadline: older records of its key are still in the log.
+    pub(crate) upto: i64,
     /// Producers with records or sequences of a transaction whose marker comes later.
     pub(crate) in_transactions: HashSet<i64>,
 }
@@ -128,6 +131,9 @@ pub(crate) struct Filter<'a> {
 impl Filter<'_> {
     pub(crate) fn apply(&mut self, batch: &RecordBatch) -> Result<Left, BatchError> {
         let header = batch.header();
+        if header.base_offset >= self.upto {
+            return Ok(Left::All);
+        }
         if header.is_control() {
             return self.apply_to_marker(batch, &header);
         }
@@ -171,7 +177,7 @@ impl Filter<'_> {
         (header.attributes & DELETE_HORIZON_BIT == 0).then_some(deadline)
     }
 
-    /// Whether the deadline of a batch is over, and all replicas have it.
+    /// Whether the deadline of a batch is over, and all replicas have compacted it.
     fn is_over(&self, header: &BatchHeader) -> bool {
         header.attributes & DELETE_HORIZON_BIT != 0
             && header.base_timestamp <= self.rules.now_ms
@@ -385,7 +391,9 @@ mod tests {
     }
 
     fn filtered(keys: &Keys, rules: &Rules<'_>, batch: &RecordBatch) -> Left {
-        Filter { keys, rules, log_start: 0, in_transactions: HashSet::new() }.apply(batch).unwrap()
+        Filter { keys, rules, upto: i64::MAX, log_start: 0, in_transactions: HashSet::new() }
+            .apply(batch)
+            .unwrap()
     }
 
     /// Proves: D1, D4, D5, D6.
@@ -436,7 +444,13 @@ mod tests {
         assert_eq!(left.header().record_count, 1);
 
         // the records go, and the marker with a deadline once there were none
-        let mut filter = Filter { keys: &keys, rules: &RULES, log_start: 0, in_transactions: HashSet::new() };
+        let mut filter = Filter {
+            keys: &keys,
+            rules: &RULES,
+            upto: i64::MAX,
+            log_start: 0,
+            in_transactions: HashSet::new(),
+        };
         assert_eq!(filter.apply(&data), Ok(Left::Nothing));
         assert_eq!(filter.apply(&marker), Ok(Left::All));
         let Ok(Left::Some(dated)) = filter.apply(&marker) else { panic!("it gets a deadline") };

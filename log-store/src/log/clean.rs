@@ -163,7 +163,7 @@ impl Log {
             return Err(LogStoreError::Corrupt { path, position, reason });
         }
         let log_start = self.log_start();
-        let mut filter = Filter { keys: &keys, rules, log_start, in_transactions: HashSet::new() };
+        let mut filter = Filter { keys: &keys, rules, log_start, upto, in_transactions: HashSet::new() };
         let mut cleaned = Cleaned { upto, before: 0, after: 0 };
         for group in self.groups(&views, upto) {
             let Some(after) = self.clean_group(group, &mut filter, *may_go_on, owns_directory)? else {

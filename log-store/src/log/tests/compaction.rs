@@ -347,3 +347,25 @@ fn a_compacted_log_stays_small() {
     assert!(largest < 10_000, "{largest} bytes for five keys");
     assert_eq!(node.log.heads(0..2000).unwrap().len(), 2000);
 }
+
+/// The table has room for 48 keys, so each compaction ends within the first segment, before the deletion.
+#[test]
+fn a_deletion_stays_until_its_key_was_taken_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), LogConfig { segment_bytes: 16_000, ..LogConfig::default() });
+    let records = (0..200).map(|number| (number, Some(&b"v"[..]))).chain([(0, None)]);
+    for (number, value) in records.chain([(255, Some(&[0; 4000][..]))]) {
+        let mut builder = BatchBuilder::new(Codec::None);
+        builder.append(0, Some(&key(number)), value, &[]);
+        node.append_batch(&[0], builder.build());
+    }
+    node.flush(usize::MAX, false);
+    node.apply(255);
+    node.checkpoint();
+    for pass in 0..5 {
+        compact(&node, 10_000_000 + pass * 2000, 0).unwrap().unwrap();
+        let newest = read_all(&node).remove(&key(0)[..]).unwrap().pop().unwrap();
+        assert_eq!((newest.0, newest.2), (200, None), "pass {pass}");
+    }
+    assert_eq!(read_all(&node)[&key(0)[..]].len(), 1);
+}
