@@ -278,22 +278,37 @@ pub fn examine(
     let refused =
         noted.and_then(|noted| check_all_rounds_are_here(directory, history.last_round, noted).err());
     let mut redo = Redo::new(disk, directory.path(), &history);
-    let mut different = redo.compare(&mut rounds, &mut options)?;
-    different.extend(redo.compare_rescued());
+    redo.compare(&mut rounds, &mut options)?;
+    let rescued = BTreeSet::from_iter(redo.compare_rescued());
     let mut groups = Vec::with_capacity(history.states.len());
+    // If a log does not open, the next start writes its batches from the rounds, and checks it again.
+    let mut mendable = BTreeSet::new();
     for state in history.states.iter() {
         let damage = match redo.failed.remove(&state.replica) {
             Some(error) => Some(error),
-            // the next start writes the missing batches from the rounds, and checks the log then
-            None if different.contains(&state.replica) => None,
+            None if rescued.contains(&state.replica) => None,
             None => {
                 let unchecked = redo.unchecked(state, options.mutation);
-                let dir = &redo.dirs[&state.replica];
-                Log::check(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)
-                    .err()
+                let (dir, config) = (&redo.dirs[&state.replica], (options.config)(state));
+                let damage = Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms).err();
+                mendable.extend(damage.is_some().then_some(state.replica));
+                damage
             }
         };
         groups.push((state.clone(), damage));
+    }
+    let held: BTreeSet<_> = redo.touched.keys().map(|(replica, _)| *replica).collect();
+    mendable.retain(|replica| held.contains(replica));
+    redo.each_run(&mut rounds, &mut options, |_, rounds, _, replica, _, batches| {
+        for batch in &batches {
+            if mendable.contains(&replica) && rounds.payload(&batch.record, &batch.payload)?.is_none() {
+                mendable.remove(&replica);
+            }
+        }
+        Ok(())
+    })?;
+    for (_, damage) in groups.iter_mut().filter(|(state, _)| mendable.contains(&state.replica)) {
+        *damage = None;
     }
     let lost = checkpoint.damaged.iter().map(|group| group.replica).collect();
     Ok(Examination { groups, lost, refused })

@@ -284,3 +284,27 @@ fn a_repaired_directory_stays_its_owners() {
     assert_eq!(doctor(data.path(), &["--repair", "--yes"]).0, Some(0));
     assert_eq!(read(&Broker::on_as_nobody(data.path()), "kept"), values("kept", 0..100));
 }
+
+/// After a power cut, segments lack bytes that the next start writes from the write-ahead log. That is no damage.
+/// `ALLUVIUM_CRASH_ROUNDS` sets how many cuts there are.
+///
+/// Proves: fault O05.
+#[test]
+fn what_a_start_mends_is_no_damage() {
+    let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));
+    for seeds in Vec::from_iter(1..=rounds).chunks(10) {
+        let data = tempfile::tempdir().expect("a folder");
+        let mut last: Option<String> = None;
+        for seed in seeds {
+            let cuts = format!("--simulate-power-cuts=seed={seed}");
+            let mut broker = Broker::on(data.path(), &[&SMALL[..], &[&cuts]].concat());
+            if let Some(topic) = &last {
+                assert_eq!(read(&broker, topic), values(topic, 0..200), "seed {seed}");
+            }
+            fill(&broker, last.insert(format!("t{seed}")), 200, 20);
+            broker.kill();
+            let (code, found) = doctor(data.path(), &[]);
+            assert_eq!(code, Some(0), "seed {seed}: {found}");
+        }
+    }
+}
