@@ -458,6 +458,12 @@ impl Transactions {
     ) -> Result<(Producer, Option<Decision>), TransactionError> {
         let known = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
         if !wish.check(known)? {
+            let mut known = known.clone();
+            // A time-out has used the epoch that is kept for markers, so the producer's next transaction could not end.
+            if wish.bumps && known.epoch > LAST_EPOCH {
+                known.renew(wish.new_id);
+                self.store(id, known.clone(), outcome);
+            }
             return Ok(((known.producer_id, known.epoch), None));
         }
         let mut decided = known.clone().decided(wish, now_ms);

@@ -186,6 +186,23 @@ fn a_new_producer_id_follows_the_last_epoch() {
     assert_eq!(run.begin(Some((id, LAST_EPOCH))), Ok((new, 0)), "the answer was lost");
 }
 
+/// Proves: T17, fault T08.
+#[test]
+fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
+    let mut run = Run::new();
+    let (id, _) = run.begin(None).unwrap();
+    (0..LAST_EPOCH).for_each(|epoch| _ = run.end((id, epoch), false, true).unwrap());
+    run.add((id, LAST_EPOCH), "a", true).unwrap();
+    let outcome = run.transactions.tick(run.now_ms + 60_000);
+    run.log.extend(outcome.records);
+    assert_eq!(run.complete(), [((id, i16::MAX), false)]);
+    let ((new, epoch), _) = run.end((id, LAST_EPOCH), false, true).unwrap();
+    assert!(new != id && epoch == 0);
+    run.fail_over();
+    assert_eq!(run.end((id, LAST_EPOCH), false, true), Ok(((new, 0), None)), "the answer was lost");
+    run.add((new, 0), "a", true).unwrap();
+}
+
 /// Proves: U11.
 #[test]
 fn only_another_producer_shuts_a_producer_out() {
@@ -273,6 +290,9 @@ proptest! {
         let bytes = run.log.last().unwrap().value.clone().unwrap_or_default();
         for end in 0..bytes.len() {
             let _ = Transaction::decode(&bytes[..end]);
+            for other in [0, 1, 0x7f, 0x80, 0xff] {
+                let _ = Transaction::decode(&[&bytes[..end], &[other], &bytes[end + 1..]].concat());
+            }
         }
     }
 }
