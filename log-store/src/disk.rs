@@ -161,6 +161,14 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Those of the system.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
+    /// How full the file system of `path` is, as `df` counts it. A simulated disk has no size, and says 0.
+    ///
+    /// # Errors
+    /// Those of the system.
+    fn used_percent(&self, _path: &Path) -> io::Result<u8> {
+        Ok(0)
+    }
+
     /// Locks a file, making it when missing, until the handle is dropped.
     ///
     /// # Errors
@@ -422,6 +430,12 @@ impl Disk for RealDisk {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    fn used_percent(&self, path: &Path) -> io::Result<u8> {
+        let stat = rustix::fs::statvfs(path)?;
+        let used = u128::from(stat.f_blocks.saturating_sub(stat.f_bfree));
+        Ok((used * 100).div_ceil((used + u128::from(stat.f_bavail)).max(1)) as u8)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {

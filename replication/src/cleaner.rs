@@ -5,8 +5,8 @@
 //!  its closed segments              compacted as far as they are committed, of no open transaction, and in no round of the
 //!                                   write-ahead log any more: a checkpoint says so
 //! ```
-//! Each replica does this by itself, so the files of replicas differ; what the newest record of a key is does not. Only the leader knows what
-//! all others have, so only it lets deletions go.
+//! Each replica does this by itself, so the files of replicas differ; what the newest record of a key is does not. A replica asks the others
+//! how far they are before it lets deletions go. A log whose compaction fails is left alone for a while, so that the others have their turns.
 //!
 //! The broker's own topics are left out: their state machines write what counts to the end and drop the rest.
 
@@ -14,7 +14,7 @@ use std::{
     collections::HashMap,
     ops::Range,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
     thread,
@@ -22,13 +22,13 @@ use std::{
 };
 
 use log_store::{
-    BatchHeader,
+    BatchHeader, ReplicaId,
     compaction::Rules,
     log::{Cleaned, Cleaning, Dirt, Waiting},
     producer_state::EndedTransaction,
 };
 
-use crate::{Node, Partition, ReplicationError, partition::Health};
+use crate::{Node, Partition, ReplicationError, lock, partition::Health};
 
 /// What compactions did since the node's start.
 #[derive(Debug, Default)]
@@ -36,6 +36,8 @@ pub(crate) struct Compactions {
     runs: AtomicU64,
     read: AtomicU64,
     removed: AtomicU64,
+    /// The replicas whose last compaction failed, each with the time of that.
+    failed: Mutex<HashMap<ReplicaId, Duration>>,
 }
 
 /// What compactions did since the node's start.
@@ -47,6 +49,8 @@ pub struct CompactionStats {
     pub read_bytes: u64,
     /// Bytes that were left out.
     pub removed_bytes: u64,
+    /// Logs whose last compaction failed.
+    pub failing_logs: u64,
 }
 
 /// How a compaction may use the machine.
@@ -63,6 +67,11 @@ struct Limits {
 const REST: u32 = 3;
 /// How long it works before it rests.
 const WORK: Duration = Duration::from_millis(4);
+
+/// How soon a shorter `log.cleaner.backoff.ms` counts.
+const SETTING_COUNTS: Duration = Duration::from_secs(2);
+/// How long a log is left alone after its compaction failed.
+const AFTER_FAILURE: Duration = Duration::from_secs(600);
 
 /// Keeps to a number of bytes in a second, and to a part of the time.
 struct Pace {
@@ -97,36 +106,37 @@ impl Pace {
 
 /// Compacts logs, as long as the node exists.
 pub(crate) async fn compact_logs(node: Weak<Node>) {
+    let mut rests_since = tokio::time::Instant::now();
     loop {
         let Some(every) = node.upgrade().map(|node| node.metadata().cleaner_backoff(node.options.broker.id))
         else {
             return;
         };
-        tokio::time::sleep(every).await;
+        if rests_since.elapsed() < every {
+            tokio::time::sleep(every.saturating_sub(rests_since.elapsed()).min(SETTING_COUNTS)).await;
+            continue;
+        }
         while let Some((partition, dirt)) = node.upgrade().and_then(|node| node.dirtiest()) {
-            let Some(limits) = node.upgrade().map(|node| {
+            let (limits, everywhere) = {
+                let Some(node) = node.upgrade() else { return };
                 let (image, id) = (node.metadata(), node.options.broker.id);
-                Limits { memory: image.cleaner_memory(id), pace: image.cleaner_pace(id) }
-            }) else {
-                return;
+                let limits = Limits { memory: image.cleaner_memory(id), pace: image.cleaner_pace(id) };
+                (limits, node.compacted_by_others(&partition).await)
             };
             let of = Arc::clone(&partition);
-            let compacted = tokio::task::spawn_blocking(move || of.compact(dirt, limits)).await;
+            let compacted = tokio::task::spawn_blocking(move || of.compact(dirt, limits, everywhere)).await;
             let Some(node) = node.upgrade() else { return };
-            match compacted {
-                Ok(Ok(Some(cleaned))) => node.compacted(&partition, cleaned),
+            match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
+                Ok(Some(cleaned)) => node.compacted(&partition, cleaned),
                 // the node stops, or the partition is deleted
-                Ok(Ok(None)) => break,
-                Ok(Err(error)) => {
-                    tracing::warn!(?partition, %error, "the log is not compacted");
-                    break;
-                }
+                Ok(None) => break,
                 Err(error) => {
-                    tracing::error!(?partition, %error, "a compaction ended");
-                    break;
+                    tracing::warn!(?partition, %error, "the log is not compacted");
+                    lock(&node.compactions.failed).insert(partition.replica(), (node.options.monotonic)());
                 }
             }
         }
+        rests_since = tokio::time::Instant::now();
     }
 }
 
@@ -135,7 +145,12 @@ impl Node {
     fn dirtiest(&self) -> Option<(Arc<Partition>, Dirt)> {
         let now_ms = (self.options.now)();
         let mut lacks_checkpoint = false;
-        let dirty = self.replicas.partitions().into_iter().filter_map(|partition| {
+        let (mut failed, now) = (lock(&self.compactions.failed), (self.options.monotonic)());
+        failed.retain(|replica, _| self.replicas.by_replica(*replica).is_some());
+        let mut partitions = self.replicas.partitions();
+        partitions.retain(|it| failed.get(&it.replica()).is_none_or(|at| now >= *at + AFTER_FAILURE));
+        drop(failed);
+        let dirty = partitions.into_iter().filter_map(|partition| {
             let log = partition.open_log().filter(|_| !partition.is_internal())?;
             let config = log.config();
             let stable = partition.stable_upto().filter(|_| config.cleanup_policy.compact)?;
@@ -157,10 +172,20 @@ impl Node {
         dirtiest
     }
 
+    /// The offset up to which all other replicas of a partition have compacted their logs; 0 if one of them does not answer.
+    async fn compacted_by_others(&self, partition: &Partition) -> i64 {
+        let Some(topic) = self.metadata().topics_by_id.get(&partition.topic_id()).cloned() else { return 0 };
+        let others = || topic.replicas_of(partition.index()).iter().filter(|it| **it != partition.replica());
+        let asked = others().filter_map(|it| Some((topic.node_of(partition.index(), *it)?, vec![*it])));
+        let survey = self.survey(asked.collect()).await;
+        others().map(|it| survey.replicas.get(it).map_or(0, |it| it.compacted_upto)).min().unwrap_or(i64::MAX)
+    }
+
     fn compacted(&self, partition: &Partition, cleaned: Cleaned) {
         let Cleaned { upto, before, after } = cleaned;
         tracing::info!(?partition, upto, before, after, "compacted");
         let counted = &self.compactions;
+        lock(&counted.failed).remove(&partition.replica());
         counted.runs.fetch_add(1, Ordering::Relaxed);
         counted.read.fetch_add(before, Ordering::Relaxed);
         counted.removed.fetch_add(before.saturating_sub(after), Ordering::Relaxed);
@@ -169,8 +194,9 @@ impl Node {
     /// What compactions did since the node's start.
     pub fn compaction_stats(&self) -> CompactionStats {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let Compactions { runs, read, removed } = &self.compactions;
-        CompactionStats { runs: of(runs), read_bytes: of(read), removed_bytes: of(removed) }
+        let Compactions { runs, read, removed, failed } = &self.compactions;
+        let failing_logs = lock(failed).len() as u64;
+        CompactionStats { runs: of(runs), read_bytes: of(read), removed_bytes: of(removed), failing_logs }
     }
 }
 
@@ -178,7 +204,12 @@ impl Node {
 type Aborted = HashMap<i64, Vec<Range<i64>>>;
 
 impl Partition {
-    fn compact(&self, dirt: Dirt, limits: Limits) -> Result<Option<Cleaned>, ReplicationError> {
+    fn compact(
+        &self,
+        dirt: Dirt,
+        limits: Limits,
+        copied_upto: i64,
+    ) -> Result<Option<Cleaned>, ReplicationError> {
         let log = self.log();
         // most logs have no transactions: those that were aborted are looked up when the first one is met
         let aborted: OnceLock<Result<Aborted, ReplicationError>> = OnceLock::new();
@@ -213,7 +244,7 @@ impl Partition {
         let rules = Rules {
             now_ms: self.now_ms(),
             delete_retention_ms: log.config().delete_retention_ms,
-            copied_upto: if self.is_everywhere(dirt.upto) { dirt.upto } else { 0 },
+            copied_upto,
             is_aborted: &is_aborted,
             is_last_trace: &is_last_trace,
         };
@@ -225,15 +256,6 @@ impl Partition {
             Some(Err(error)) => Err(error),
             _ => Ok(cleaned),
         }
-    }
-
-    /// Whether every replica has all records below an offset at which a segment begins. Only the leader knows.
-    fn is_everywhere(&self, upto: i64) -> bool {
-        let segments = self.log().segments();
-        let next = segments.iter().find(|segment| segment.base_offset == upto).and_then(|it| it.first_index);
-        let (Ok(_), Some(next)) = (self.offsets(), next) else { return false };
-        let replicas = self.progress().unwrap_or_default().0;
-        replicas.iter().all(|(replica, index)| *replica == self.replica() || index + 1 >= next)
     }
 
     /// What is below this offset is committed and belongs to no open transaction.

@@ -186,6 +186,7 @@ impl Node {
                 Ok(Bytes::new())
             }
             Question::Leaders => Ok(self.leads()),
+            Question::Survey => Ok(self.holdings(body)),
             Question::Register => {
                 // a new node may know only this one
                 if !self.leads_metadata()

@@ -48,6 +48,8 @@ const LEADERLESS: Duration = Duration::from_millis(600);
 const ELECTIONS_AT_ONCE: usize = 256;
 /// How often leaders that are not the first of their placement are looked for.
 const BALANCE: Duration = Duration::from_secs(5);
+/// The same while there are more of them than move at once.
+const BALANCE_ON: Duration = Duration::from_millis(500);
 /// Most leaders that a node moves at once for balance.
 const MOVED_AT_ONCE: usize = 50;
 /// How long a leader may take to hand over. After that the other replica takes over by itself.
@@ -391,8 +393,9 @@ fn names<'a>(partitions: impl IntoIterator<Item = &'a Arc<Partition>>) -> Vec<St
 /// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
 /// maintenance, as long as the node exists.
 pub(crate) async fn balance_leaders(node: Weak<Node>) {
+    let mut pause = BALANCE;
     loop {
-        tokio::time::sleep(BALANCE).await;
+        tokio::time::sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
         let image = node.metadata();
         let is_full = !node.takes_records(node.options.broker.id);
@@ -406,6 +409,7 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             Some((partition, to))
         });
         let moves: Vec<_> = moves.take(MOVED_AT_ONCE).collect();
+        pause = if moves.len() == MOVED_AT_ONCE { BALANCE_ON } else { BALANCE };
         if !moves.is_empty() {
             let why = match (serves, is_full) {
                 (false, _) => "this node is to lead nothing",

@@ -1,6 +1,9 @@
 //! What moved lately, and why: for whoever asks in the morning what happened at night.
 
-use std::{collections::VecDeque, sync::Mutex};
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, atomic::Ordering},
+};
 
 use crate::{Node, lock};
 
@@ -22,6 +25,19 @@ pub struct Event {
     pub partitions: Vec<String>,
 }
 
+/// What moves on a node now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupStats {
+    /// Partitions led here whose replicas come or go.
+    pub moving: u64,
+    /// Groups led here that are between two sets of voters.
+    pub joint: u64,
+    /// Followers that have ended their cores until they are needed.
+    pub resting: u64,
+    /// Damaged replicas that this node has had replaced since its start, as the leader of the metadata.
+    pub repaired: u64,
+}
+
 /// The last events of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Events(Mutex<VecDeque<Event>>);
@@ -41,6 +57,20 @@ impl Node {
             events.pop_front();
         }
         events.push_back(event);
+    }
+
+    /// Counts what moves now.
+    pub fn group_stats(&self) -> GroupStats {
+        let mut stats =
+            GroupStats { repaired: self.repairs.load(Ordering::Relaxed), ..GroupStats::default() };
+        for (topic, index, partition) in self.partitions() {
+            stats.resting += u64::from(partition.is_waiting() && partition.core().is_none());
+            if partition.offsets().is_ok() && topic.is_moving(index) {
+                stats.moving += 1;
+                stats.joint += u64::from(partition.electorates().len() > 1);
+            }
+        }
+        stats
     }
 
     /// The last moves of leaders and replicas that this node decided or made, oldest first.

@@ -18,7 +18,7 @@
 //!
 //! Reading order: [`partition`], [`completion`], `entry`, `runtime`, `raft_log`, `state_machine`, `lane`, [`flusher`], `files`,
 //! [`node`], `replicas`, [`metadata`], [`access`], `controller`, `transport`, `peers`, `cluster`,
-//! `elections`, `placement`, `members`.
+//! `elections`, `placement`, `members`, `survey`.
 
 pub mod access;
 mod cleaner;
@@ -49,6 +49,7 @@ mod runtime;
 mod snapshot;
 mod space;
 mod state_machine;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -63,7 +64,7 @@ pub use cluster::{ClientHandler, ClusterOptions, Leader};
 pub use completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use elections::NotMoved;
 pub use error::ReplicationError;
-pub use events::Event;
+pub use events::{Event, GroupStats};
 pub use flusher::FlusherStats;
 pub use log_store::{log::Waiting, recovery::Progress};
 pub use members::{Quorum, QuorumReplica};

@@ -12,7 +12,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -90,7 +90,7 @@ impl Node {
         let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
         let turn = self.turn().await?;
         let image = self.metadata();
-        let mut plan = Plan::of_all(&image);
+        let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
         for (topic, partition, replica) in damaged {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
@@ -107,11 +107,14 @@ impl Node {
                 damaged.remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
+                renewed.push(format!("{}-{partition}", topic.name));
             }
         }
         let records = plan.into_records();
         if !records.is_empty() {
             self.make_so(&turn, &records).await?;
+            self.repairs.fetch_add(renewed.len() as u64, Ordering::Relaxed);
+            self.note("replicas move: damaged ones are replaced", renewed);
         }
         Ok(())
     }

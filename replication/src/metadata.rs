@@ -150,7 +150,7 @@ impl TopicInfo {
     }
 
     /// Whether replicas of a partition come or go.
-    pub(crate) fn is_moving(&self, partition: i32) -> bool {
+    pub fn is_moving(&self, partition: i32) -> bool {
         let moves = |replica: &ReplicaId| {
             self.moves.joining.contains(replica) || self.moves.leaving.contains(replica)
         };

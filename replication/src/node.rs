@@ -114,6 +114,8 @@ pub struct Node {
     pub(crate) changing: Changing,
     /// Damaged replicas that were asked about, each with the epoch of its partition's leader.
     pub(crate) asked_to_renew: Mutex<HashMap<ReplicaId, i32>>,
+    /// How many damaged replicas this node has had replaced.
+    pub(crate) repairs: std::sync::atomic::AtomicU64,
     pub(crate) events: Events,
     pub(crate) compactions: Compactions,
 }
@@ -261,6 +263,7 @@ impl Node {
             cluster,
             changing: Changing::default(),
             asked_to_renew: Mutex::default(),
+            repairs: Default::default(),
             events: Events::default(),
             compactions: Compactions::default(),
         });

@@ -103,10 +103,12 @@ pub(crate) enum Question {
     MoveLeader,
     /// To the leader of the metadata: these replicas are damaged.
     Renew,
+    /// How full is your disk, and what do these replicas hold?
+    Survey,
 }
 
 impl Question {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Pulse,
         Self::Leaders,
         Self::Register,
@@ -116,6 +118,7 @@ impl Question {
         Self::Settled,
         Self::MoveLeader,
         Self::Renew,
+        Self::Survey,
     ];
 
     fn kind(self) -> u8 {

@@ -285,6 +285,7 @@ impl Replicas {
     pub(crate) async fn reconcile(&self, image: &Arc<MetadataImage>) -> Reconciled {
         self.transport.learn(image);
         self.throttle.set(image.move_rate(self.options.broker.id));
+        self.throttle.pause(image.moves_are_paused());
         let before = std::mem::replace(&mut *lock(&self.image), Arc::clone(image));
         let node = self.options.broker.id;
         let mut topics = Vec::new();

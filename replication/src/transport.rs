@@ -29,7 +29,10 @@ use openraft::{
     },
     type_config::alias::{SnapshotOf, VoteOf},
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 use uuid::Uuid;
 
 use crate::{
@@ -131,7 +134,7 @@ impl Transport for NoPeers {
 }
 
 /// A replica that lacks so many bytes is far behind: what it gets is held back, so that clients do not notice.
-const FAR_BEHIND: u64 = 4 << 20;
+pub(crate) const FAR_BEHIND: u64 = 4 << 20;
 
 /// Holds back what this node sends to replicas that are far behind.
 #[derive(Debug)]
@@ -140,11 +143,17 @@ pub(crate) struct Throttle {
     rate: AtomicU64,
     /// When the bytes that were let through so far will have been sent at that rate.
     free: Mutex<Instant>,
+    /// Whether replicas that do not vote yet get nothing.
+    paused: watch::Sender<bool>,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
-        Self { rate: AtomicU64::new(u64::MAX), free: Mutex::new(Instant::now()) }
+        Self {
+            rate: AtomicU64::new(u64::MAX),
+            free: Mutex::new(Instant::now()),
+            paused: watch::Sender::default(),
+        }
     }
 }
 
@@ -152,6 +161,11 @@ impl Throttle {
     /// Changes the rate, bytes a second.
     pub(crate) fn set(&self, rate: u64) {
         self.rate.store(rate.max(1), Ordering::Relaxed);
+    }
+
+    /// Holds all moves, or lets them go on.
+    pub(crate) fn pause(&self, paused: bool) {
+        self.paused.send_if_modified(|was| std::mem::replace(was, paused) != paused);
     }
 
     /// Waits until so many bytes may be sent.
@@ -187,6 +201,17 @@ pub(crate) struct Peer {
     target: Target,
     /// Whether the next request is the first of its stream. openraft begins a stream for each probe of where the peer's log ends.
     is_first: bool,
+}
+
+impl Peer {
+    /// While moves are paused and the peer is a new replica: a future that ends with the pause.
+    fn pause(&self) -> Option<BoxFuture<'static, ()>> {
+        let is_held = *self.throttle.paused.borrow()
+            && self.target.topic != METADATA_TOPIC_ID
+            && !self.own.upgrade()?.voters().contains(&self.target.replica.0);
+        let mut paused = is_held.then(|| self.throttle.paused.subscribe())?;
+        Some(async move { _ = paused.wait_for(|paused| !paused).await }.boxed())
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -235,7 +260,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let Some(absence) = self.transport.absence(self.target) else {
+        let Some(absence) = self.transport.absence(self.target).or_else(|| self.pause()) else {
             self.is_first = true;
             // all nodes answer from their replicas of the metadata, so these hear of each commit at once
             let is_metadata = self.target.topic == METADATA_TOPIC_ID;
@@ -259,6 +284,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let last = request.prev_log_id.map_or(0, |last| last.index);
         // a new leader serves only after its probes, so they do not wait for the throttle
         let may_probe = std::mem::take(&mut self.is_first);
+        if self.pause().is_some() {
+            return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("moves are paused"))));
+        }
         if let Some(own) = self.own.upgrade() {
             if own.is_held_up_by(last) {
                 let error =

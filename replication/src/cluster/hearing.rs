@@ -99,12 +99,17 @@ impl Node {
 
     /// Asks a node for its pulse, and for what it leads if that has changed.
     async fn take_pulse(&self, cluster: &Cluster, address: &Arc<str>) -> Result<(), Failure> {
+        let asked = Instant::now();
         let answer = cluster.wire.ask(address, Question::Pulse, Bytes::new(), GONE).await;
         if answer == Err(Failure::Down) {
             let mut heard = cluster.heard();
             heard.values_mut().filter(|heard| heard.address == *address).for_each(|heard| heard.at = None);
         }
         let mut pulse = answer?;
+        if asked.elapsed() > GONE {
+            // this process stood still, and the answer is from before that
+            return Ok(());
+        }
         // a node that starts has no pulse yet
         let (Ok(node), Ok(version)) = (pulse.try_get_i32(), pulse.try_get_u64()) else { return Ok(()) };
         let ahead_ms = pulse.try_get_i64().unwrap_or(0) - (self.options.now)();
@@ -133,7 +138,9 @@ impl Node {
             }
             last.version
         };
-        if heard(cluster, None) == version {
+        // A node that was not heard counts again only once its leaders are known: they may have replaced those here.
+        let is_known = cluster.heard().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
+        if is_known && heard(cluster, None) == version {
             return Ok(());
         }
         let mut told = cluster.wire.ask(address, Question::Leaders, Bytes::new(), PATIENCE).await?;
@@ -158,16 +165,21 @@ impl Node {
         self.cluster.is_some() && 2 * heard <= all
     }
 
-    /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority.
+    /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority,
+    /// or one of them says that it leads in a later epoch.
     pub fn may_be_replaced(&self, partition: &Partition) -> bool {
-        if self.cluster.is_none() || partition.is_alone() {
-            return false;
-        }
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !partition.is_alone()) else { return false };
         let image = self.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         topic.is_some_and(|topic| {
             let (heard, all) = self.heard_among(topic.counted_nodes(partition.index()));
-            2 * heard < all
+            let epoch = partition.offsets().map_or(i32::MAX, |offsets| offsets.epoch);
+            let leads_later = |other: &Heard| {
+                let mut led =
+                    topic.replicas_of(partition.index()).iter().filter_map(|it| other.leads.get(it));
+                led.any(|(led, _)| *led > epoch)
+            };
+            2 * heard < all || cluster.heard().values().any(leads_later)
         })
     }
 

@@ -125,6 +125,28 @@ impl Cluster {
     }
 }
 
+/// Why clients could not use a new node together with another one. An address on the loopback interface is no such reason by itself:
+/// containers advertise one, each with a port of its own.
+fn misleads_clients(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
+    let names =
+        |broker: &BrokerInfo| broker.endpoints.iter().map(|(name, ..)| name.clone()).collect::<BTreeSet<_>>();
+    if !other.endpoints.is_empty() && names(new).is_disjoint(&names(other)) {
+        return Some(format!(
+            "node {} has the listeners {:?}, and node {} has {:?}: clients need a listener of one name on all nodes",
+            new.id,
+            names(new),
+            other.id,
+            names(other)
+        ));
+    }
+    let (_, host, port) =
+        new.endpoints.first().filter(|_| new.endpoints.iter().all(|it| other.endpoints.contains(it)))?;
+    Some(format!(
+        "nodes {} and {} both tell clients to connect to {host}:{port}: give each an address of its own with --listen or --advertise",
+        other.id, new.id
+    ))
+}
+
 /// Calls `tell` if it was not called for some time.
 fn say(said: &mut Option<Instant>, tell: impl FnOnce()) {
     if said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
@@ -201,6 +223,12 @@ impl Node {
                 "node {} of cluster {} has another data directory: start it on that one, or give this node another --node-id",
                 broker.id, image.cluster_id
             )));
+        }
+        if !image.brokers.contains_key(&broker.id) {
+            let living = image.brokers.values().filter(|other| self.is_alive(other.id));
+            if let Some(why) = living.filter_map(|other| misleads_clients(&broker, other)).next() {
+                return Err(Failure::Refused(why));
+            }
         }
         let mut records = Vec::new();
         if image.cluster_id.is_empty() {

@@ -20,7 +20,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicI32, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -91,13 +91,15 @@ struct Member {
     dir: tempfile::TempDir,
     disk: Arc<OverlayDisk>,
     node: Option<Arc<Node>>,
+    /// How far its wall clock is ahead.
+    ahead_ms: Arc<AtomicI64>,
 }
 
 impl Member {
     fn new(id: i32) -> Self {
         let (dir, disk) =
             (tempfile::tempdir().unwrap(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
-        Self { id, dir, disk, node: None }
+        Self { id, dir, disk, node: None, ahead_ms: Arc::default() }
     }
 }
 
@@ -238,11 +240,13 @@ impl Cluster {
 
     async fn try_boot(&self, at: usize) -> Result<Arc<Node>, ReplicationError> {
         let member = &self.members[at];
-        let begun = self.begun;
+        let (begun, ahead_ms) = (self.begun, Arc::clone(&member.ahead_ms));
         let defaults = LogConfig { segment_bytes: 4000, ..LogConfig::default() };
         let own = Mutex::new(Chance::new(self.seed + 1000 * member.id as u64));
         let options = NodeOptions {
-            now: Arc::new(move || 1_700_000_000_000 + begun.elapsed().as_millis() as i64),
+            now: Arc::new(move || {
+                1_700_000_000_000 + ahead_ms.load(Ordering::Relaxed) + begun.elapsed().as_millis() as i64
+            }),
             monotonic: Arc::new(move || begun.elapsed()),
             entropy: Arc::new(move || lock(&own).next()),
             wal_file_bytes: 128 << 10,

@@ -1050,12 +1050,15 @@ async fn a_ring_that_cannot_grow_goes_round() {
     assert_eq!(attempts(&disk.take_events()), 1, "no second passed by the node's clock");
     assert!(!ring(2).exists() && !dir.path().join("wal/2.wal.tmp").exists());
     disk.fail_reservations(None);
+    // quick checkpoints would free the two files in time, and no third one would be needed
+    disk.hold_syncs("checkpoint.tmp");
     seconds.store(1, Ordering::SeqCst);
     let more = (10 << 20) / HELD as i64;
     for _ in 0..more {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
-    until("the ring has three files", || ring(2).exists()).await;
+    assert!(ring(2).exists());
+    disk.release_syncs();
     node.shutdown().await;
     drop((orders, node));
     let node = Node::start(options_on(Arc::new(disk), dir.path(), &Clock::new())).await.unwrap();

@@ -635,3 +635,65 @@ fn a_late_report_ends_no_later_move() {
         cluster.end().await;
     });
 }
+
+/// A new replica gets its records at the throttle's rate, and none while moves are paused.
+#[test]
+fn a_move_keeps_its_rate_and_can_be_paused() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
+        let leader = cluster.led(0).await;
+        for _ in 0..400 {
+            leader.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
+        }
+        cluster.members.push(Member::new(4));
+        cluster.heal().await;
+        let (node, topic) = (cluster.controller().unwrap(), leader.topic_id());
+        let set = async |paused: &str| {
+            let settings =
+                [("leader.replication.throttled.rate", "1000000"), ("replica.moves.paused", paused)];
+            let settings = Configs::from(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            node.alter_broker(None, move |_| Ok::<_, MetadataError>(settings)).await.unwrap();
+        };
+        let new = cluster.members[3].node.clone().unwrap();
+        let copied = || new.replicas.partition(topic, 0).unwrap().size();
+        set("false").await;
+        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![1, 2, 4]) }]).await.remove(0).unwrap();
+        pass(3000).await;
+        let before = copied();
+        pass(10_000).await;
+        assert!((9_000_000..=11_000_000).contains(&(copied() - before)), "{before}, {}", copied());
+        set("true").await;
+        pass(1500).await;
+        let before = copied();
+        pass(30_000).await;
+        leader.append_committed(batch(&["voters go on"])).await.unwrap();
+        assert_eq!(copied(), before);
+        set("false").await;
+        cluster.settle().await;
+        assert_eq!(copied(), leader.size());
+        drop((node, new, leader));
+        cluster.end().await;
+    });
+}
+
+/// A node whose clock is days ahead of the others' would take their records for old.
+#[test]
+fn a_wrong_clock_deletes_nothing() {
+    on_virtual_time(async {
+        const MONTH_MS: i64 = 30 * 86_400_000;
+        let cluster = Cluster::found(1, 3, Mutation::None).await;
+        let leader = cluster.led(0).await;
+        append(&leader, 7, 0..100).await;
+        let node = cluster.members[cluster.node_of(&leader)].node.clone().unwrap();
+        let set_ahead = async |members: &[&Member]| {
+            members.iter().for_each(|member| member.ahead_ms.store(MONTH_MS, Ordering::Relaxed));
+            pass(3000).await;
+            node.retention((node.options.now)(), i64::MAX).await;
+            leader.offsets().unwrap().log_start
+        };
+        assert_eq!(set_ahead(&[&cluster.members[cluster.node_of(&leader)]]).await, 0);
+        assert!(set_ahead(&cluster.members.iter().collect::<Vec<_>>()).await > 0, "a month has passed");
+        drop((node, leader));
+        cluster.end().await;
+    });
+}

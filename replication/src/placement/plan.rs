@@ -1,0 +1,555 @@
+//! Plans moves from an image of the metadata. Nothing here asks another node or writes a record.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use log_store::ReplicaId;
+use uuid::Uuid;
+
+use super::{Move, NodeState, USUAL_REPLICAS};
+use crate::{
+    metadata::{MetadataError, MetadataImage, MetadataRecord, TopicInfo},
+    survey::Survey,
+    transport::FAR_BEHIND,
+};
+
+/// Most partitions that move at the same time.
+const MOVES_AT_ONCE: usize = 50;
+/// Most large replicas that come to one node at the same time. Small ones are copied in a moment, and do not count.
+const INCOMING: usize = 4;
+/// A node gets replicas or leaders of another one if it has so many fewer, or a fifth of the average if that is more.
+const UNEVEN: usize = 4;
+
+/// Which nodes there are to plan with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Presence {
+    /// Those that answer.
+    pub(super) there: BTreeSet<i32>,
+    /// Those that were silent for so long that others get copies of their replicas.
+    pub(super) lost: BTreeSet<i32>,
+}
+
+/// Moves that are being planned.
+pub(crate) struct Plan {
+    image: MetadataImage,
+    presence: Presence,
+    records: BTreeMap<Uuid, TopicInfo>,
+    /// Replicas of each node that takes new ones and is there, as they will be.
+    load: BTreeMap<i32, usize>,
+    /// Partitions of which each of these nodes will be the preferred leader.
+    leads: BTreeMap<i32, usize>,
+    /// Nodes whose disks are too full for more replicas.
+    pub(super) full: BTreeSet<i32>,
+    /// Replicas that take a while to copy.
+    large: BTreeSet<ReplicaId>,
+    /// How many such replicas are coming to each node.
+    incoming: BTreeMap<i32, usize>,
+    /// The next number for a replica.
+    next: u64,
+    /// How many more partitions may begin to move.
+    room: usize,
+}
+
+impl Plan {
+    pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
+        let takers = image.takers().into_iter().filter(|node| presence.there.contains(node));
+        let load: BTreeMap<_, _> = takers.map(|node| (node, 0)).collect();
+        let full = survey.used_percent.iter().filter(|(node, used)| image.is_too_full(**node, **used));
+        let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND);
+        let mut plan = Self {
+            image: image.clone(),
+            presence,
+            records: BTreeMap::new(),
+            leads: load.clone(),
+            load,
+            full: full.map(|(node, _)| *node).collect(),
+            large: large.map(|(replica, _)| *replica).collect(),
+            incoming: BTreeMap::new(),
+            next: image.next_replica(),
+            room: MOVES_AT_ONCE,
+        };
+        for topic in image.topics.values() {
+            for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
+                // a move that cannot end must not keep others from beginning
+                if topic.is_moving(partition)
+                    && !plan.is_stuck(topic, partition)
+                    && plan.can_move(topic, partition)
+                {
+                    plan.room = plan.room.saturating_sub(1);
+                    if plan.is_large(topic, partition) {
+                        plan.expect(&topic.moving(partition).0);
+                    }
+                }
+                plan.count(&topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
+            }
+        }
+        plan
+    }
+
+    /// Adds a partition on these nodes to their counts, or takes it off.
+    fn count(&mut self, nodes: &[i32], change: isize) {
+        let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
+        for node in nodes {
+            self.load.entry(*node).and_modify(apply);
+        }
+        if let Some(first) = nodes.first() {
+            self.leads.entry(*first).and_modify(apply);
+        }
+    }
+
+    /// Counts a large replica that comes to each of these nodes.
+    fn expect(&mut self, nodes: &[i32]) {
+        nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
+    }
+
+    fn is_large(&self, topic: &TopicInfo, partition: i32) -> bool {
+        topic.replicas_of(partition).iter().any(|replica| self.large.contains(replica))
+    }
+
+    /// A plan in which all nodes count as there.
+    pub(crate) fn of_all(image: &MetadataImage) -> Self {
+        let there = image.brokers.keys().copied().collect();
+        Self::new(image, Presence { there, lost: BTreeSet::new() }, &Survey::default())
+    }
+
+    /// Writes down a new replica in place of one that is lost, on the same node.
+    pub(crate) fn renew(&mut self, topic: &Arc<TopicInfo>, partition: i32, lost: ReplicaId) {
+        let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
+        let replicas = usize::try_from(partition).ok().and_then(|at| topic.replicas.get_mut(at));
+        if let Some(replica) = replicas.into_iter().flatten().find(|replica| **replica == lost) {
+            *replica = ReplicaId(self.next);
+            self.next += 1;
+            topic.moves.added.remove(&lost);
+            topic.moves.added.insert(*replica);
+            topic.moves.joining.insert(*replica);
+        }
+    }
+
+    /// Whether a replica is to come to a node that will not get it.
+    fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
+        let (joining, leaving) = topic.moving(partition);
+        let comes = |node: &i32| {
+            self.presence.lost.contains(node) || self.image.node_state(*node) == NodeState::Leaves
+        };
+        joining.iter().any(|node| !leaving.contains(node) && comes(node))
+    }
+
+    /// Whether most of the replicas that count are there: else no change of the group would be agreed on.
+    fn can_move(&self, topic: &TopicInfo, partition: i32) -> bool {
+        let counting: Vec<i32> = topic.counted_nodes(partition).collect();
+        2 * counting.iter().filter(|node| self.presence.there.contains(node)).count() > counting.len()
+    }
+
+    /// Writes down that a partition is to have its replicas on these nodes.
+    fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[i32]) -> &mut TopicInfo {
+        let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
+        let before: Vec<_> = topic.partitions[partition]
+            .iter()
+            .copied()
+            .zip(topic.replicas[partition].iter().copied())
+            .collect();
+        let moves = &mut topic.moves;
+        let mut after = Vec::new();
+        for node in wanted {
+            let replica = match before.iter().find(|(at, _)| at == node) {
+                Some((_, replica)) => *replica,
+                None => {
+                    self.next += 1;
+                    let replica = ReplicaId(self.next - 1);
+                    moves.added.insert(replica);
+                    moves.joining.insert(replica);
+                    replica
+                }
+            };
+            if moves.leaving.remove(&replica) && moves.joining.insert(replica) {
+                // it counted before, and its group may have let it go already: see `Moves::is_taken_back`
+                moves.added.remove(&replica);
+            }
+            after.push((*node, replica));
+        }
+        for (node, replica) in before {
+            if !wanted.contains(&node) {
+                moves.leaving.insert(replica);
+                after.push((node, replica));
+            }
+        }
+        (topic.partitions[partition], topic.replicas[partition]) = after.into_iter().unzip();
+        topic
+    }
+
+    /// Whether one of the `others` is in the rack of a node.
+    fn shares_rack(&self, node: i32, others: &[i32]) -> bool {
+        let rack = self.image.rack(node);
+        rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
+    }
+
+    /// The best node for one more replica beside those on `placed`, of which the one on `leaver` goes: in a rack of its own, and with
+    /// few replicas.
+    fn taker(&self, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+        let stay = without(placed, leaver);
+        let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
+        free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), **load)).map(|(node, _)| *node)
+    }
+
+    /// Plans what is most urgent. Returns why these replicas move; `None` if none does.
+    pub(super) fn think(&mut self, grows: impl Fn(&TopicInfo) -> bool) -> Option<&'static str> {
+        self.grow(grows);
+        let have_grown = !self.records.is_empty();
+        self.empty();
+        if have_grown {
+            return Some("topics get the copies that they lack");
+        }
+        if !self.records.is_empty() {
+            return Some("nodes leave or were away for long");
+        }
+        let steps: [(fn(&mut Self), _); 3] = [
+            (Self::part_racks, "two copies share a rack"),
+            (Self::even_out, "each node is to have its share"),
+            (Self::even_leaders, "each node is to lead its share"),
+        ];
+        steps.into_iter().find_map(|(step, why)| {
+            step(self);
+            (!self.records.is_empty()).then_some(why)
+        })
+    }
+
+    /// Changes where the partitions that `better` has something to say about are to have their replicas.
+    fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+        for topic in self.image.clone().topics.values() {
+            for partition in 0..topic.partitions.len() {
+                let index = i32::try_from(partition).unwrap_or(i32::MAX);
+                if self.room == 0 {
+                    return;
+                }
+                let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
+                if is_planned && !topic.is_moving(index)
+                    || topic.is_moving(index) && !self.is_stuck(topic, index)
+                    || !self.can_move(topic, index)
+                {
+                    continue;
+                }
+                let placed: Vec<i32> = topic.wanted_nodes(index).collect();
+                let Some(wanted) = better(self, topic, index, &placed) else { continue };
+                if self.is_large(topic, index) {
+                    let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
+                    if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
+                        continue;
+                    }
+                    self.expect(&new);
+                }
+                self.count(&placed, -1);
+                self.count(&wanted, 1);
+                self.place(topic, partition, &wanted);
+                self.room -= 1;
+            }
+        }
+    }
+
+    /// Gives partitions with too few replicas more.
+    fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool) {
+        self.improve(|plan, topic, index, placed| {
+            if topic.moves.fixed
+                || placed.len() >= USUAL_REPLICAS
+                || plan.load.len() < USUAL_REPLICAS
+                || !grows(topic)
+            {
+                return None;
+            }
+            let mut wanted = placed.to_vec();
+            while wanted.len() < USUAL_REPLICAS {
+                wanted.push(plan.taker(&wanted, None)?);
+            }
+            // Partitions of a node that was alone have replicas numbered in turn, so their new leaders take turns, too.
+            wanted.sort_unstable();
+            wanted.rotate_left((topic.replicas_of(index).first()?.0 % USUAL_REPLICAS as u64) as usize);
+            Some(wanted)
+        });
+    }
+
+    /// Moves replicas away from nodes that leave, and from those that are lost.
+    fn empty(&mut self) {
+        let brokers = self.image.brokers.keys().copied();
+        let goes = |node: &i32| {
+            self.image.node_state(*node) == NodeState::Leaves || self.presence.lost.contains(node)
+        };
+        let leaves: BTreeSet<i32> = brokers.filter(goes).collect();
+        if leaves.is_empty() {
+            return;
+        }
+        self.improve(|plan, _, _, placed| {
+            let mut wanted = placed.to_vec();
+            for at in 0..wanted.len() {
+                if leaves.contains(&wanted[at]) {
+                    wanted[at] = plan.taker(&wanted, Some(wanted[at]))?;
+                }
+            }
+            (wanted != placed).then_some(wanted)
+        });
+    }
+
+    /// Moves a replica that shares its rack with another one to a rack that has none.
+    fn part_racks(&mut self) {
+        self.improve(|plan, _, _, placed| {
+            let sharing =
+                placed.iter().filter(|node| plan.shares_rack(**node, &without(placed, Some(**node))));
+            let from = *sharing.max_by_key(|node| plan.load.get(node))?;
+            let to = plan.taker(placed, Some(from))?;
+            (plan.image.rack(to).is_some() && !plan.shares_rack(to, placed))
+                .then(|| replaced(placed, from, to))
+        });
+    }
+
+    /// Moves replicas to nodes that have far fewer, unless fewer racks would have a copy then.
+    fn even_out(&mut self) {
+        let uneven = uneven(&self.load);
+        self.improve(|plan, _, _, placed| {
+            let moves = placed.iter().filter_map(|from| {
+                let (to, stay) = (plan.taker(placed, Some(*from))?, without(placed, Some(*from)));
+                let gain = plan.load.get(from)?.saturating_sub(plan.load[&to]);
+                let keeps_racks = !plan.shares_rack(to, &stay) || plan.shares_rack(*from, &stay);
+                (gain >= uneven && keeps_racks).then_some((gain, *from, to))
+            });
+            moves.max().map(|(_, from, to)| replaced(placed, from, to))
+        });
+    }
+
+    /// Makes replicas the preferred leaders whose nodes lead far fewer, and fewer of the same topic. No record is copied for that.
+    fn even_leaders(&mut self) {
+        let uneven = uneven(&self.leads);
+        let mut of_topics: BTreeMap<Uuid, BTreeMap<i32, usize>> = BTreeMap::new();
+        self.improve(|plan, topic, _, placed| {
+            let leads: Vec<usize> =
+                placed.iter().map(|node| plan.leads.get(node).copied()).collect::<Option<_>>()?;
+            let at =
+                (1..placed.len()).min_by_key(|at| leads[*at]).filter(|at| leads[0] >= leads[*at] + uneven)?;
+            let of_topic = of_topics.entry(topic.id).or_insert_with(|| {
+                let mut counts = BTreeMap::new();
+                topic.partitions.iter().filter_map(|nodes| nodes.first()).for_each(|first| {
+                    *counts.entry(*first).or_default() += 1;
+                });
+                counts
+            });
+            if of_topic.get(&placed[0]) <= of_topic.get(&placed[at]) {
+                return None;
+            }
+            of_topic.entry(placed[0]).and_modify(|count| *count -= 1);
+            *of_topic.entry(placed[at]).or_default() += 1;
+            let mut wanted = placed.to_vec();
+            wanted.swap(0, at);
+            Some(wanted)
+        });
+    }
+
+    pub(crate) fn into_records(self) -> Vec<MetadataRecord> {
+        self.records.into_values().map(MetadataRecord::Topic).collect()
+    }
+
+    /// Writes down a move that somebody asks for.
+    pub(super) fn reassign(&mut self, Move { topic, partition, to }: Move) -> Result<(), MetadataError> {
+        let known = self.image.topics_by_id.get(&topic).cloned().ok_or(MetadataError::UnknownTopic)?;
+        let planned = self.records.get(&topic).unwrap_or(&known);
+        let index = usize::try_from(partition).ok().filter(|at| *at < planned.partitions.len());
+        let index = index.ok_or(MetadataError::UnknownTopic)?;
+        let wanted = match to {
+            Some(wanted) => wanted,
+            // the request may come twice: the second one must not bring back what the first one took back
+            None if !planned.is_moving(partition) || planned.is_taken_back(partition) => {
+                return Err(MetadataError::NothingMoves);
+            }
+            None => planned.counted_nodes(partition).collect(),
+        };
+        let refuse = |reason: String| Err(MetadataError::Assignment(reason));
+        if wanted.is_empty() {
+            return refuse("a partition needs a replica".to_owned());
+        }
+        if wanted.iter().collect::<BTreeSet<_>>().len() < wanted.len() {
+            return refuse(format!("a node is named twice: {wanted:?}"));
+        }
+        if let Some(unknown) = wanted.iter().find(|node| !self.image.brokers.contains_key(node)) {
+            return refuse(format!("there is no node {unknown}"));
+        }
+        if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
+            return refuse(format!("node {leaves} leaves the cluster"));
+        }
+        // from now on the number of replicas is what was asked for
+        self.place(&known, index, &wanted).moves.fixed |= wanted.len() < USUAL_REPLICAS;
+        Ok(())
+    }
+}
+
+/// The least difference between two of these counts that is evened out.
+fn uneven(counts: &BTreeMap<i32, usize>) -> usize {
+    UNEVEN.max(counts.values().sum::<usize>() / counts.len().max(1) / 5)
+}
+
+fn without(nodes: &[i32], one: Option<i32>) -> Vec<i32> {
+    nodes.iter().copied().filter(|node| Some(*node) != one).collect()
+}
+
+fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
+    nodes.iter().map(|node| if *node == old { new } else { *node }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        metadata::{BrokerInfo, Moves},
+        survey::Holding,
+    };
+
+    /// Five nodes, and a partition with replicas on the first three.
+    fn image() -> MetadataImage {
+        cluster("     ", vec![vec![1, 2, 3]])
+    }
+
+    /// A node for each letter, which is its rack unless it is a space, and a topic with these partitions.
+    fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
+        let mut image = MetadataImage::default();
+        for (id, rack) in (1..).zip(racks.chars()) {
+            let rack = (rack != ' ').then(|| rack.to_string());
+            image.apply(MetadataRecord::Broker(BrokerInfo { id, endpoints: Vec::new(), rack, peer: None }));
+        }
+        let mut numbers = (100..).map(ReplicaId);
+        image.apply(MetadataRecord::Topic(TopicInfo {
+            name: "orders".into(),
+            id: Uuid::from_u128(7),
+            replicas: partitions.iter().map(|nodes| numbers.by_ref().take(nodes.len()).collect()).collect(),
+            partitions,
+            configs: BTreeMap::new(),
+            moves: Moves::default(),
+        }));
+        image
+    }
+
+    /// Plans once with all nodes there. Returns whether anything is to move.
+    fn think(image: &mut MetadataImage, survey: &Survey) -> bool {
+        let mut plan = Plan::new(image, presence(&image.takers(), &[]), survey);
+        let moves = plan.think(|_| true).is_some();
+        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        moves
+    }
+
+    /// Where the partitions are once nothing moves any more.
+    fn at_rest(racks: &str, mut partitions: Vec<Vec<i32>>) -> Vec<Vec<i32>> {
+        for _ in 0..100 {
+            let mut image = cluster(racks, partitions.clone());
+            if !think(&mut image, &Survey::default()) {
+                return partitions;
+            }
+            let wanted = |at| image.topics["orders"].wanted_nodes(at as i32).collect();
+            partitions = (0..partitions.len()).map(wanted).collect();
+        }
+        panic!("replicas move for ever: {partitions:?}");
+    }
+
+    #[test]
+    fn leaders_are_evened_out() {
+        let leads = |racks, partitions| {
+            let placed = at_rest(racks, partitions);
+            [1, 2, 3].map(|node| placed.iter().filter(|nodes| nodes[0] == node).count())
+        };
+        assert_eq!(leads("   ", vec![vec![1]; 3]), [1; 3], "a node that was alone");
+        let even = leads("   ", vec![vec![1, 2, 3]; 300]);
+        assert!(even.iter().all(|count| (87..=113).contains(count)), "{even:?}");
+        assert_eq!(leads("   ", vec![vec![1, 2, 3]; 3]), [3, 0, 0], "a small difference stays");
+    }
+
+    proptest::proptest! {
+        /// From any placement, moves end with a copy in each rack, and with about as many replicas on the nodes of a rack.
+        #[test]
+        fn replicas_spread_over_racks_and_nodes(
+            partitions in proptest::collection::vec(proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 3), 1..80),
+        ) {
+            let placed = at_rest("aabbc", partitions);
+            for nodes in &placed {
+                let racks: BTreeSet<i32> = nodes.iter().map(|node| (node - 1) / 2).collect();
+                assert_eq!(racks.len(), 3, "{placed:?}");
+            }
+            let load = |node| placed.iter().filter(|nodes| nodes.contains(&node)).count();
+            let uneven = UNEVEN.max(placed.len() * 3 / 25);
+            assert!(load(1).abs_diff(load(2)) < uneven && load(3).abs_diff(load(4)) < uneven, "{placed:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_gets_four_large_replicas_at_a_time_and_none_on_a_full_disk() {
+        let coming = |bytes, used| {
+            let holding = Holding { offsets: 0..1, bytes, compacted_upto: 0 };
+            let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
+            let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas };
+            let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
+            (0..3).for_each(|_| _ = think(&mut image, &survey));
+            (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
+        };
+        assert_eq!([coming(1 << 30, 80), coming(1 << 30, 81), coming(1000, 81)], [INCOMING, 0, 0]);
+        assert!(coming(1000, 80) >= 20);
+    }
+
+    fn presence(there: &[i32], lost: &[i32]) -> Presence {
+        Presence { there: there.iter().copied().collect(), lost: lost.iter().copied().collect() }
+    }
+
+    /// Asks for a move, or takes one back; returns the nodes that the partition is to be on, or nothing if nothing moves.
+    fn reassign(image: &mut MetadataImage, to: Option<&[i32]>) -> Option<Vec<i32>> {
+        let mut plan = Plan::new(image, presence(&[1, 2, 3, 4, 5], &[]), &Survey::default());
+        plan.reassign(Move { topic: Uuid::from_u128(7), partition: 0, to: to.map(<[i32]>::to_vec) }).ok()?;
+        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        Some(image.topics["orders"].wanted_nodes(0).collect())
+    }
+
+    /// A request may come twice, and the second one must not undo what the first one did.
+    #[test]
+    fn a_move_is_taken_back_once() {
+        for to in [&[1, 2, 4][..], &[1, 2], &[1, 2, 3, 4], &[4, 5], &[5]] {
+            let mut image = image();
+            assert_eq!(reassign(&mut image, Some(to)), Some(to.to_vec()));
+            assert_eq!(
+                reassign(&mut image, None).map(BTreeSet::from_iter),
+                Some(BTreeSet::from([1, 2, 3])),
+                "{to:?}"
+            );
+            assert_eq!(reassign(&mut image, None), None, "{to:?}");
+            // another move can begin, and be taken back, too
+            assert_eq!(reassign(&mut image, Some(&[5, 1, 2])), Some(vec![5, 1, 2]));
+            assert!(reassign(&mut image, None).is_some(), "{to:?}");
+        }
+    }
+
+    /// A node that is gone for long loses its replicas to others, also those that it was to get. One that is gone for a moment does not.
+    #[test]
+    fn replicas_do_not_wait_for_a_lost_node() {
+        let mut image = image();
+        let planned = |image: &MetadataImage, presence| {
+            let mut plan = Plan::new(image, presence, &Survey::default());
+            plan.empty();
+            let records = plan.into_records();
+            let mut after = image.clone();
+            records.into_iter().for_each(|record| after.apply(record));
+            after.topics["orders"].wanted_nodes(0).collect::<Vec<_>>()
+        };
+        assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[])), [1, 2, 3]);
+        assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[3])), [1, 2, 4]);
+        assert_eq!(
+            planned(&image, presence(&[1, 4, 5], &[2, 3])),
+            [1, 2, 3],
+            "no majority could agree on it"
+        );
+        assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
+        assert_eq!(planned(&image, presence(&[1, 2, 3, 5], &[])), [1, 2, 4]);
+        assert_eq!(planned(&image, presence(&[1, 2, 3, 5], &[4])), [1, 2, 3]);
+    }
+
+    /// Moves that cannot end leave their places to others.
+    #[test]
+    fn moves_that_cannot_end_hold_no_place() {
+        let mut image = image();
+        assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
+        let room = |presence| Plan::new(&image, presence, &Survey::default()).room;
+        assert_eq!(room(presence(&[1, 2, 3, 4, 5], &[])), MOVES_AT_ONCE - 1);
+        assert_eq!(room(presence(&[1, 2, 3, 5], &[4])), MOVES_AT_ONCE);
+        assert_eq!(room(presence(&[1, 4, 5], &[])), MOVES_AT_ONCE);
+    }
+}
