@@ -185,6 +185,7 @@ impl Caller {
         topic: &TopicInfo,
         partitions: Vec<i32>,
         timestamp: i64,
+        reads_committed: bool,
     ) -> BTreeMap<i32, i64> {
         let mut offsets = BTreeMap::new();
         for (node, indexes) in by_leader(&self.broker, topic, partitions).await {
@@ -198,7 +199,15 @@ impl Caller {
                 partitions: indexes.into_iter().map(wanted).collect(),
             }];
             let answer = self
-                .ask(node, &ListOffsetsRequest { topics, ..Default::default() }, 7)
+                .ask(
+                    node,
+                    &ListOffsetsRequest {
+                        topics,
+                        isolation_level: reads_committed.into(),
+                        ..Default::default()
+                    },
+                    7,
+                )
                 .await
                 .unwrap_or_default();
             let found =

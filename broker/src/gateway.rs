@@ -39,7 +39,10 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
 };
-use utoipa::openapi::{Info, OpenApi, Paths};
+use utoipa::openapi::{
+    Info, OpenApi, Paths,
+    security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
+};
 use utoipa_axum::router::OpenApiRouter;
 
 use self::{
@@ -183,7 +186,15 @@ fn router(guard: Arc<Guard>) -> Router {
         queues::routes(),
         settings::routes(),
     ];
-    let (router, description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
+    let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
+    // Which of them counts, if any, depends on the listener.
+    let mut ways = vec![SecurityRequirement::default()];
+    for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
+        let components = description.components.get_or_insert_default();
+        components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+        ways.push(SecurityRequirement::new(name, [""; 0]));
+    }
+    description.security = Some(ways);
     router
         .route("/v1/openapi.json", get(async move || Json(description)))
         .merge(rest_proxy::routes(guard.scheme))

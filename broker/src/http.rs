@@ -4,12 +4,15 @@
 //! | --- | --- |
 //! | `/metrics` | everything counted, in Prometheus' text format |
 //! | `/livez` | the runtime that serves clients is not stuck; ignores recovery, so that no probe kills a recovering broker |
-//! | `/readyz` | 200 once clients are served; with `?strict=1` only while all copies of what is here are in sync |
+//! | `/readyz` | 200 once clients are served; with `?strict=1` only while all copies of what is here are in sync; with `?caught-up=1` from the moment on when its own were |
 //! | `/healthz` | all checks as JSON, with reasons |
 //! | `/events` | the last moves of leaders and replicas that this broker made, and the last rebalances of its groups, with causes |
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -24,7 +27,7 @@ use log_store::{
     disk::RealDisk,
     recovery::{self, UNCLAIMED},
 };
-use replication::Progress;
+use replication::{Progress, metadata::TopicInfo};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -42,12 +45,20 @@ pub struct Admin {
     broker: Arc<OnceLock<Arc<Broker>>>,
     recovery: Arc<Mutex<Option<Progress>>>,
     ticked: Arc<Mutex<Option<Instant>>>,
+    /// Whether all replicas here were in sync at some time since the start.
+    has_caught_up: Arc<AtomicBool>,
 }
 
 impl Admin {
     /// The admin port of a broker that is starting.
     pub fn new(clock: Clock) -> Self {
-        Self { clock, broker: Arc::default(), recovery: Arc::default(), ticked: Arc::default() }
+        Self {
+            clock,
+            broker: Arc::default(),
+            recovery: Arc::default(),
+            ticked: Arc::default(),
+            has_caught_up: Arc::default(),
+        }
     }
 
     /// Called once the broker serves clients.
@@ -112,7 +123,7 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
         Some(broker) => (
             StatusCode::OK,
             [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-            metrics::render(broker),
+            metrics::render(broker).await,
         ),
         None => (
             StatusCode::SERVICE_UNAVAILABLE,
@@ -134,8 +145,23 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     if state != "ready" {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{state}\n"));
     }
-    let is_strict = query.is_some_and(|query| query.split('&').any(|part| part == "strict=1"));
-    match admin.broker.get().filter(|_| is_strict).map_or(0, |broker| not_in_sync(broker)) {
+    let asks = |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
+    let behind = match admin.broker.get() {
+        Some(broker) if asks("strict=1") => not_in_sync(broker, |topic, index, in_sync| {
+            in_sync.len() >= topics::replicas(topic, index) && !topic.is_moving(index)
+        }),
+        // Once is enough: a probe that failed with every other broker would take all of them out of service.
+        Some(broker) if asks("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
+            let own = broker.config.node_id;
+            let behind = not_in_sync(broker, |topic, index, in_sync| {
+                in_sync.contains(&own) || topic.moving(index).0.contains(&own)
+            });
+            admin.has_caught_up.fetch_or(behind == 0, Ordering::Relaxed);
+            behind
+        }
+        _ => 0,
+    };
+    match behind {
         0 => (StatusCode::OK, format!("{state}\n")),
         behind => {
             let words = format!("{behind} partitions of this broker have copies that are not in sync\n");
@@ -144,12 +170,14 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     }
 }
 
-/// The number of partitions with a replica here of which a replica is not in sync: another broker must not be stopped now.
-fn not_in_sync(broker: &Broker) -> usize {
+/// The number of partitions with a replica here whose nodes in sync are not enough: another broker must not be stopped now. A
+/// partition with a single replica never counts, because waiting would not help it.
+fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
     let partitions = broker.node.partitions();
     let behind = partitions.iter().filter(|(topic, index, _)| {
-        let in_sync = broker.node.leader(topic, *index).map_or(0, |leader| leader.in_sync.len());
-        in_sync < topics::replicas(topic, *index)
+        let in_sync = broker.node.leader(topic, *index).map(|leader| leader.in_sync).unwrap_or_default();
+        (topics::replicas(topic, *index) > 1 || topic.is_moving(*index))
+            && !is_enough(topic, *index, &in_sync)
     });
     behind.count()
 }

@@ -1,11 +1,12 @@
 //! How far consumer groups are behind, in messages and in time.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
+    ops::Range,
     sync::{Arc, Mutex, PoisonError},
 };
 
-use replication::{Offsets, Partition};
+use replication::Partition;
 
 use crate::{broker::Broker, partitions::Lookup};
 
@@ -28,7 +29,10 @@ pub(crate) struct GroupLag {
 
 /// The ends that readings of the lag saw: each time with the end of the partition at that time, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Ends(Mutex<HashMap<(Arc<str>, i32), Seen>>);
+pub(crate) struct Ends(Mutex<HashMap<Place, Seen>>);
+
+/// A topic and one of its partitions.
+type Place = (Arc<str>, i32);
 
 /// Times in milliseconds, each with the end then.
 type Seen = Vec<(i64, i64)>;
@@ -60,33 +64,29 @@ fn since(seen: &[(i64, i64)], offset: i64) -> Option<i64> {
 }
 
 /// The lag of every group on every partition it committed for. Requests of groups wait only while the commits are copied.
-pub(crate) fn lags(broker: &Broker) -> Vec<GroupLag> {
+pub(crate) async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let mut lags = broker.groups.commits(broker);
+    // The ends are read after the commits, so they can only be further on.
+    let ends =
+        ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
     let now_ms = broker.clock.now_ms();
-    // The ends are read after the commits, so they can only be further on. Each partition is asked once, however many groups
-    // read it.
-    let mut ends: HashMap<Arc<str>, Vec<Option<Served>>> = HashMap::new();
     let mut seen = broker.groups.ends.0.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = std::mem::take(&mut *seen);
     lags.retain_mut(|lag| {
-        let of_topic = ends.entry(Arc::clone(&lag.topic)).or_insert_with(|| ends_of(broker, &lag.topic));
-        let index = usize::try_from(lag.partition).ok();
-        let Some(Some((partition, offsets))) = index.and_then(|index| of_topic.get(index)) else {
-            return false;
-        };
         let place = (Arc::clone(&lag.topic), lag.partition);
+        let Some((offsets, replica)) = ends.get(&place) else { return false };
         let seen = seen.entry(place).or_insert_with_key(|place| {
             let mut seen = before.remove(place).unwrap_or_default();
-            remember(&mut seen, now_ms, offsets.high_watermark);
+            remember(&mut seen, now_ms, offsets.end);
             seen
         });
         // A client may commit any number, but no group is behind by records below the log's start, which are deleted.
-        let committed = lag.committed.max(offsets.log_start);
-        lag.lag = (offsets.high_watermark - committed).max(0);
+        let committed = lag.committed.max(offsets.start);
+        lag.lag = (offsets.end - committed).max(0);
         if lag.lag > 0 {
             // The message is as old as the last one of its segment, or older. In the segment that grows this says little, but for that
             // the ends were seen.
-            let appended_ms = partition.appended_ms(committed);
+            let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
             let since = since(seen, committed).unwrap_or(now_ms).min(appended_ms);
             lag.behind_ms = (now_ms - since).max(0);
         }
@@ -95,18 +95,26 @@ pub(crate) fn lags(broker: &Broker) -> Vec<GroupLag> {
     lags
 }
 
-/// A partition with its offsets.
-type Served = (Arc<Partition>, Offsets);
+/// The committed offsets of a partition, and its replica here if that reaches as far back.
+type End = (Range<i64>, Option<Arc<Partition>>);
 
-/// Each partition of a topic with its offsets; none for a partition that this node does not serve.
-fn ends_of(broker: &Broker, topic: &str) -> Vec<Option<Served>> {
-    let Some(topic) = broker.partitions.topic(topic) else { return Vec::new() };
-    let count = i32::try_from(topic.info.partitions.len()).unwrap_or(i32::MAX);
-    let of_partition = |index| match broker.partitions.partition(&topic, index) {
-        Lookup::Here(partition) => partition.offsets().ok().map(|offsets| (partition, offsets)),
-        Lookup::Elsewhere | Lookup::Unknown => None,
-    };
-    (0..count).map(of_partition).collect()
+/// Asks the leaders of partitions for their ends. If a leader does not answer, the replica here counts; without one, the partition is
+/// left out.
+async fn ends_of(broker: &Broker, places: BTreeSet<Place>) -> HashMap<Place, End> {
+    let known: Vec<_> =
+        places.into_iter().filter_map(|it| Some((broker.partitions.topic(&it.0)?, it))).collect();
+    let asked: Vec<_> = known.iter().map(|(topic, (_, index))| (&*topic.info, *index)).collect();
+    let answers = broker.node.offsets_at_leaders(&asked).await;
+    let ends = known.into_iter().zip(answers).filter_map(|((topic, place), answer)| {
+        let Lookup::Here(replica) = broker.partitions.partition(&topic, place.1) else {
+            return Some((place, (answer?, None)));
+        };
+        let here = replica.offsets().or_else(|_| replica.follower_offsets()).ok();
+        let offsets = answer.or(here.map(|it| it.log_start..it.high_watermark))?;
+        let is_whole = here.is_some_and(|it| it.log_start <= offsets.start);
+        Some((place, (offsets, is_whole.then_some(replica))))
+    });
+    ends.collect()
 }
 
 #[cfg(test)]

@@ -51,6 +51,8 @@ pub struct Metrics {
     pub queue_deliveries: IntCounter,
     /// Dead letters written.
     pub dead_letters: IntCounter,
+    /// Offsets that retention removed before a share group had finished them.
+    pub queue_expired: IntCounter,
     /// Requests by HTTP, by the status of their answers.
     pub http_requests: IntCounterVec,
     /// Connections closed by us, by reason.
@@ -165,6 +167,10 @@ impl Metrics {
                 "alluvium_dead_letters_total",
                 "Records that share groups wrote to their dead letters",
             )?,
+            queue_expired: counter(
+                "alluvium_queue_expired_total",
+                "Offsets that retention removed before a share group had finished them",
+            )?,
             http_requests: counters("alluvium_http_requests_total", "Requests at http.listen", &["status"])?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
@@ -276,7 +282,8 @@ impl Room {
 }
 
 /// The whole text of `/metrics`.
-pub fn render(broker: &Broker) -> String {
+pub async fn render(broker: &Broker) -> String {
+    let lags = lags(broker).await;
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
     let mut families = Families::default();
@@ -284,9 +291,10 @@ pub fn render(broker: &Broker) -> String {
     idleness(broker, &mut families);
     brokers(broker, &mut families);
     metadata(broker, &mut families);
+    moves(broker, &mut families);
     let mut room = Room::new(&broker.config);
     // Groups come first, so that their lag, which people watch, is the last thing left out.
-    groups(broker, &mut families, &mut room);
+    groups(broker, &lags, &mut families, &mut room);
     topics(broker, &mut families, &mut room);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(
@@ -326,6 +334,8 @@ fn storage(broker: &Broker, families: &mut Families) {
     ] {
         families.add(name, "counter", help, &[], value);
     }
+    let help = "Logs whose last compaction failed";
+    families.add("alluvium_compaction_failing_logs", "gauge", help, &[], compacted.failing_logs);
     // If the disk does not answer, its metrics are left out.
     let space = broker.node.disk_space();
     if let Ok(space) = &space {
@@ -375,8 +385,7 @@ fn idleness(broker: &Broker, families: &mut Families) {
 /// Number of series for each offset that a group committed.
 const OF_AN_OFFSET: usize = 2;
 
-fn groups(broker: &Broker, families: &mut Families, room: &mut Room) {
-    let lags = lags(broker);
+fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mut Room) {
     for of_group in lags.chunk_by(|a, b| a.group == b.group) {
         let group = &*of_group[0].group;
         if room.take(of_group.len() * OF_AN_OFFSET) {
@@ -427,6 +436,20 @@ fn metadata(broker: &Broker, families: &mut Families) {
     let help =
         "Time until a change that this broker decided was committed, milliseconds, average of the last ones";
     families.add("kafka_server_raftmetrics_commit_latency_avg", "gauge", help, &[], latency);
+}
+
+fn moves(broker: &Broker, families: &mut Families) {
+    let stats = broker.node.group_stats();
+    let mut add = |name, help, value| families.add(name, "gauge", help, &[], value);
+    add("alluvium_raft_moving_groups", "Partitions led here whose replicas come or go", stats.moving);
+    add("alluvium_raft_joint_groups", "Partitions led here that are between two sets of voters", stats.joint);
+    add(
+        "alluvium_raft_resting_followers",
+        "Followers of idle partitions, which take less memory",
+        stats.resting,
+    );
+    let help = "Damaged replicas that were replaced by copies of others, told by the controller";
+    families.add("alluvium_raft_repaired_replicas_total", "counter", help, &[], stats.repaired);
 }
 
 fn brokers(broker: &Broker, families: &mut Families) {

@@ -6,7 +6,11 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use log_store::{
-    LogSlice, RecordBatch, batch::BatchBuilder, compression::with_inflater, record::Record, sys::copy_mapped,
+    LogSlice, RecordBatch,
+    batch::BatchBuilder,
+    compression::{Codec, with_inflater},
+    record::Record,
+    sys::copy_mapped,
 };
 
 use self::json::{ConsumedRecord, ProducedRecord};
@@ -55,6 +59,14 @@ pub(crate) fn batches(
 
 /// Calls `visit` with each record of a batch.
 pub(crate) fn for_each(batch: &RecordBatch, mut visit: impl FnMut(Record<'_>)) -> Result<(), String> {
+    // A compressed batch may be too large for memory.
+    if batch.header().codec().is_ok_and(|codec| codec != Codec::None) {
+        let mut records = batch.stream().map_err(|error| error.to_string())?;
+        while let Some(record) = records.next_record() {
+            visit(record.map_err(|error| error.to_string())?);
+        }
+        return Ok(());
+    }
     with_inflater(|inflater| {
         let mut records = batch.records_in(inflater).map_err(|error| error.to_string())?;
         records.try_for_each(|record| record.map(&mut visit).map_err(|error| error.to_string()))

@@ -126,6 +126,12 @@ pub fn run_until(
         .context("could not start the runtime")?;
     let admin = SideThread::start("admin", READER_NICE).context("could not start the admin thread")?;
     let is_guarded = config.listeners.iter().any(|listener| !listener.security.is_open());
+    if is_guarded {
+        // A core file would have passwords and private keys.
+        let none = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
+        rustix::process::setrlimit(rustix::process::Resource::Core, none)
+            .context("could not forbid core files")?;
+    }
     let sign_in = is_guarded
         .then(|| SideThread::start("sign-in", PASSWORD_NICE))
         .transpose()

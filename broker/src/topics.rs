@@ -77,13 +77,16 @@ pub(crate) fn replicas(topic: &TopicInfo, partition: i32) -> usize {
     placed.map_or(0, Vec::len) - topic.moving(partition).1.len()
 }
 
+/// A broker and its rack.
+pub(crate) type Taker = (i32, Option<String>);
+
 /// Assigns brokers to so many partitions with so many replicas each. The first partition is led by the broker at position `first`, and the
-/// others by those after it.
+/// others by those after it. Followers are the next brokers in turn, those in racks without a replica before the rest.
 ///
 /// # Errors
 /// [`MetadataError::ReplicationFactor`].
 pub(crate) fn place(
-    brokers: &[i32],
+    brokers: &[Taker],
     first: usize,
     partitions: i32,
     factor: i16,
@@ -92,16 +95,32 @@ pub(crate) fn place(
     if factor > brokers.len() {
         return Err(MetadataError::ReplicationFactor { factor, brokers: brokers.len() });
     }
-    let replicas =
-        |partition: usize| (0..factor).map(|n| brokers[(first + partition + n) % brokers.len()]).collect();
+    let replicas = |partition: usize| {
+        let in_turn = brokers.iter().cycle().skip((first + partition) % brokers.len().max(1));
+        by_racks(in_turn.take(brokers.len())).take(factor).map(|(node, _)| *node).collect()
+    };
     Ok((0..usize::try_from(partitions).unwrap_or(0)).map(replicas).collect())
 }
 
-/// The brokers for new replicas: those that answer, if they are enough.
-pub(crate) fn takers(broker: &Broker, factor: i16) -> Vec<i32> {
-    let all = broker.node.metadata().takers();
-    let living: Vec<i32> = all.iter().copied().filter(|node| broker.node.is_alive(*node)).collect();
-    if usize::try_from(factor).is_ok_and(|factor| factor <= living.len()) { living } else { all }
+/// The first broker of each rack, then the second of each, and so on. A broker without a rack is alone in one.
+fn by_racks<'a>(brokers: impl Iterator<Item = &'a Taker>) -> impl Iterator<Item = &'a Taker> {
+    let mut counts = BTreeMap::new();
+    let mut rank = |rack| *counts.entry(rack).and_modify(|count| *count += 1).or_insert(0);
+    let mut ranked: Vec<_> = brokers.map(|broker| (broker.1.as_ref().map_or(0, &mut rank), broker)).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, broker)| broker)
+}
+
+/// The brokers for new replicas, with racks taking turns: those that answer, if they are enough.
+pub(crate) fn takers(broker: &Broker, factor: i16) -> Vec<Taker> {
+    let image = broker.node.metadata();
+    let all: Vec<Taker> =
+        image.takers().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
+    let living = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
+    match usize::try_from(factor).is_ok_and(|factor| factor <= living().count()) {
+        true => by_racks(living()).cloned().collect(),
+        false => by_racks(all.iter()).cloned().collect(),
+    }
 }
 
 /// Creates the topics where the system's limits leave room for all of them.
@@ -242,12 +261,23 @@ mod tests {
 
     #[test]
     fn replicas_are_spread_over_the_brokers_there_are() {
-        assert_eq!(place(&[4, 7], 0, 3, 1).unwrap(), [[4], [7], [4]]);
-        assert_eq!(place(&[4, 7], 1, 2, 2).unwrap(), [[7, 4], [4, 7]]);
+        let two = [(4, None), (7, None)];
+        assert_eq!(place(&two, 0, 3, 1).unwrap(), [[4], [7], [4]]);
+        assert_eq!(place(&two, 1, 2, 2).unwrap(), [[7, 4], [4, 7]]);
         assert!(matches!(
-            place(&[4], 0, 1, 2),
+            place(&two[..1], 0, 1, 2),
             Err(MetadataError::ReplicationFactor { factor: 2, brokers: 1 })
         ));
+    }
+
+    #[test]
+    fn replicas_are_spread_over_racks() {
+        let placed = |racks: &str| {
+            let brokers: Vec<Taker> = (1..).zip(racks.chars().map(|rack| Some(rack.to_string()))).collect();
+            place(&by_racks(brokers.iter()).cloned().collect::<Vec<_>>(), 0, 4, 3).unwrap()
+        };
+        assert_eq!(placed("aabbcc"), [[1, 3, 5], [3, 5, 2], [5, 2, 4], [2, 4, 6]]);
+        assert_eq!(placed("aaab"), [[1, 4, 2], [4, 2, 3], [2, 4, 3], [3, 4, 1]]);
     }
 
     /// Proves: M3.

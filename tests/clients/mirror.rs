@@ -1,11 +1,11 @@
-//! MirrorMaker 2 between two clusters.
+//! MirrorMaker 2 between Alluvium and a real Kafka.
 
 use std::{fs, process::Command};
 
 use crate::{
     java::java,
     support::{
-        broker::{Broker, program},
+        broker::program,
         toolchain::{self, run, run_well},
     },
     target::Target,
@@ -23,10 +23,8 @@ fn ask(bootstrap: &str, arguments: &[&str], input: &str) -> String {
 /// Proves: A1, A5, O2, L1, P19.
 #[test]
 fn topics_and_groups_are_mirrored_both_ways() {
-    if toolchain::kafka_jars().is_none() {
-        return;
-    }
-    let (target, other) = (Target::start(), Broker::ephemeral());
+    let Some(other) = toolchain::kafka() else { return };
+    let target = Target::start();
     let clusters = [("east", target.bootstrap.as_str()), ("west", other.bootstrap.as_str())];
     let folder = tempfile::tempdir().expect("a folder");
     let settings = folder.path().join("mirror.properties");

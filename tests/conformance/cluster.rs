@@ -20,6 +20,7 @@ use alluvium::protocol::{
 
 use crate::{
     batches::records,
+    failover::create_on,
     requests::{batch, describe, fetch_from, new_topic, produce},
     support::{
         broker::{Broker, http_get, program},
@@ -159,7 +160,7 @@ fn replicas_in_sync_count_and_serve() {
     eventually("all copies are in sync", || ready("/readyz?strict=1"));
     cluster.end(gone as usize - 1, Fall::Killed);
     eventually("no other broker may stop now", || !ready("/readyz?strict=1"));
-    assert!(ready("/readyz"));
+    assert!(ready("/readyz") && ready("/readyz?caught-up=1"));
     let mut leads_all = Wire::open(at(all.partitions[0].leader_id));
     eventually("a record that needs three replicas is refused", || {
         let answer = produce(&mut leads_all, 9, "all", all.topic_id, 0, batch(&["x"]));
@@ -192,6 +193,17 @@ fn commits_outlive_their_coordinator() {
     };
     eventually("a commit is taken", || commit(first, 7) == 0);
     assert_eq!(commit(first % 3 + 1, 8), ErrorCode::NotCoordinator.number());
+    // Of these topics the coordinator leads one, and has no replica of the others.
+    for at in 0..3 {
+        let name = format!("on-{at}");
+        create_on(&cluster, &name, &[at]);
+        let mut coordinator = Connection::open(&brokers[first as usize - 1]).expect("a connection");
+        assert_eq!(peer::commit(&mut coordinator, "readers", &name, 0).expect("an answer"), 0);
+    }
+    let admin = &cluster.nodes[first as usize - 1].as_ref().expect("the coordinator").admin;
+    eventually("it tells the lag of all", || {
+        http_get(admin, "/metrics").contains(r#"alluvium_consumer_group_lag_sum{group="readers"} 3"#)
+    });
     cluster.end(first as usize - 1, Fall::Killed);
     let living = &brokers[(first % 3) as usize];
     eventually("another broker coordinates", || find(living).is_some_and(|node| node != first));
@@ -243,8 +255,23 @@ fn a_broker_is_replaced() {
         }
     };
     write(20);
+    create_on(&cluster, "single", &[0]);
     assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
+    // No disk is empty enough, so the broker keeps its replicas and can stay after all.
+    cluster.set_for_all("replica.moves.disk.max.percent", "0");
+    run("cluster decommission 1");
+    eventually("the reason is told", || {
+        let mut nodes = cluster.nodes.iter().flatten();
+        nodes.any(|node| http_get(&node.admin, "/events").contains("replicas wait: the disks"))
+    });
+    assert!(run("cluster decommission 1 --cancel -O csv").contains("1,serves,4,"));
+    cluster.ignore_disk_use();
+    run("cluster balance pause");
+    run("cluster reassign single 0:2");
+    thread::sleep(Duration::from_secs(3));
+    assert!(run("cluster moves").contains("single"), "a paused move has ended");
+    run("cluster balance on");
     let leaving = thread::scope(|scope| {
         let leaving = scope.spawn(|| run("cluster decommission 1 --wait"));
         write(20);

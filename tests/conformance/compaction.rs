@@ -19,9 +19,11 @@ use crate::{
     alter::{BROKER, SET, TOPIC, alter},
     batches::batches,
     cluster::eventually,
+    failover::{coordinator, create_on, one_coordinator},
     requests::{create, end_of, fetch_all, fetch_from, produce},
     support::{
         broker::{Broker, http_get},
+        cluster::{Cluster, Fall},
         wire::Wire,
     },
     transactions::Transactional,
@@ -159,12 +161,9 @@ fn the_newest_record_of_each_key_stays() {
 #[test]
 fn a_log_is_compacted_when_it_is_due() {
     let folder = tempfile::tempdir().expect("a folder");
-    let mut broker = Broker::on(folder.path(), &[]);
-    hurry(&mut Wire::open(&broker.bootstrap));
-    // a restart ends the cleaner's first pause, which has the default length
-    broker.kill();
     let broker = Broker::on(folder.path(), &[]);
     let wire = &mut Wire::open(&broker.bootstrap);
+    hurry(wire);
     // two records of one key, which fill a small segment
     let write = |wire: &mut Wire, id: Uuid, key: i64| {
         let twice = [(); 2].map(|()| (key.to_string(), Some("x".repeat(600))));
@@ -195,18 +194,21 @@ fn a_log_is_compacted_when_it_is_due() {
 }
 
 /// Reads as a client does that wants committed records only. Returns keys and values, and how many records the log has in all.
-fn read_committed(wire: &mut Wire, id: Uuid) -> (Vec<(String, String)>, usize) {
-    let request = FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) };
+pub(crate) fn read_committed(wire: &mut Wire, id: Uuid) -> (Vec<(String, String)>, usize) {
+    read_with(wire, &FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) })
+}
+
+fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>, usize) {
     let begun = Instant::now();
     let answer = loop {
-        let answer = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
+        let answer = wire.call(request, 13).responses.remove(0).partitions.remove(0);
         // the marker comes after the coordinator's answer
         if answer.last_stable_offset == answer.high_watermark {
             break answer;
         }
         assert!(begun.elapsed() < Duration::from_secs(30), "a transaction is open for ever");
     };
-    let mut to_come = answer.aborted_transactions.clone().expect("a list");
+    let mut to_come = answer.aborted_transactions.clone().unwrap_or_default();
     to_come.sort_by_key(|it| it.first_offset);
     let (mut aborted, mut records, mut count) = (HashSet::new(), Vec::new(), 0);
     for batch in batches(&answer) {
@@ -216,7 +218,7 @@ fn read_committed(wire: &mut Wire, id: Uuid) -> (Vec<(String, String)>, usize) {
         let mut stream = batch.stream().expect("records");
         while let Some(record) = stream.next_record() {
             let record = record.expect("a record");
-            let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.expect("bytes")).into_owned();
+            let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
             if header.is_control() {
                 if record.key.expect("a kind")[2..] == [0, 0] {
                     aborted.remove(&header.producer_id);
@@ -276,4 +278,81 @@ fn aborted_records_are_never_seen() {
             check(&mut wire, &newest);
         }
     }
+}
+
+/// Every replica lets deletions go, but only once all have compacted their logs. None of them ever shows an aborted record.
+///
+/// Proves: D26, fault T07.
+#[test]
+fn followers_compact_as_their_leader_does() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    cluster.set_for_all("log.cleaner.backoff.ms", "100");
+    let id = create_on(&cluster, "state", &[0, 1, 2]);
+    let mut at_coordinator = Wire::open(&cluster.bootstrap[coordinator(&cluster, 1)]);
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    assert_eq!(
+        alter(&mut at_coordinator, TOPIC, "state", &COMPACTED.map(|(name, value)| (name, SET, Some(value)))),
+        0
+    );
+    let mut producer = Transactional::begin(&mut at_coordinator, "writer");
+    for (value, commits) in [("committed", true), ("aborted", false)] {
+        assert_eq!(producer.produce_keyed(&mut wire, 12, ("state", id), (Some("kept"), value)), 0);
+        assert_eq!(producer.end(&mut at_coordinator, 5, commits), 0);
+        producer.ended(&mut at_coordinator);
+    }
+    cluster.end(2, Fall::Killed);
+    let write = |wire: &mut Wire, key: &str, value: Option<String>| {
+        produce(wire, 9, "state", id, 0, keyed(Codec::None, 1_700_000_000_000, &[(key.to_owned(), value)]));
+    };
+    write(&mut wire, "deleted", Some("old".to_owned()));
+    write(&mut wire, "deleted", None);
+    // The keys and values that a node has, as readers of its rack get them, after one more segment.
+    let mut seen_at = |cluster: &Cluster, node: usize| {
+        sleep(Duration::from_millis(500));
+        write(&mut wire, "filler", Some("x".repeat(1900)));
+        let request = FetchRequest { rack_id: "any".into(), isolation_level: 1, ..fetch_from(id, 0, 0, 0) };
+        let (mut records, _) = read_with(&mut Wire::open(&cluster.bootstrap[node]), &request);
+        assert!(records.iter().all(|(_, value)| value != "aborted"));
+        records.retain(|(key, _)| key != "filler");
+        records.into_iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
+    };
+    eventually("the leader has compacted", || seen_at(&cluster, 0) == ["kept=committed", "deleted="]);
+    for _ in 0..5 {
+        assert_eq!(seen_at(&cluster, 0), ["kept=committed", "deleted="], "a replica lacks the deletion");
+    }
+    cluster.start_all(&mut one_coordinator);
+    for node in 0..3 {
+        eventually("the deletion is gone", || seen_at(&cluster, node) == ["kept=committed"]);
+    }
+}
+
+/// A batch with more keys than the table takes cannot be compacted. Other logs are compacted all the same.
+#[test]
+fn a_log_that_fails_holds_up_no_other() {
+    let broker = Broker::ephemeral();
+    let wire = &mut Wire::open(&broker.bootstrap);
+    hurry(wire);
+    assert_eq!(alter(wire, BROKER, "", &[("log.cleaner.dedupe.buffer.size", SET, Some("1048576"))]), 0);
+    let settings = [COMPACTED[0], COMPACTED[2], ("segment.ms", "1")];
+    let [wide, other] = ["wide", "other"].map(|name| create(wire, name, 1, &settings));
+    let mut times = (1_700_000_000_000..).step_by(100_000);
+    let mut write = |id: Uuid, keys: usize| {
+        let records: Vec<_> = (0..keys).map(|key| (key.to_string(), Some(String::new()))).collect();
+        sleep(Duration::from_millis(200));
+        assert_eq!(
+            produce(wire, 13, "", id, 0, keyed(Codec::None, times.next().expect("a time"), &records))
+                .error_code,
+            0
+        );
+    };
+    let says = |words: &str| http_get(&broker.admin, "/metrics").contains(words);
+    write(wide, 40_000);
+    eventually("the failure is counted", || {
+        write(wide, 1);
+        says("alluvium_compaction_failing_logs 1")
+    });
+    eventually("the other log is compacted twice", || {
+        write(other, 1);
+        !says("alluvium_compaction_runs_total 0\n") && !says("alluvium_compaction_runs_total 1\n")
+    });
 }

@@ -132,7 +132,7 @@ const CALLS: &[Calls] = &[
     (DescribeTransactionsRequest::KEY, 0..=0, |wire, version| {
         call_in(wire, DescribeTransactionsRequest::KEY, version)
     }),
-    (ListTransactionsRequest::KEY, 0..=1, |wire, version| {
+    (ListTransactionsRequest::KEY, 0..=2, |wire, version| {
         call_in(wire, ListTransactionsRequest::KEY, version)
     }),
 ];

@@ -17,6 +17,7 @@ use uuid::Uuid;
 use crate::{
     batches::values,
     cluster::eventually,
+    compaction::read_committed,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
     support::{
         broker::program,
@@ -32,7 +33,7 @@ use crate::{
 const ENDLESS_MS: i32 = 600_000;
 
 /// Creates a topic of one partition on the nodes at these places, and writes one record at the first, which leads it.
-fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid {
+pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid {
     let broker_ids = nodes.iter().map(|at| *at as i32 + 1).collect();
     let assignments = vec![CreatableReplicaAssignment { partition_index: 0, broker_ids }];
     let topics = vec![CreatableTopic { replication_factor: -1, assignments, ..new_topic(name, -1, &[]) }];
@@ -143,14 +144,14 @@ fn followers_steer_clients_that_do_not_reach_the_leader() {
 }
 
 /// Arguments for internal topics of one partition, which are made sooner.
-fn one_coordinator() -> Vec<String> {
+pub(crate) fn one_coordinator() -> Vec<String> {
     ["--set", "transaction.state.log.num.partitions=1", "--set", "offsets.topic.num.partitions=1"]
         .map(str::to_owned)
         .to_vec()
 }
 
 /// The place of the node that coordinates groups (`key_type` 0) or transactions (1).
-fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
+pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let request = FindCoordinatorRequest { key: "any".into(), key_type, ..Default::default() };
     let mut named = [-1; 3];
     eventually("all brokers name one coordinator", || {
@@ -203,6 +204,39 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
         describe(&mut wire, "orders").partitions[0].leader_id == leader as i32 + 1
     });
     assert_eq!(settled(&mut wire, id), ["first", "second"]);
+}
+
+/// The coordinator is killed in each state of a transaction: while it is open, and when it is decided either way and a marker is missing.
+///
+/// Proves: T15, fault T04.
+#[test]
+fn a_coordinator_is_killed_in_each_state() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    let at = coordinator(&cluster, 1);
+    let (leader, other) = ((at + 1) % 3, (at + 2) % 3);
+    let id = create_on(&cluster, "orders", &[leader]);
+    let open = |cluster: &Cluster, at: usize| Wire::open(&cluster.bootstrap[at]);
+    let mut producer = Transactional::begin(&mut open(&cluster, at), "writer");
+    for (value, commits) in [("aborted", false), ("committed", true)] {
+        assert_eq!(producer.produce(&mut open(&cluster, leader), 12, ("orders", id), value), 0);
+        cluster.end(at, Fall::Killed);
+        cluster.start_all(&mut one_coordinator);
+        let mut wire = open(&cluster, coordinator(&cluster, 1));
+        assert_eq!(patiently(|| (producer.verify(&mut wire, 5, "orders", 0), ())).0, 0, "it is still open");
+        cluster.end(leader, Fall::Killed);
+        assert_eq!(patiently(|| (producer.end(&mut wire, 5, commits), ())).0, 0);
+        assert!(producer.describe(&mut wire).transaction_state.starts_with("Prepare"));
+        [at, other].into_iter().for_each(|node| cluster.end(node, Fall::Killed));
+        cluster.start_all(&mut one_coordinator);
+        let mut wire = open(&cluster, coordinator(&cluster, 1));
+        patiently(|| (producer.verify(&mut wire, 5, "orders", 0), ()));
+        assert_eq!(producer.ended(&mut wire).transaction_state.ends_with("Commit"), commits);
+    }
+    let (seen, all) = read_committed(&mut open(&cluster, leader), id);
+    assert_eq!(
+        (Vec::from_iter(seen.iter().map(|(_, value)| &**value)), all),
+        (vec!["first", "committed"], 3)
+    );
 }
 
 /// Coordinators that reach no other node cannot store anything. They say so with the codes of coordinators, not those of partitions.

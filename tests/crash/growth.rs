@@ -1,6 +1,7 @@
 //! One node becomes three and five, and three again, under producers and readers, while nodes fall and are cut off.
 
 use std::{
+    collections::BTreeSet,
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -92,6 +93,12 @@ fn a_cluster_grows_and_shrinks() {
     cluster.add(&later[..2], &mut more);
     trouble(&mut cluster, disk, &mut falls, &mut random);
     settles(&cluster, "three nodes");
+    let all = MetadataRequest::default().with_topics(None);
+    let metadata = peer::Connection::open(&cluster.bootstrap[0]).and_then(|mut it| it.call(&all, 9));
+    for topic in metadata.expect("an answer").topics {
+        let first: BTreeSet<_> = topic.partitions.iter().map(|it| it.replica_nodes[0]).collect();
+        assert_eq!(first.len(), 3, "each node is to lead a part of {:?}", topic.name);
+    }
     let (begun, mut times) = (Instant::now(), 0);
     while times == 0 || begun.elapsed() < Duration::from_secs(60 * minutes()) {
         times += 1;

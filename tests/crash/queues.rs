@@ -1,4 +1,4 @@
-//! A queue on three nodes, while nodes lose their power and readers die with their records.
+//! A queue on three nodes, while nodes pause or lose their power, and readers die with their records.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,8 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use alluvium::protocol::messages::metadata::MetadataRequest;
+use alluvium::protocol::messages::{
+    metadata::MetadataRequest,
+    share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, PartitionData, ShareFetchRequest},
+};
+use log_store::RecordBatch;
+use rustix::process::Signal;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use crate::{
     random::{Random, seed},
@@ -27,7 +33,7 @@ use crate::{
 const LOCK: Duration = Duration::from_millis(1000);
 const DELAY: Duration = Duration::from_millis(2500);
 
-/// Such a record ends every reader by HTTP that gets it.
+/// Such a record ends every reader that gets it, except the command line.
 fn is_poison(value: u64) -> bool {
     value % 100 == 7
 }
@@ -53,11 +59,13 @@ struct History {
     /// When each confirmed record was first sent.
     sent: BTreeMap<u64, Instant>,
     deliveries: BTreeMap<u64, Vec<Delivery>>,
-    /// What readers of Kafka's protocol printed.
+    /// What the command line printed.
     printed: BTreeSet<u64>,
     /// The leader epochs, which a record's value finds by its remainder, from time to time.
     epochs: Vec<(Instant, Vec<i32>)>,
     dead: BTreeSet<u64>,
+    /// How many of the deliveries were in sessions of Kafka's protocol.
+    in_sessions: usize,
 }
 
 impl History {
@@ -121,6 +129,25 @@ fn values(records: &Value) -> Vec<u64> {
     records.as_array().into_iter().flatten().filter_map(|it| it["value"].as_str()?.parse().ok()).collect()
 }
 
+/// The values of the records that an answer has locked.
+fn acquired_values(partition: &PartitionData) -> Vec<u64> {
+    let (mut bytes, mut values) = (partition.records.clone().into_bytes(), Vec::new());
+    while let Some(batch) = RecordBatch::take_first(&mut bytes).expect("a batch") {
+        let mut records = batch.stream().expect("its records");
+        while let Some(record) = records.next_record().transpose().expect("a record") {
+            if partition
+                .acquired_records
+                .iter()
+                .any(|it| (it.first_offset..=it.last_offset).contains(&record.offset))
+            {
+                values
+                    .push(String::from_utf8_lossy(record.value.expect("a value")).parse().expect("a number"));
+            }
+        }
+    }
+    values
+}
+
 impl Run {
     fn note(&self, note: impl FnOnce(&mut History)) {
         note(&mut self.history.lock().expect("the history"));
@@ -171,6 +198,63 @@ impl Run {
                 values.iter().for_each(|value| history.deliveries.entry(*value).or_default().push(delivery))
             });
         }
+    }
+
+    /// One session of Kafka's protocol, which ends with its first poison record or error.
+    fn read_in_session(&self, node: &str, topic_id: Uuid, random: &mut Random) -> Option<()> {
+        let mut wire = Wire::try_open(node)?;
+        let member_id = Some(format!("reader-{}", random.next()).into());
+        let request = |share_session_epoch, topics| ShareFetchRequest {
+            group_id: Some("g".into()),
+            member_id: member_id.clone(),
+            share_session_epoch,
+            topics,
+            max_wait_ms: 200,
+            max_records: 8,
+            share_acquire_mode: 1,
+            ..Default::default()
+        };
+        let all = (0..3).map(|partition_index| FetchPartition { partition_index, ..Default::default() });
+        for epoch in (0..20).step_by(2).take_while(|_| !self.is_over.load(Relaxed)) {
+            let asked = Instant::now();
+            let answer = wire.try_call(
+                &request(epoch, vec![FetchTopic { topic_id, partitions: all.clone().collect() }]),
+                2,
+            )?;
+            let got = Instant::now();
+            let (mut values, mut partitions) = (Vec::new(), Vec::new());
+            for partition in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+                values.extend(acquired_values(partition));
+                let accepted = partition.acquired_records.iter().map(|it| AcknowledgementBatch {
+                    first_offset: it.first_offset,
+                    last_offset: it.last_offset,
+                    acknowledge_types: vec![1],
+                });
+                let (partition_index, acknowledgement_batches) =
+                    (partition.partition_index, accepted.collect());
+                partitions.push(FetchPartition { partition_index, acknowledgement_batches });
+            }
+            sleep(Duration::from_millis(5 + random.below(20)));
+            let had_until = Instant::now().min(asked + LOCK.mul_f32(0.99));
+            let is_handled = !values.iter().any(|it| is_poison(*it));
+            let accepts = ShareFetchRequest {
+                max_records: 0,
+                ..request(epoch + 1, vec![FetchTopic { topic_id, partitions }])
+            };
+            let is_confirmed = is_handled
+                && wire.try_call(&accepts, 2).is_some_and(|answer| {
+                    let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partitions);
+                    answer.error_code == 0 && partitions.all(|it| it.acknowledge_error_code == 0)
+                });
+            let delivery =
+                Delivery { asked, got, had_until, accepted: is_confirmed.then(Instant::now), is_handled };
+            self.note(|history| {
+                history.in_sessions += values.len();
+                values.iter().for_each(|value| history.deliveries.entry(*value).or_default().push(delivery));
+            });
+            is_confirmed.then_some(())?;
+        }
+        Some(())
     }
 
     /// Lets time pass, and notes the leader epochs.
@@ -231,10 +315,22 @@ fn a_queue_loses_nothing() {
     thread::scope(|scope| {
         let _ending = Ending(run);
         let producer = scope.spawn(|| run.produce());
-        for own in [(); 5].map(|()| Random::new(random.next())) {
+        for own in [(); 3].map(|()| Random::new(random.next())) {
             scope.spawn(|| run.read(own));
         }
-        for _ in
+        let topics = Wire::open(&cluster.bootstrap[0]).call(&MetadataRequest::default(), 12).topics;
+        let topic_id =
+            topics.iter().find(|it| it.name.as_deref() == Some("jobs")).expect("the topic").topic_id;
+        for (node, mut own) in cluster.bootstrap.iter().map(|node| (node.clone(), Random::new(random.next())))
+        {
+            scope.spawn(move || {
+                while !run.is_over.load(Relaxed) {
+                    run.read_in_session(&node, topic_id, &mut own);
+                    sleep(Duration::from_millis(20));
+                }
+            });
+        }
+        for round in
             0..std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(3, |rounds| rounds.parse().expect("a number"))
         {
             let at = random.below(3) as usize;
@@ -252,11 +348,18 @@ fn a_queue_loses_nothing() {
                 });
             });
             run.watch(&cluster.bootstrap[at], 500 + random.below(2500));
+            if round % 3 == 2 {
+                // It wakes up, and does not know yet that others lead.
+                cluster.nodes[at].iter().for_each(|node| node.signal(Signal::STOP));
+                run.watch(&cluster.bootstrap[(at + 1) % 3], 1500 + random.below(1500));
+                cluster.nodes[at].iter().for_each(|node| node.signal(Signal::CONT));
+                continue;
+            }
             cluster.end(at, Fall::Killed);
             run.watch(&cluster.bootstrap[(at + 1) % 3], random.below(2500));
             cluster.start_all(&mut || arguments(at));
         }
-        // Readers of Kafka's protocol take poison, too. Some comes after the last of them.
+        // The command line takes poison, too. Some comes after the last of them.
         run.watch(&cluster.bootstrap[0], 2000);
         let sent = || run.history.lock().expect("the history").sent.len();
         let enough = sent() + 110;
@@ -273,13 +376,17 @@ fn a_queue_loses_nothing() {
         assert!((0..240).any(is_empty), "{}", ok(base, "GET /v1/groups/g", Value::Null));
     });
     run.note(|history| {
-        history
-            .dead
-            .extend(values(&ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"]));
+        let letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
+        history.dead.extend(values(&letters));
+        let at_the_limit = r#"["__dlq.errors.delivery.count","10"]"#;
+        let headers = each(&letters, "headers").to_string();
+        assert_eq!(headers.matches(at_the_limit).count(), values(&letters).len(), "{headers}");
+        assert!(history.in_sessions > 0);
         let deliveries: usize = history.deliveries.values().map(Vec::len).sum();
         println!(
-            "{} records, {deliveries} deliveries by HTTP, {} printed, {} dead",
+            "{} records, {deliveries} deliveries, {} of them in sessions, {} printed, {} dead",
             history.sent.len(),
+            history.in_sessions,
             history.printed.len(),
             history.dead.len()
         );

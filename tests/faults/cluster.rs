@@ -86,6 +86,25 @@ fn a_node_on_the_wrong_directory_is_refused() {
     assert!(fs::exists(cluster.folder.path().join("3/meta.toml")).expect("the directory"));
 }
 
+/// Clients could not tell the first one from a node that is there, and would not find the second one.
+#[test]
+fn a_node_that_would_mislead_clients_is_refused() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let taken = format!("--advertise=PLAINTEXT://{}", cluster.bootstrap[0]);
+    let named = "--set=listener.security.protocol.map=OWN:PLAINTEXT --set=listeners=OWN://127.0.0.1:0";
+    for (number, more, words) in [(4, &*taken, "both tell clients"), (5, named, "a listener of one name")] {
+        let (own, folder) = (free_addresses(1).remove(0), cluster.folder.path().join(number.to_string()));
+        let line =
+            format!("server --node-id={number} --peer-listen={own} --seeds={} {more}", cluster.seeds[0]);
+        let mut server = Command::new("timeout");
+        server.arg("60").arg(program()).args(line.split(' ')).arg("--data-dir").arg(folder);
+        server.args(["--admin-listen=127.0.0.1:0"]).args((number == 4).then_some("--port=0"));
+        let ended = server.output().expect("the program");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.code() == Some(1) && said.contains(words), "{said}");
+    }
+}
+
 /// A new node names one other as its seed, which need not be the leader of the metadata.
 #[test]
 fn any_node_lets_others_in() {
@@ -254,6 +273,11 @@ fn damaged_replicas_are_replaced() {
         is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != rotten)
     });
 
+    let told =
+        |path, words| cluster.nodes.iter().flatten().any(|node| http_get(&node.admin, path).contains(words));
+    assert!(told("/metrics", "alluvium_raft_repaired_replicas_total 1"));
+    assert!(told("/events", "damaged ones are replaced"));
+
     let leader = leads(&cluster);
     let before = rot(&cluster, leader);
     let rotten = fs::read(&before).expect("the segment");
@@ -290,6 +314,7 @@ fn damaged_replicas_are_replaced() {
 #[test]
 fn an_old_copy_of_a_directory_is_noticed() {
     let mut cluster = Cluster::start(&mut Vec::new);
+    cluster.ignore_disk_use();
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
     cluster.end(2, Fall::Stopped);
     let (data, kept) = (cluster.folder.path().join("3"), cluster.folder.path().join("kept"));

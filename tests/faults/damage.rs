@@ -294,7 +294,6 @@ fn a_segment_cut_under_a_running_broker_is_an_error_of_its_partition() {
     assert!(unhealthy(&broker).contains(&name));
     let lines =
         |words: &str| broker.log().lines().filter(|it| it.contains(words) && it.contains(&name)).count();
-    assert_eq!(lines("cannot be read"), 1, "{}", broker.log());
     let batch = peer::batch(&values("cut", 4_000..4_001));
     // the client that finds the damage gets an error that makes it look for another leader, as whenever a partition stops
     let codes =
@@ -305,7 +304,9 @@ fn a_segment_cut_under_a_running_broker_is_an_error_of_its_partition() {
         30_000,
         "nothing was written behind the hole"
     );
-    assert_eq!(lines("offline"), 1, "{}", broker.log());
+    // another thread collects the log
+    broker.wait_for_log("partition is offline");
+    assert_eq!([lines("cannot be read"), lines("offline")], [1, 1], "{}", broker.log());
 }
 
 /// A bit flips in old records. The first fetch of them starts a check of their segment; from then on the damaged batch is answered with an

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::{
     eventually, run, start,
     support::{
-        broker::{Broker, program},
+        broker::{Broker, http_get, program},
         http::{ask, each, ok},
         toolchain::run_well,
     },
@@ -121,6 +121,35 @@ fn a_letter_that_cannot_go_back_holds_up_no_other() {
         ok(&broker.http, "POST /v1/queues/b/redrive", Value::Null),
         json!({"sent": 1, "omitted": 0, "refused": 1})
     );
+}
+
+/// The old record would replace the newer ones of its key.
+#[test]
+fn no_letter_goes_back_to_a_compacted_topic() {
+    let broker = start(&[]);
+    let at = &broker.bootstrap;
+    well(at, "topic create jobs --config cleanup.policy=compact", "");
+    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    send(&broker, json!([{"key": "k", "value": "old"}]));
+    for group in ["a", "b"] {
+        well(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
+        handle(&broker, group, 9, "reject");
+    }
+    well(at, "consume dead -n 2", "");
+    assert!(run(at, "queue redrive a -O csv", "").stdout.contains("dead,0,0,1"));
+    assert_eq!(ok(&broker.http, "POST /v1/queues/b/redrive", Value::Null)["refused"], 1);
+}
+
+#[test]
+fn a_longer_delay_counts_at_once_and_deleted_records_are_counted() {
+    let broker = start(&[]);
+    send(&broker, Value::from_iter((0..3000).map(|value| json!({"value": value}))));
+    assert_eq!(handle(&broker, "g", 9, "ack").as_array().map(Vec::len), Some(99));
+    well(&broker.bootstrap, "group config g share.delivery.delay.ms=3600000", "");
+    assert_eq!(receive(&broker, "g", 0), json!([]));
+    well(&broker.bootstrap, "topic trim jobs --before 1000 --yes", "");
+    broker.wait_for_log("deleted before their queue had finished them");
+    assert!(http_get(&broker.admin, "/metrics").contains("alluvium_queue_expired_total 901"));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::{TcpListener, TcpStream},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use proptest::{
@@ -79,6 +79,51 @@ fn records_go_in_and_out_in_every_form() {
     });
     well(&broker.bootstrap, "topic trim t --before 4 --yes", "");
     assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
+}
+
+/// Firefox forgets the id of an event without data, and would miss records after a lost connection.
+#[test]
+fn a_stream_begins_with_its_position_as_data() {
+    let broker = start(&[]);
+    ok(&broker.http, POST, json!({"records": [{"value": "earlier"}]}));
+    let event: Vec<_> = tail(&broker.http, "").skip_while(|line| !line.is_empty()).skip(1).take(3).collect();
+    assert_eq!(event, ["event: position", "id: 0:1", r#"data: {"next":"0:1"}"#]);
+}
+
+#[test]
+fn large_bodies_hold_up_no_small_one_and_quotas_count() {
+    let broker = start(&[]);
+    let base = &broker.http;
+    well(&broker.bootstrap, "topic create t", "");
+    // Eight such uploads take all room for large bodies, and never end.
+    let stuck = [(); 8].map(|()| {
+        let mut stream = TcpStream::connect(base.trim_start_matches("http://")).expect("a connection");
+        let head = format!("{POST} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", 16 << 20);
+        stream.write_all(&[head.as_bytes(), &[b' '; 1 << 20]].concat()).expect("a beginning");
+        stream
+    });
+    ok(base, POST, json!({"records": [{"value": "small"}]}));
+    drop(stuck);
+    let bytes = [("Content-Type", "application/octet-stream")];
+    assert_eq!(send(base, POST, &bytes, &vec![0; 900_000]).0, 200);
+    well(&broker.bootstrap, "quota set --for-user * producer_byte_rate=1000", "");
+    let begun = Instant::now();
+    assert_eq!(send(base, POST, &bytes, &[0; 13_000]).0, 200);
+    assert!(begun.elapsed() >= Duration::from_secs(1), "the quota does not count");
+}
+
+#[test]
+fn a_stop_ends_streams_and_polls() {
+    let mut broker = start(&[]);
+    let base = broker.http.clone();
+    ok(&base, POST, json!({"records": [{"value": "x"}]}));
+    let mut stream = tail(&base, "");
+    assert!(stream.any(|line| line == "event: position"));
+    let poll =
+        std::thread::spawn(move || ask(&base, "GET /v1/topics/t/records?offset=end&wait=60", Value::Null));
+    broker.terminate();
+    assert!(broker.wait().success() && stream.all(|line| !line.contains("value")));
+    assert!(poll.join().expect("the poll").1["records"][0].is_null());
 }
 
 #[test]
@@ -219,6 +264,9 @@ fn the_api_describes_itself() {
         );
     }
     assert!(paths.len() > 10);
+    let schemas = &described["components"]["schemas"];
+    assert!(schemas["Cause"]["required"].is_null() && !schemas["Produced"].to_string().contains("Failure"));
+    assert_eq!(described["components"]["securitySchemes"]["token"]["scheme"], "bearer");
 }
 
 #[test]

@@ -51,6 +51,7 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!(create("a", "json")["error_code"], 40902);
     ok(&a, "POST /subscription", json!({"topics": ["t"]}));
     assert_eq!(each(&get(&a, "/records?timeout=9000"), "value"), json!([{"a": 1}, 7]));
+    assert_eq!(get(&a, "/records?timeout=0"), json!([]), "this commits them");
     ok(&b, "POST /subscription", json!({"topic_pattern": "t.*"}));
     eventually(|| (get(&b, "/assignments")["partitions"] != json!([])).then_some(()));
     ok(&a, "DELETE ", Value::Null);
@@ -64,4 +65,21 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!(each(&get(&b, "/records"), "value"), json!(["Nw=="]));
     ok(&b, "POST /positions/beginning", second);
     assert_eq!(each(&get(&b, "/records"), "offset"), json!([0, 1]));
+}
+
+/// The first client dies with its records. Its instance gives a partition to the second one, and must not commit them.
+#[test]
+fn records_of_a_client_that_died_come_again() {
+    let broker = start(&["num.partitions=2"]);
+    let records = json!([{"value": 0, "partition": 0}, {"value": 1, "partition": 1}]);
+    ok(&broker.http, "POST /v1/topics/t/records", json!({"records": records}));
+    for count in [2, 1] {
+        let new =
+            ok(&broker.http, "POST /consumers/g", json!({"format": "json", "auto.offset.reset": "earliest"}));
+        let instance = new["base_uri"].as_str().expect("a URI");
+        ok(instance, "POST /subscription", json!({"topics": ["t"]}));
+        let polled =
+            eventually(|| Some(ok(instance, "GET /records", Value::Null)).filter(|it| *it != json!([])));
+        assert_eq!(polled.as_array().map(Vec::len), Some(count));
+    }
 }

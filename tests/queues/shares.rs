@@ -5,6 +5,7 @@ use alluvium::protocol::messages::{
     share_group_heartbeat::ShareGroupHeartbeatRequest,
 };
 use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
     eventually, run, start,
     support::{
         cluster::Cluster,
+        http::{each, ok},
         peer::{self, Connection},
         wire::Wire,
     },
@@ -323,6 +325,31 @@ fn sessions_and_bytes_are_limited() {
     assert!(throttled.throttle_time_ms > 0 && acquired(&throttled).is_empty());
 }
 
+#[test]
+fn a_command_over_its_quota_does_not_take_a_queue_for_empty() {
+    let broker = start(&[]);
+    let at = &broker.bootstrap;
+    let mut a = begin(at, "slow", &[]);
+    well(at, "produce slow", &"x".repeat(13_000));
+    append(at, "slow", 1);
+    well(at, "quota set --for-user * consumer_byte_rate=1000", "");
+    assert_eq!(a.take(1, 1), [(0, 0, 1)]);
+    assert_eq!(well(at, "consume slow --share-group slow -e -f %o", ""), "1");
+}
+
+/// The old connection stays open, as it does when a network drops it without a word.
+#[test]
+fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
+    let broker = start(&["group.share.record.lock.duration.ms=60000"]);
+    let mut a = begin(&broker.bootstrap, "moved", &[2]);
+    assert_eq!(a.take(9, 0), [(0, 1, 1)]);
+    let old = std::mem::replace(&mut a.wire, Wire::open(&broker.bootstrap));
+    a.epoch = 0;
+    assert_eq!(a.take(9, 0), [(0, 1, 2)]);
+    drop(old);
+    assert_eq!(a.say(&[(0, 1, &[1])], false), 0);
+}
+
 /// Proves: S20.
 #[test]
 fn aborted_records_are_never_delivered() {
@@ -351,8 +378,12 @@ fn aborted_records_are_never_delivered() {
     );
     append(at, "isolated", 1);
     assert_eq!(a.fetch(9, 0), []);
+    let read =
+        |query: &str| ok(&broker.http, &format!("GET /v1/topics/isolated/records?{query}"), Value::Null);
+    assert_eq!(read("isolation=read_committed&offset=end")["next"], "0:0", "before the open transaction");
     wire.call(&init, 5);
     assert_eq!(a.take(9, 0), [(1, 1, 1)]);
+    assert_eq!(each(&read("isolation=read_committed")["records"], "value"), json!(["x"]));
 }
 
 /// Proves: S21.

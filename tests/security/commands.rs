@@ -119,4 +119,8 @@ fn no_secret_is_shown_or_stored() {
     assert_eq!(shown.lines().find(|line| line.contains(PASSWORD)), None);
     let found = Command::new("grep").args(["-rqF", PASSWORD]).arg(folder.path().join("data")).status();
     assert_eq!(found.expect("grep").code(), Some(1));
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", broker.pid())).expect("its limits");
+    let core =
+        limits.lines().find_map(|line| line.strip_prefix("Max core file size")).expect("that of cores");
+    assert_eq!(Vec::from_iter(core.split_whitespace()), ["0", "0", "bytes"]);
 }

@@ -10,6 +10,7 @@ use std::{
 use super::{
     broker::{Broker, program},
     gate::Gate,
+    peer,
 };
 
 /// Three nodes; each keeps its ports and its directory.
@@ -80,6 +81,7 @@ impl Cluster {
             program: program(),
         };
         cluster.add(&free_addresses(1), more);
+        cluster.ignore_disk_use();
         cluster
     }
 
@@ -193,6 +195,17 @@ impl Cluster {
                 );
             }
         }
+    }
+
+    /// Lets replicas move however full this machine's disk is.
+    pub(crate) fn ignore_disk_use(&self) {
+        self.set_for_all("replica.moves.disk.max.percent", "100");
+    }
+
+    /// Changes a setting of all nodes, through the first one.
+    pub(crate) fn set_for_all(&self, name: &str, value: &str) {
+        let mut first = peer::Connection::open(&self.bootstrap[0]).expect("a connection");
+        assert_eq!(peer::set_for_all_brokers(&mut first, name, value).expect("an answer"), 0, "{name}");
     }
 
     /// All addresses for clients.

@@ -26,7 +26,15 @@ impl Wire {
 
     /// A connection whose requests carry this client id.
     pub(crate) fn open_as(bootstrap: &str, client_id: &str) -> Self {
-        let stream = TcpStream::connect(bootstrap).expect("connecting");
+        Self::over(TcpStream::connect(bootstrap).expect("connecting"), client_id)
+    }
+
+    /// `None` while the broker is down.
+    pub(crate) fn try_open(bootstrap: &str) -> Option<Self> {
+        TcpStream::connect(bootstrap).ok().map(|stream| Self::over(stream, "alluvium-tests"))
+    }
+
+    fn over(stream: TcpStream, client_id: &str) -> Self {
         stream.set_nodelay(true).expect("nodelay");
         stream.set_read_timeout(Some(LIMIT)).expect("a read time-out");
         Self { stream, correlation: 0, client_id: Str::from(client_id) }
@@ -56,7 +64,8 @@ impl Wire {
 
     /// Sends a request and reads its answer; `None` where the connection is closed instead.
     pub(crate) fn try_call<R: Request>(&mut self, request: &R, version: i16) -> Option<R::Response> {
-        self.send(request, version);
+        self.correlation += 1;
+        self.stream.write_all(&encode_request(request, version, self.correlation, &self.client_id)).ok()?;
         Some(decode_response::<R>(self.frame()?, version).expect("a well-formed answer").1)
     }
 

@@ -232,8 +232,8 @@ fn check_node_settings(
         }
         match (setting.name, which) {
             ("node.state", None) => return refuse("each broker has a node.state of its own".to_owned()),
-            ("replica.moves.enable", Some(_)) => {
-                return refuse("replica.moves.enable holds for all brokers: name none".to_owned());
+            (name @ ("replica.moves.enable" | "replica.moves.paused"), Some(_)) => {
+                return refuse(format!("{name} holds for all brokers: name none"));
             }
             ("node.state", Some(node)) if value == "leaves" && now.get(setting.name) != Some(value) => {
                 image.may_leave(node)?;

@@ -128,7 +128,7 @@ fn placed(
             let factor = i16::try_from(factor).unwrap_or(i16::MAX);
             let brokers = topics::takers(broker, factor);
             let leader = info.partitions.first().and_then(|replicas| replicas.first());
-            let first = brokers.iter().position(|broker| Some(broker) == leader).unwrap_or(0);
+            let first = brokers.iter().position(|(broker, _)| Some(broker) == leader).unwrap_or(0);
             let all = topics::place(&brokers, first, topic.count, factor)
                 .map_err(|error| (ErrorCode::from(&error), error.to_string()))?;
             Ok(all.into_iter().skip(current).collect())

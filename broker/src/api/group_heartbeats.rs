@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use consumer_groups::assigned::{Assignor, COMES_BACK, Kind, MemberHeartbeat};
-use regex_lite::RegexBuilder;
+use regex_lite::{Regex, RegexBuilder};
 use replication::features::{GROUPS, QUEUES};
 use uuid::Uuid;
 
@@ -166,8 +166,8 @@ fn assignor(name: &str) -> Result<Assignor, Refused> {
     })
 }
 
-/// The version of the metadata, and its topics whose whole names match.
-fn matching(broker: &Broker, context: &Context, pattern: &str) -> Result<(i64, BTreeSet<String>), Refused> {
+/// A client's pattern for whole names.
+pub(super) fn whole_names(pattern: &str) -> Result<Regex, Refused> {
     let wrong = |why: String| {
         Refused::new(ErrorCode::InvalidRegularExpression, format!("the pattern '{pattern:.200}': {why}"))
     };
@@ -177,7 +177,12 @@ fn matching(broker: &Broker, context: &Context, pattern: &str) -> Result<(i64, B
     let compile = |text: &str| {
         RegexBuilder::new(text).size_limit(PATTERN_BYTES).build().map_err(|error| wrong(error.to_string()))
     };
-    let whole = compile(pattern).and_then(|_| compile(&format!("^(?:{pattern})$")))?;
+    compile(pattern).and_then(|_| compile(&format!("^(?:{pattern})$")))
+}
+
+/// The version of the metadata, and its topics whose whole names match.
+fn matching(broker: &Broker, context: &Context, pattern: &str) -> Result<(i64, BTreeSet<String>), Refused> {
+    let whole = whole_names(pattern)?;
     let (image, asker) = (broker.node.metadata(), Asker::new(broker, context));
     let names = image.topics.keys().filter(|name| whole.is_match(name) && asker.sees(name));
     Ok((image.next_offset, names.map(|name| name.to_string()).collect()))

@@ -1,13 +1,15 @@
-//! ListTransactions (66), versions 0 to 1: the transactional ids that this broker coordinates (KIP-664).
+//! ListTransactions (66), versions 0 to 2: the transactional ids that this broker coordinates (KIP-664).
 //!
 //! | version | brings |
 //! | --- | --- |
 //! | 1 | only those that have taken so long (KIP-994) |
+//! | 2 | only those whose ids match a pattern (KIP-1152) |
 
 use std::sync::Arc;
 
 use consumer_groups::transactions::{Request, Response, Transaction, TransactionState};
 
+use super::group_heartbeats::whole_names;
 use crate::{
     broker::{Broker, Context},
     protocol::{
@@ -25,6 +27,13 @@ pub(crate) async fn handle(
     _: &Context,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
+    let pattern = request.transactional_id_pattern.as_deref().filter(|it| !it.is_empty());
+    let pattern = match pattern.map(whole_names).transpose() {
+        Ok(pattern) => pattern,
+        Err(refused) => {
+            return ListTransactionsResponse { error_code: refused.error.number(), ..Default::default() };
+        }
+    };
     let is_known = |name: &Str| {
         UNUSED_STATES.contains(&&**name) || TransactionState::ALL.iter().any(|state| *state.name() == **name)
     };
@@ -43,7 +52,9 @@ pub(crate) async fn handle(
     for answer in broker.transactions.ask_all(broker, Request::List).await {
         match answer {
             Ok(Response::List(listed)) => {
-                let passing = listed.into_iter().filter(|(_, transaction)| passes(transaction));
+                let passing = listed.into_iter().filter(|(id, transaction)| {
+                    passes(transaction) && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id))
+                });
                 response.transaction_states.extend(passing.map(|(id, transaction)| ListedTransaction {
                     transactional_id: Str::from(&*id),
                     producer_id: transaction.producer_id,

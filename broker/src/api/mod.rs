@@ -246,7 +246,7 @@ apis! {
     "DescribeProducers" DescribeProducersRequest, 0..=0, describe_producers::handle;
     "UnregisterBroker" UnregisterBrokerRequest, 0..=0, unregister_broker::handle;
     "DescribeTransactions" DescribeTransactionsRequest, 0..=0, describe_transactions::handle;
-    "ListTransactions" ListTransactionsRequest, 0..=1, list_transactions::handle;
+    "ListTransactions" ListTransactionsRequest, 0..=2, list_transactions::handle;
     "ConsumerGroupHeartbeat" ConsumerGroupHeartbeatRequest, 0..=1, group_heartbeats::consumer;
     "ConsumerGroupDescribe" ConsumerGroupDescribeRequest, 0..=1, group_descriptions::consumer;
     "ListConfigResources" ListConfigResourcesRequest, 0..=1, list_config_resources::handle;

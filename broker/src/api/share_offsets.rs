@@ -68,7 +68,9 @@ async fn standings(
     let mut topics = Vec::new();
     for RequestTopic { topic_name, partitions } in asked {
         let (topic_id, ends) = match image.topics.get(&*topic_name) {
-            Some(topic) => (topic.id, Caller::of(broker).offsets(topic, partitions.clone(), END).await),
+            Some(topic) => {
+                (topic.id, Caller::of(broker).offsets(topic, partitions.clone(), END, false).await)
+            }
             None => Default::default(),
         };
         let partitions = partitions.into_iter().map(|partition_index| {

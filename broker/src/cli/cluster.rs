@@ -1,5 +1,6 @@
 //! `alluvium cluster`: the brokers there are, and whether all is well. `nodes` changes what they are there for.
 
+mod decommission;
 mod nodes;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -13,7 +14,7 @@ use super::{
     failure::{CommandError, Exit},
     output::{Column, Report},
 };
-use crate::protocol::messages::metadata::{MetadataPartition, MetadataResponse, MetadataTopic};
+use crate::protocol::messages::metadata::{MetadataPartition, MetadataResponse};
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
@@ -24,7 +25,7 @@ pub(super) enum ClusterCommand {
     /// Have a broker lead nothing for a while, or serve as before
     Maintenance(nodes::MaintenanceArgs),
     /// Take a broker out of the cluster once other brokers have its replicas
-    Decommission(nodes::DecommissionArgs),
+    Decommission(decommission::DecommissionArgs),
     /// Say on which brokers partitions are to have their replicas
     Reassign(nodes::ReassignArgs),
     /// Show which replicas come and go
@@ -69,7 +70,7 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
         ClusterCommand::Info => info(context).await,
         ClusterCommand::Health(arguments) => health(context, &arguments).await,
         ClusterCommand::Maintenance(arguments) => nodes::maintenance(context, &arguments).await,
-        ClusterCommand::Decommission(arguments) => nodes::decommission(context, &arguments).await,
+        ClusterCommand::Decommission(arguments) => decommission::run(context, &arguments).await,
         ClusterCommand::Reassign(arguments) => nodes::reassign(context, &arguments).await,
         ClusterCommand::Moves => nodes::moves(context).await,
         ClusterCommand::Balance(arguments) => nodes::balance(context, &arguments).await,
@@ -120,18 +121,12 @@ fn checks(response: &MetadataResponse) -> (Report, bool) {
         ],
     );
     let living: BTreeSet<i32> = response.brokers.iter().map(|broker| broker.node_id).collect();
-    let partitions = || {
-        let topics = response.topics.iter();
-        topics.flat_map(|topic| topic.partitions.iter().map(move |partition| (topic, partition)))
-    };
-    let missing: BTreeSet<i32> = partitions()
+    let missing: BTreeSet<i32> = partitions(response)
         .flat_map(|(_, partition)| partition.replica_nodes.iter().copied())
         .filter(|node| !living.contains(node))
         .collect();
     let named = |wrong: &dyn Fn(&MetadataPartition) -> bool| -> Vec<String> {
-        let wrong = partitions().filter(|(_, partition)| wrong(partition));
-        let name = |topic: &MetadataTopic| topic.name.as_deref().unwrap_or_default().to_owned();
-        wrong.map(|(topic, partition)| format!("{}-{}", name(topic), partition.partition_index)).collect()
+        partitions(response).filter(|(_, partition)| wrong(partition)).map(|(name, _)| name).collect()
     };
     let rows = [
         ("brokers that answer", missing.iter().map(i32::to_string).collect()),
@@ -189,4 +184,12 @@ async fn info(context: &Context) -> Result<Exit, CommandError> {
         }));
     }
     report.print(&context.terminal)
+}
+
+/// All partitions, each with its name.
+fn partitions(response: &MetadataResponse) -> impl Iterator<Item = (String, &MetadataPartition)> {
+    response.topics.iter().flat_map(|topic| {
+        let name = topic.name.as_deref().unwrap_or_default();
+        topic.partitions.iter().map(move |it| (format!("{name}-{}", it.partition_index), it))
+    })
 }

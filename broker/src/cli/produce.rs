@@ -86,6 +86,15 @@ pub(super) struct ProduceArgs {
     /// Records a second, at most
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
+    /// How long a record may take, with all attempts [default: 60s]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    delivery_timeout: Option<Duration>,
+}
+
+fn positive_duration(text: &str) -> Result<Duration, &'static str> {
+    let ms = super::time::parse_duration(text).filter(|ms| (1..=i64::from(i32::MAX)).contains(ms));
+    ms.map(|ms| Duration::from_millis(ms.unsigned_abs()))
+        .ok_or("write a duration up to 24 days, such as 5s or 2m")
 }
 
 pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exit, CommandError> {
@@ -112,8 +121,10 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         true => None,
         false => Some(open_input(&arguments)?),
     };
+    let usual = ProducerOptions::default();
+    let delivery_timeout = arguments.delivery_timeout.unwrap_or(usual.delivery_timeout);
     let options =
-        ProducerOptions { acks: arguments.acks, codec: arguments.compression, ..ProducerOptions::default() };
+        ProducerOptions { acks: arguments.acks, codec: arguments.compression, delivery_timeout, ..usual };
     let options = match from_arguments {
         true => options,
         // a stream of records gains from larger batches, and no user waits for a single one

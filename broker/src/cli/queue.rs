@@ -128,8 +128,14 @@ async fn redrive(
     context: &Context,
     client: &Arc<Client>,
     group: &str,
-    read: BTreeSet<Arc<str>>,
+    mut read: BTreeSet<Arc<str>>,
 ) -> Result<Exit, CommandError> {
+    for topic in client.settings_of(&Vec::from_iter(read.iter().cloned())).await? {
+        let mut policies = topic.configs.iter().filter(|it| *it.name == *"cleanup.policy");
+        if policies.any(|it| it.value.as_deref().is_some_and(|policy| policy.contains("compact"))) {
+            read.remove(&*topic.resource_name);
+        }
+    }
     let topic = settings_of(client, group)
         .await?
         .into_iter()

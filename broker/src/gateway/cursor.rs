@@ -45,6 +45,17 @@ pub(super) async fn locate(
     partition: Option<i32>,
     place: &str,
 ) -> Result<Positions, Refused> {
+    locate_for(caller, topic, partition, place, false).await
+}
+
+/// The same for a reader that may want committed records only: its end is where the first open transaction begins.
+pub(super) async fn locate_for(
+    caller: &Caller,
+    topic: &Topic,
+    partition: Option<i32>,
+    place: &str,
+    reads_committed: bool,
+) -> Result<Positions, Refused> {
     let pair = |pair: &str| {
         pair.split_once(':').and_then(|(index, offset)| {
             Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
@@ -67,7 +78,7 @@ pub(super) async fn locate(
     };
     let patience = Patience::new();
     loop {
-        let offsets = |at| caller.offsets(&topic.info, all.clone(), at);
+        let offsets = |at| caller.offsets(&topic.info, all.clone(), at, reads_committed);
         let (starts, ends) = (offsets(START).await, offsets(END).await);
         let by_time = if let Bound::Time(ms) = from { offsets(ms.max(0)).await } else { Positions::new() };
         let position = |index: &i32| {

@@ -27,6 +27,24 @@ impl From<Refused> for Failure {
     }
 }
 
+/// The fields of a [`Failure`] in an answer that may be a success.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Cause {
+    /// Kafka's name of the error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'static str>,
+    /// Cause and place, in words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<String>,
+}
+
+impl From<Option<Refused>> for Cause {
+    fn from(refused: Option<Refused>) -> Self {
+        let (error, message) = refused.map(|it| (it.error.name(), it.reason)).unzip();
+        Self { error, message }
+    }
+}
+
 pub(super) fn status_of(error: ErrorCode) -> StatusCode {
     use ErrorCode as E;
     match error {

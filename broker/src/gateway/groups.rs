@@ -223,7 +223,7 @@ async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     }
     for (topic, positions) in committed(&user, &group).await? {
         let Some(known) = user.broker.partitions.topic(&topic) else { continue };
-        let ends = user.offsets(&known.info, positions.keys().copied().collect(), END).await;
+        let ends = user.offsets(&known.info, positions.keys().copied().collect(), END, false).await;
         let standing = |(partition, offset): (i32, i64)| Standing {
             topic: topic.clone(),
             partition,

@@ -6,7 +6,7 @@
 use std::{net::IpAddr, ops::Deref, sync::Arc, time::Duration};
 
 use axum::{
-    body::{Body, HttpBody, to_bytes},
+    body::{Body, HttpBody},
     extract::{FromRequest, FromRequestParts, Request, State},
     http::{
         HeaderMap, HeaderValue, Method, StatusCode,
@@ -19,10 +19,11 @@ use axum::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use futures_util::StreamExt;
 use replication::access::Quota;
 use serde::de::{DeserializeOwned, Deserializer, Error, SeqAccess, Visitor};
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep, sleep_until, timeout},
 };
 
@@ -43,6 +44,8 @@ use crate::{
 pub(super) const BODY_BYTES: usize = 16 << 20;
 /// Most bytes of all bodies together, and how long one may take to come.
 const ALL_BODIES: usize = 8 * BODY_BYTES;
+/// So much of a body is read before it needs room among them, so that large bodies hold up no small one.
+const SMALL_BODY: usize = 256 << 10;
 const BODY_TIME: Duration = Duration::from_secs(30);
 
 /// The client of a request.
@@ -68,11 +71,15 @@ impl User {
     }
 }
 
-/// Counts bytes against a quota, and waits until its account is out of debt.
+/// Counts bytes against a quota. Returns how long its account is in debt.
+pub(super) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
+    Account::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
+}
+
+/// The same, and waits that long.
 pub(super) async fn pay(caller: &Caller, quota: Quota, bytes: usize) {
-    if let Some(delay) =
-        Account::of(&caller.broker, &caller.context, quota).map(|account| account.take(bytes as f64))
-    {
+    let delay = charge(caller, quota, bytes);
+    if !delay.is_zero() {
         sleep(delay).await;
     }
 }
@@ -244,21 +251,52 @@ impl Guard {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
         self.sign_in(&mut user, text(&head.headers, header::AUTHORIZATION)).await?;
+        let path = head.uri.path();
+        let produces = head.method == Method::POST
+            && (path.starts_with("/topics/")
+                || path.starts_with("/v1/topics/") && path.ends_with("/records"));
+        // A client over its quota waits before and after its body takes room, never meanwhile.
+        let payer = produces.then(|| user.caller.clone());
+        let wait_for_quota = async || {
+            if let Some(payer) = &payer {
+                pay(payer, Quota::Produce, 0).await;
+            }
+        };
         head.extensions.insert(user);
+        wait_for_quota().await;
+        let (body, room) = timeout(BODY_TIME, self.read(body))
+            .await
+            .map_err(|_| Refused::from(ErrorCode::RequestTimedOut).of("the body"))??;
+        let response = next.run(Request::from_parts(head, Body::from(body))).await;
+        drop(room);
+        wait_for_quota().await;
+        Ok(response)
+    }
+
+    /// Reads a body. A large one comes with its part of [`ALL_BODIES`].
+    async fn read(&self, body: Body) -> Result<(Vec<u8>, Option<SemaphorePermit<'_>>), Refused> {
         let too_large = || {
             Refused::new(ErrorCode::MessageTooLarge, format!("a body has at most {} MiB", BODY_BYTES >> 20))
         };
-        let bytes = Some(body.size_hint().exact().unwrap_or(BODY_BYTES as u64))
-            .filter(|bytes| *bytes <= BODY_BYTES as u64)
-            .ok_or_else(too_large)?;
-        let read = async { (self.bodies.acquire_many(bytes as u32).await, to_bytes(body, BODY_BYTES).await) };
-        let (room, body) = timeout(BODY_TIME, read)
-            .await
-            .map_err(|_| Refused::from(ErrorCode::RequestTimedOut).of("the body"))?;
-        let body = body.map_err(|_| too_large())?;
+        let most = body.size_hint().exact().unwrap_or(BODY_BYTES as u64);
+        if most > BODY_BYTES as u64 {
+            return Err(too_large());
+        }
+        let (mut pieces, mut bytes, mut room) = (body.into_data_stream(), Vec::new(), None);
+        while let Some(piece) = pieces.next().await {
+            let piece = piece.map_err(|error| Refused::invalid(error.to_string()).of("the body"))?;
+            if bytes.len() + piece.len() > BODY_BYTES {
+                return Err(too_large());
+            }
+            bytes.extend_from_slice(&piece);
+            if bytes.len() > SMALL_BODY && room.is_none() {
+                room = self.bodies.acquire_many(most as u32).await.ok();
+                bytes.reserve_exact((most as usize).saturating_sub(bytes.len()));
+            }
+        }
         // A body that did not say its length gives back the rest.
-        let _room = room.map(|mut room| room.split(body.len()));
-        Ok(next.run(Request::from_parts(head, Body::from(body))).await)
+        let room = room.and_then(|mut room| room.split(bytes.len()));
+        Ok((bytes, room))
     }
 
     /// Checks a password as PLAIN does, and a token as OAUTHBEARER does.

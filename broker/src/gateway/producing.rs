@@ -22,8 +22,8 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, User,
-    failure::status_of,
-    guard::{MOST_ITEMS, bounded, parse, pay, text},
+    failure::{Cause, status_of},
+    guard::{MOST_ITEMS, bounded, charge, parse, text},
     topics::{find, partition_of},
 };
 use crate::{
@@ -72,7 +72,7 @@ pub(super) struct Produced {
     offsets: Vec<Placed>,
     /// Why some have no offset.
     #[serde(flatten)]
-    failure: Option<Failure>,
+    failure: Cause,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -94,7 +94,7 @@ impl Produced {
             .collect();
         (
             refused.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
-            Json(Self { offsets, failure: refused.map(Failure::from) }),
+            Json(Self { offsets, failure: refused.into() }),
         )
     }
 }
@@ -206,7 +206,8 @@ fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
     })
 }
 
-/// Checks all records, then appends them. Those without a key go to one partition, so they stay in order.
+/// Checks all records, then appends them. Those without a key go to one partition, so they stay in order. The caller waits
+/// for the quota.
 pub(super) async fn append(
     caller: &Caller,
     topic: &Topic,
@@ -243,7 +244,7 @@ pub(super) async fn append(
         );
         return Err(Refused::new(ErrorCode::MessageTooLarge, reason));
     }
-    pay(caller, Quota::Produce, batches.iter().flatten().map(|batch| batch.size()).sum()).await;
+    charge(caller, Quota::Produce, batches.iter().flatten().map(|batch| batch.size()).sum());
     let appends = by_partition.into_iter().zip(batches).map(|((index, places), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
         for batch in batches {

@@ -1,6 +1,9 @@
 //! Queues without a session. Each `receive` is a reader of its own, which its receipts name, so any node takes them back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::{
     Json,
@@ -25,9 +28,9 @@ use uuid::Uuid;
 use super::{
     Failure, Reply, User,
     cursor::{Cursor, locate, turned},
-    failure::status_of,
+    failure::{Cause, status_of},
     groups::{commit, committed, dead_letters_of, queues_of},
-    guard::{BODY_BYTES, Sent, bounded, pay},
+    guard::{BODY_BYTES, Sent, bounded, charge, pay},
     producing::{append, check},
     reading::{Record, limit_of, wait_of},
     topics::{find, partition_of},
@@ -42,6 +45,7 @@ use crate::{
         Reader, Taken,
         calls::Call,
         dead_letters::{Return, redrive_group, way_back},
+        lock,
         reading::damaged,
     },
     records::pick,
@@ -153,7 +157,7 @@ async fn deliveries(
     taken: Taken,
 ) -> Result<Vec<Delivery>, Refused> {
     // The next request waits for the quota: the locks of this one are running.
-    pay(user, Quota::Fetch, taken.batches.len()).now_or_never();
+    charge(user, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
     let records = pick(taken.batches.into(), &topic.info.name, index, |offset| counts.contains_key(&offset))
@@ -216,7 +220,7 @@ struct Settled {
     failed: Vec<String>,
     /// Why the first of them was not.
     #[serde(flatten)]
-    failure: Option<Failure>,
+    failure: Cause,
 }
 
 /// The reader and the partition that a receipt names, and the offset.
@@ -263,7 +267,7 @@ async fn settle(
     }
     Ok((
         first.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
-        Json(Settled { failed, failure: first.map(Failure::from) }),
+        Json(Settled { failed, failure: first.into() }),
     ))
 }
 
@@ -272,7 +276,7 @@ struct Redriven {
     sent: usize,
     /// Letters that do not have their records.
     omitted: usize,
-    /// Letters whose topics do not take them, are not read by the group, or are hidden from the user.
+    /// Letters whose topics do not take them, are compacted, are not read by the group, or are hidden from the user.
     refused: usize,
 }
 
@@ -280,6 +284,21 @@ struct Redriven {
 #[utoipa::path(post, path = "/v1/queues/{group}/redrive",
     responses((status = 200, body = Redriven), (status = "default", body = Failure)))]
 async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
+    let broker = Arc::clone(&user.broker);
+    Asker::new(&broker, &user.context).joins(&redrive_group(&group))?;
+    if !lock(&broker.queues.redrives).insert(group.clone()) {
+        return Err(Refused::new(ErrorCode::DuplicateResource, "its letters are being sent back already"));
+    }
+    // It goes on if the client gives up: letters that were sent and not committed would be sent again.
+    let sending = tokio::spawn(async move {
+        let sent = tokio::spawn(send_back(user, group.clone())).await;
+        lock(&broker.queues.redrives).remove(&group);
+        sent
+    });
+    sending.await.flatten().map_err(|_| ErrorCode::UnknownServerError)?
+}
+
+async fn send_back(user: User, group: String) -> Reply<Redriven> {
     let read: BTreeSet<_> = queues_of(&user, &group).await?.into_iter().map(|it| it.topic).collect();
     let name = dead_letters_of(&user, &group).filter(|_| !read.is_empty());
     let name = name.ok_or_else(|| {
@@ -289,7 +308,8 @@ async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
         )
     })?;
     let (letters, progress) = (find(&user, &name, false).await?, redrive_group(&group));
-    Asker::new(&user.broker, &user.context).joins(&progress)?;
+    let is_compacted =
+        |it: &str| user.broker.partitions.topic(it).is_some_and(|it| it.config.cleanup_policy.compact);
     let (before, mut done) =
         (committed(&user, &progress).await?.remove(&name).unwrap_or_default(), Redriven::default());
     for (index, end) in locate(&user, &letters, None, "end").await? {
@@ -300,7 +320,7 @@ async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
             for letter in
                 cursor.next(&user, 1000, Duration::ZERO).await?.into_iter().filter(|it| it.offset < end)
             {
-                match way_back(&group, letter, |topic| read.contains(topic)) {
+                match way_back(&group, letter, |topic| read.contains(topic) && !is_compacted(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
                     Return::Omitted => done.omitted += 1,
                     Return::Refused => done.refused += 1,
@@ -318,6 +338,7 @@ async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
             }
             commit(&user, &progress, None, &name, &[(index, cursor.positions[&index].min(end))].into())
                 .await?;
+            pay(&user, Quota::Produce, 0).await;
         }
     }
     Ok(Json(done))

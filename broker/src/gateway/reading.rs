@@ -18,6 +18,7 @@ use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
+use replication::access::Quota;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::{IntoParams, ToSchema};
@@ -25,8 +26,8 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, Reply, User,
-    cursor::{Cursor, locate, written},
-    guard::{BODY_BYTES, text},
+    cursor::{Cursor, locate_for, written},
+    guard::{BODY_BYTES, pay, text},
     producing::{Produced, append, from_json},
     topics::find,
 };
@@ -113,7 +114,7 @@ impl Wanted {
         let topic = find(user, topic, false).await?;
         Asker::new(&user.broker, &user.context).shares(topic.info.id)?;
         let place = self.offset.as_deref().filter(|place| !place.is_empty()).unwrap_or(unless_given);
-        let positions = locate(user, &topic, self.partition, place).await?;
+        let positions = locate_for(user, &topic, self.partition, place, reads_committed).await?;
         if positions.is_empty() {
             return Err(Refused::invalid("the offset names other partitions than the one to read"));
         }
@@ -155,7 +156,7 @@ struct Streamed {
 type Stream = BoxStream<'static, Result<Streamed, Refused>>;
 
 fn follow(user: User, cursor: Cursor) -> Result<Stream, Refused> {
-    if cursor.positions.len() > STREAMED_PARTITIONS {
+    if cursor.reads_all && cursor.topic.info.partitions.len() > STREAMED_PARTITIONS {
         return Err(Refused::invalid(format!(
             "a stream has at most {STREAMED_PARTITIONS} partitions: name one"
         )));
@@ -221,6 +222,7 @@ async fn socket(
     Ok(upgrade
         .read_buffer_size(4096)
         .max_message_size(BODY_BYTES / 8)
+        .max_frame_size(BODY_BYTES / 8)
         .on_upgrade(|socket| converse(socket, user, topic, records)))
 }
 
@@ -254,6 +256,7 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
 async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, Refused> {
     let results =
         append(user, &*find(user, topic, false).await?, &from_json(&message.into_data())?, None).await?;
+    pay(user, Quota::Produce, 0).await;
     let (_, Json(produced)) = Produced::of(results);
     Ok(json!(produced))
 }

@@ -153,7 +153,7 @@ pub(super) struct Partition {
 pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, Refused> {
     let topic = find(caller, name, false).await?;
     let all = only(metadata(caller, Some(name), false).await?.topics)?.partitions;
-    let offsets = |end| caller.offsets(&topic.info, (0..all.len() as i32).collect(), end);
+    let offsets = |end| caller.offsets(&topic.info, (0..all.len() as i32).collect(), end, false);
     let (starts, ends) = (offsets(START).await, offsets(END).await);
     let partitions = all.into_iter().map(|it| Partition {
         partition: it.partition_index,

@@ -127,14 +127,15 @@ pub(crate) enum Return {
     To(String, ProducedRecord),
     /// It does not have its record.
     Omitted,
-    /// It names a topic that the group does not read, or that the user may not see.
+    /// It names a topic that is compacted, that the group does not read, or that the user may not see.
     Refused,
     /// It is not of this group.
     Foreign,
 }
 
-/// `reads`: whether the group has a queue over a topic. Whoever may write letters must not reach other topics by them.
-pub(crate) fn way_back(group: &str, letter: ConsumedRecord, reads: impl Fn(&str) -> bool) -> Return {
+/// `takes`: whether the group has a queue over a topic, and that is not compacted. A user who may write letters must not reach other
+/// topics by them, and in a compacted topic an old record would replace the newer ones of its key.
+pub(crate) fn way_back(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
     let fact = |fact: &str| {
         let (_, value) = letter
             .headers
@@ -148,7 +149,7 @@ pub(crate) fn way_back(group: &str, letter: ConsumedRecord, reads: impl Fn(&str)
     if fact(OMITTED).is_some() {
         return Return::Omitted;
     }
-    if !reads(&topic) {
+    if !takes(&topic) {
         return Return::Refused;
     }
     let partition = fact("partition").and_then(|index| index.parse().ok());

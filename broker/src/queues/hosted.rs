@@ -319,7 +319,8 @@ impl Hosted {
             let State { used, taken: (_, taken), .. } = *lock(&self.state);
             let next = self.with(broker, |queue, settings, now_ms| {
                 if offsets.log_start > log_start {
-                    queue.discard(std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start);
+                    let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
+                    self.report_expired(broker, queue.discard(removed));
                 }
                 if std::mem::take(&mut has_read) || queue.has_ready() {
                     self.readers.notify_waiters();
@@ -349,6 +350,19 @@ impl Hosted {
                     has_read = true;
                 }
             }
+        }
+    }
+
+    fn report_expired(&self, broker: &Broker, offsets: u64) {
+        if offsets > 0 {
+            broker.metrics.queue_expired.inc_by(offsets);
+            let (group, partition) = (&self.group, &self.partition);
+            tracing::warn!(
+                group,
+                ?partition,
+                offsets,
+                "records were deleted before their queue had finished them"
+            );
         }
     }
 

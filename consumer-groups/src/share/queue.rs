@@ -144,6 +144,7 @@ impl Queue {
     pub fn configure(&mut self, policy: Policy) {
         if std::mem::replace(&mut self.policy, policy).delay_ms != policy.delay_ms {
             self.pages.forget_times();
+            self.ready.clear();
         }
     }
 
@@ -209,13 +210,17 @@ impl Queue {
         }
     }
 
-    /// Finishes the records in a range that the log no longer has, except for those that a reader has or that need a letter.
-    pub fn discard(&mut self, range: Range<i64>) {
+    /// Finishes the records in a range that the log no longer has, except for those that a reader has or that need a letter. Returns
+    /// how many offsets of the range are lost to the group.
+    pub fn discard(&mut self, range: Range<i64>) -> u64 {
+        let mut lost = u64::try_from(range.end - range.start.max(self.end)).unwrap_or(0);
         for offset in self.pages.open_in(range) {
             if !self.locked.contains_key(&offset) && !self.dead.contains(&offset) {
                 self.finish(offset);
+                lost += 1;
             }
         }
+        lost
     }
 
     /// Whether [`Queue::acquire`] may find a record.

@@ -25,9 +25,13 @@ async function theManualsPage(page) {
   const echo = await page.evaluate((url) => new Promise((resolve) => {
     const socket = new WebSocket(url);
     socket.onopen = () => socket.send(JSON.stringify({ records: [{ value: "by socket" }] }));
-    socket.onmessage = ({ data }) => JSON.parse(data).record && resolve(JSON.parse(data));
+    socket.onmessage = ({ data }) => {
+      if (!JSON.parse(data).record) return;
+      socket.onclose = ({ wasClean }) => resolve({ ...JSON.parse(data), wasClean });
+      socket.close();
+    };
   }), `${base.replace("http", "ws")}/v1/topics/chat/socket`);
-  assert.deepEqual([echo.record.value, echo.next], ["by socket", "0:2"]);
+  assert.deepEqual([echo.record.value, echo.next, echo.wasClean], ["by socket", "0:2", true]);
 }
 
 async function theConsole(page) {
@@ -89,10 +93,11 @@ async function theConsole(page) {
   }
 
   await page.evaluate(axe.source);
-  const pages = ["topics", "topics/orders/records?offset=-2", "topics/orders/partitions", "groups", "groups/dashboard",
+  const pages = ["topics", "topics/orders/records?offset=-2", "topics/orders/records?live=1", "topics/orders/partitions", "groups", "groups/dashboard",
     `queues/${queue}/dead-letters`, `queues/${queue}/settings`, "cluster"];
   for (const [number, where] of pages.entries()) {
     await open(where);
+    await page.evaluate(() => document.querySelectorAll("details.fold").forEach((fold) => (fold.open = true)));
     assert.equal(await page.locator("main :is(img, b, [role=alert])").count(), 0, where);
     for (const [colorScheme, width] of [["dark", 360], ["light", where === "cluster" ? 2560 : 1280]]) {
       await page.emulateMedia({ colorScheme });

@@ -400,6 +400,16 @@ impl Asked {
                 (answer.error_code, answer.unknown_state_filters, listed),
             );
         }
+        for (what, pattern) in [("all", ".*"), ("nothing", ""), ("a part", "."), ("a wrong pattern", "(")] {
+            let request = ListTransactionsRequest {
+                producer_id_filters: producers.iter().map(|producer| producer.producer_id).collect(),
+                transactional_id_pattern: Some(pattern.into()),
+                ..ListTransactionsRequest::default()
+            };
+            let answer = self.wire.call(&request, 2);
+            let said = (answer.error_code, answer.transaction_states.len());
+            self.answers.note(format!("ListTransactions by {what}"), said);
+        }
     }
 }
 

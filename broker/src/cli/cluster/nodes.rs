@@ -1,6 +1,6 @@
 //! Commands that change what brokers are there for, and where replicas are.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::{Args, ValueEnum};
 use replication::features::FEATURES;
@@ -18,9 +18,13 @@ use super::{
     },
     AGAIN,
 };
+use crate::protocol::ErrorCode;
 
-const STATE: &str = "node.state";
-const MOVES: &str = "replica.moves.enable";
+/// A command that waits says why after so long without progress.
+pub(super) const STALLED: Duration = Duration::from_secs(60);
+pub(super) const STATE: &str = "node.state";
+pub(super) const MOVES: &str = "replica.moves.enable";
+pub(super) const PAUSE: &str = "replica.moves.paused";
 
 #[derive(Clone, Copy, ValueEnum)]
 pub(in crate::cli) enum Switch {
@@ -36,29 +40,23 @@ pub(in crate::cli) struct MaintenanceArgs {
     /// Number of the broker
     #[arg(value_name = "BROKER")]
     broker: i32,
-    /// Wait until it leads nothing
+    /// Wait until it leads nothing that has another replica
     #[arg(short, long)]
     wait: bool,
 }
 
 #[derive(Args)]
-pub(in crate::cli) struct DecommissionArgs {
-    /// Number of the broker
-    #[arg(value_name = "BROKER")]
-    broker: i32,
-    /// Keep it after all; what has moved away comes back by itself
-    #[arg(long)]
-    cancel: bool,
-    /// Show how far it is until it is done
-    #[arg(short, long, conflicts_with = "cancel")]
-    wait: bool,
+pub(in crate::cli) struct BalanceArgs {
+    /// Off: no move begins by itself, neither to new brokers nor away from those that leave. Pause: all moves stand still
+    #[arg(value_name = "on|off|pause")]
+    switch: Balance,
 }
 
-#[derive(Args)]
-pub(in crate::cli) struct BalanceArgs {
-    /// Off: no replica moves by itself, neither to new brokers nor away from those that leave
-    #[arg(value_name = "on|off")]
-    switch: Switch,
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Balance {
+    On,
+    Off,
+    Pause,
 }
 
 #[derive(Args)]
@@ -91,12 +89,24 @@ pub(super) async fn maintenance(
         Switch::Off => None,
     };
     client.set_on_broker(Some(arguments.broker), STATE, state).await?;
+    let mut told = Instant::now();
     let leads = loop {
         let response = client.metadata(None).await?;
-        let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        let leads = partitions.filter(|partition| partition.leader_id == arguments.broker).count();
-        if !arguments.wait || leads == 0 || state.is_none() {
-            break leads;
+        let led = || super::partitions(&response).filter(|(_, it)| it.leader_id == arguments.broker);
+        let alone = led().filter(|(_, it)| it.replica_nodes.len() == 1).count();
+        if !arguments.wait || led().count() == alone || state.is_none() {
+            if alone > 0 && state.is_some() {
+                note(format!(
+                    "{alone} partitions have no other replica: they are offline while the broker is down"
+                ));
+            }
+            break led().count();
+        }
+        if told.elapsed() >= STALLED {
+            told = Instant::now();
+            for (name, _) in led().filter(|(_, it)| it.replica_nodes.len() > 1 && it.isr_nodes.len() < 2) {
+                note(format!("{name} keeps its leader: no other replica is in sync"));
+            }
         }
         tokio::time::sleep(AGAIN / 4).await;
     };
@@ -108,64 +118,19 @@ pub(super) async fn maintenance(
     report.print(&context.terminal)
 }
 
-pub(super) async fn decommission(
-    context: &Context,
-    arguments: &DecommissionArgs,
-) -> Result<Exit, CommandError> {
-    let client = Client::connect(&context.settings).await?;
-    let broker = arguments.broker;
-    let state = (!arguments.cancel).then_some("leaves");
-    client.set_on_broker(Some(broker), STATE, state).await?;
-    let begun = Instant::now();
-    let mut first = None;
-    let (partitions, bytes) = loop {
-        let response = client.metadata(None).await?;
-        let disk = client.disk_use_of(broker).await;
-        let has = |replicas: &[i32]| replicas.contains(&broker);
-        let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        let left = partitions.filter(|partition| has(&partition.replica_nodes)).count();
-        let is_there = response.brokers.iter().any(|other| other.node_id == broker);
-        if !arguments.wait || left == 0 && !is_there {
-            break (left, disk);
-        }
-        let all = *first.get_or_insert(left);
-        let moved = all.saturating_sub(left);
-        let time_left = match moved {
-            0 => String::new(),
-            _ => {
-                let seconds = begun.elapsed().as_secs_f64() * left as f64 / moved as f64;
-                format!(", about {seconds:.0} s left")
-            }
-        };
-        let megabytes = disk.unwrap_or(0) / 1_000_000;
-        note(format!("broker {broker} still has {left} of {all} partitions, {megabytes} MB{time_left}"));
-        tokio::time::sleep(AGAIN / 2).await;
-    };
-    let mut report = Report::new(
-        "cluster decommission",
-        &[
-            Column::right("BROKER", "broker"),
-            Column::left("STATE", "state"),
-            Column::right("PARTITIONS", "partitions"),
-            Column::right("BYTES", "bytes"),
-        ],
-    );
-    let state = match (arguments.cancel, arguments.wait) {
-        (true, _) => "serves",
-        (false, true) => "gone",
-        (false, false) => "leaves",
-    };
-    report.row(json!({ "broker": broker, "state": state, "partitions": partitions, "bytes": bytes }));
-    report.print(&context.terminal)
-}
-
 pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let (value, moves) = match arguments.switch {
-        Switch::On => (None, true),
-        Switch::Off => (Some("false"), false),
-    };
-    client.set_on_broker(None, MOVES, value).await?;
+    let moves = arguments.switch == Balance::On;
+    if arguments.switch == Balance::Pause {
+        client.set_on_broker(None, PAUSE, Some("true")).await?;
+    } else {
+        client.set_on_broker(None, MOVES, (!moves).then_some("false")).await?;
+        // brokers of an earlier version do not know the setting
+        let ended = client.set_on_broker(None, PAUSE, None).await;
+        ended.or_else(
+            |it| if it.code == Some(ErrorCode::InvalidRequest.number()) { Ok(()) } else { Err(it) },
+        )?;
+    }
     let columns = [Column::left("MOVES", "moves"), Column::right("UNDER-WAY", "under_way")];
     let mut report = Report::new("cluster balance", &columns);
     let under_way: usize = client.moving().await?.iter().map(|topic| topic.partitions.len()).sum();

@@ -65,18 +65,20 @@ async function deadLetters({ name }) {
       From: (it) => `${fact(it, "topic")}-${fact(it, "partition")} at ${fact(it, "offset")}`,
       Cause: (it) => fact(it, "message"),
       "#Deliveries": (it) => fact(it, "delivery.count"),
-      "Sent back": (it) => (isSent(it) && !fact(it, "record.omitted") ? "yes" : "no"),
+      // A letter that was refused looks the same here.
+      "Tried to send back": (it) => (isSent(it) && !fact(it, "record.omitted") ? "yes" : "no"),
       Value: value,
     };
-    place.replaceChildren(table(columns, records.filter((it) => fact(it, "group") === name).sort(newestFirst), "There are none."));
+    place.replaceChildren(table(columns, records.filter((it) => fact(it, "group") === name).sort(newestFirst), "There are none among the newest 500."));
   };
   const redrive = async () => {
     const { sent, omitted, refused } = await api(path`queues/${name}/redrive`, "POST");
     await draw();
-    return omitted + refused ? `${sent} sent back, ${omitted} without their records, ${refused} refused.` : `${sent} sent back.`;
+    const again = refused ? ` To try those again, move the group ${name}.redrive back.` : "";
+    return omitted + refused ? `${sent} sent back, ${omitted} without their records, ${refused} refused.${again}` : `${sent} sent back.`;
   };
   await draw();
-  return [h("p", {}, "The newest in ", link(path`topics/${topic}`, topic), "."), form([], "Send all back", redrive), place];
+  return [h("p", {}, "The newest in ", link(path`topics/${topic}/records?filter=${name}`, topic), "."), form([], "Send all back", redrive), place];
 }
 
 export function groupPage(page) {

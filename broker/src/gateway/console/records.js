@@ -63,9 +63,17 @@ function tail(topic, { offset, partition, filter }, signal) {
   const [shown, state, counter] = [table(columns, []), h("span", { role: "status" }, "Connecting"), h("span", {})];
   let [arrived, count, isPaused] = [[], 0, false];
   const say = (style, words) => state.replaceChildren(styled(style, words));
-  source.onopen = () => say("good", "Live");
-  source.onerror = () => say("bad", source.readyState === source.CLOSED ? "Refused; Show says why" : "Connecting again");
+  // A stream opens without a leader, too, so only a record shows that a failure is over.
+  let failure;
+  const sayLive = () => (failure ? say("bad", `Trying again. ${failure}`) : say("good", "Live"));
+  source.onopen = sayLive;
+  source.onerror = () => say("bad", source.readyState === source.CLOSED ? "Refused; Show says why" : `Connecting again. ${failure ?? ""}`);
+  source.addEventListener("failure", ({ data }) => (failure = JSON.parse(data).message));
   source.onmessage = ({ data }) => {
+    if (failure) {
+      failure = undefined;
+      sayLive();
+    }
     count += 1;
     if (arrived.push(data) > MOST_ROWS) arrived.shift();
   };

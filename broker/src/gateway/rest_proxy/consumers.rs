@@ -215,6 +215,7 @@ async fn assign(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Do
         let topic = find(&instance.caller, &place.topic, false).await?;
         wanted.insert((topic.info.id, partition_of(&topic, place.partition)?));
     }
+    instance.commit_by_itself().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT)
 }
 

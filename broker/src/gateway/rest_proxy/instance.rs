@@ -38,12 +38,13 @@ pub(super) struct Instance {
     pub(super) format: Format,
     /// Where a partition without a commit begins.
     pub(super) reset: &'static str,
-    /// Whether records are committed when the next ones are asked for, and when their partitions are given up.
+    /// Whether records are committed when the next ones are asked for, and when the client gives up their partitions.
     pub(super) commits: bool,
     pub(super) subscription: Option<Subscription>,
     /// The member's id and epoch.
     pub(super) member: (Str, i32),
     pub(super) cursors: BTreeMap<Uuid, Cursor>,
+    /// Whether the client got records that are not committed.
     pub(super) has_uncommitted: bool,
     pub(super) used: Instant,
 }
@@ -92,15 +93,9 @@ impl Instance {
         (self.member.1, self.cursors, self.subscription) = Default::default();
     }
 
-    /// Reads these partitions from now on.
+    /// Reads these partitions from now on. It commits no records that the client got: a heartbeat calls this, too, and the client may
+    /// have died with them.
     pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), Refused> {
-        if self
-            .cursors
-            .iter()
-            .any(|(id, it)| it.positions.keys().any(|index| !wanted.contains(&(*id, *index))))
-        {
-            self.commit_by_itself().await;
-        }
         self.cursors.retain(|id, cursor| {
             cursor.positions.retain(|index, _| wanted.remove(&(*id, *index)));
             !cursor.positions.is_empty()
@@ -111,8 +106,19 @@ impl Instance {
             let topic =
                 self.caller.broker.partitions.topic_by_id(topic_id).ok_or(ErrorCode::UnknownTopicId)?;
             let mut positions = locate(&self.caller, &topic, None, self.reset).await?;
-            positions.extend(stored.get(&*topic.info.name).into_iter().flatten());
             positions.retain(|index, _| partitions.binary_search(index).is_ok());
+            let stored = stored.get(&*topic.info.name);
+            let mut first = Positions::new();
+            for (index, position) in &mut positions {
+                match stored.and_then(|stored| stored.get(index)) {
+                    Some(stored) => *position = *stored,
+                    None => _ = first.insert(*index, *position),
+                }
+            }
+            // Else the next owner would begin at a later end.
+            if self.commits && !first.is_empty() {
+                self.has_uncommitted |= self.commit(&topic.info.name, &first).await.is_err();
+            }
             self.cursors
                 .entry(topic_id)
                 .or_insert_with(|| Cursor {
@@ -121,8 +127,6 @@ impl Instance {
                 })
                 .positions
                 .extend(positions);
-            // Else the next owner would begin at a later end.
-            self.has_uncommitted = true;
         }
         Ok(())
     }
@@ -146,7 +150,7 @@ impl Instance {
         Ok(())
     }
 
-    async fn commit_by_itself(&mut self) {
+    pub(super) async fn commit_by_itself(&mut self) {
         if self.commits && self.has_uncommitted {
             // If this fails, the records may come again.
             let _ = self.commit_all().await;

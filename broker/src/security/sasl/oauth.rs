@@ -173,3 +173,15 @@ fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {
     let config = ureq::Agent::config_builder().tls_config(tls.build()).https_only(url.starts_with("https:"));
     config.timeout_global(Some(PATIENCE)).build().new_agent().get(url).call()?.body_mut().read_to_vec()
 }
+
+#[cfg(test)]
+mod tests {
+    proptest::proptest! {
+        #[test]
+        fn a_token_is_found_among_any_pairs(noise in "([ny],|a=|=2C|auth=|Bearer |\x01|,|.){0,12}", other in "[b-z]+=[^\x01]*") {
+            assert!(super::token(&noise).is_none_or(|(_, token)| noise.contains(token)));
+            let message = format!("n,a=x=2Cy,\x01{other}\x01auth=Bearer t\x01\x01");
+            assert_eq!(super::token(&message), Some((Some("x,y".to_owned()), "t")));
+        }
+    }
+}

@@ -131,4 +131,21 @@ mod tests {
         assert_eq!(users, [("ann".into(), Secret(r#"a "b";//"#.into())), ("bob".into(), Secret("b".into()))]);
         assert!(FixedUsers::parse(r#"user_ann="open"#).is_err());
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_jaas_line_is_read_or_refused(noise in r#"(user_|[a-cé=;"'\\/* \n])*"#, password in "[^\\n\\r]*") {
+            let _ = FixedUsers::parse(&noise);
+            let quoted = password.replace('\\', r"\\").replace('"', r#"\""#);
+            let users = FixedUsers::parse(&format!(r#"M required user_ann="{quoted}";"#)).unwrap();
+            assert_eq!(users.0.into_values().collect::<Vec<_>>(), [Secret(password.into_bytes())]);
+        }
+
+        #[test]
+        fn no_message_signs_in_without_users(message in "(\0|ann|=|é|.){0,12}") {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let (passwords, access, fixed) = (Passwords::new(), Access::default(), FixedUsers::default());
+            assert!(runtime.block_on(passwords.check(&access, &fixed, [127, 0, 0, 1].into(), &message)).is_err());
+        }
+    }
 }

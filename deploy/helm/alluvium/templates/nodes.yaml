@@ -57,6 +57,12 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {{ include "labels" . }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{ include "labels" . }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
@@ -116,7 +122,8 @@ spec:
             - {name: admin, containerPort: 9644}
           # the first asks nothing of recovery or of other nodes: a probe must not end a node that is recovering
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
-          readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 5}
+          # a rolling restart goes on only when this node's copies are in sync again
+          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
