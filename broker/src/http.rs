@@ -147,9 +147,12 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     }
     let asks = |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.broker.get() {
-        Some(broker) if asks("strict=1") => not_in_sync(broker, |topic, index, in_sync| {
-            in_sync.len() >= topics::replicas(topic, index) && !topic.is_moving(index)
-        }),
+        Some(broker) if asks("strict=1") => {
+            not_in_sync(broker, |topic, index, in_sync| match broker.node.metadata().moves_are_paused() {
+                true => in_sync.len() + topic.moving(index).0.len() >= topics::replicas(topic, index),
+                false => in_sync.len() >= topics::replicas(topic, index) && !topic.is_moving(index),
+            })
+        }
         // Once is enough: a probe that failed with every other broker would take all of them out of service.
         Some(broker) if asks("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
             let own = broker.config.node_id;

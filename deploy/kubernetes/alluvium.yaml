@@ -89,6 +89,12 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: {app.kubernetes.io/name: alluvium}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: alluvium}
       containers:
         - name: alluvium
           image: alluvium:latest
@@ -115,7 +121,8 @@ spec:
             - {name: admin, containerPort: 9644}
           # the first asks nothing of recovery or of other nodes: a probe must not end a node that is recovering
           livenessProbe: {httpGet: {path: /livez, port: admin}, periodSeconds: 10, failureThreshold: 6}
-          readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 5}
+          # a rolling restart goes on only when this node's copies are in sync again
+          readinessProbe: {httpGet: {path: "/readyz?caught-up=1", port: admin}, periodSeconds: 5}
           resources:
             requests:
               cpu: 500m

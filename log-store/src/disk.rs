@@ -229,13 +229,13 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Those of the system.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves `len` bytes and writes zeros over all of them, so that later writes inside change no metadata.
-    /// Durable after [`DiskFile::sync`]. `before_piece` is called with the size of each piece before it is written, and may
-    /// block to slow this down.
+    /// Reserves `len` bytes, which read as zeros, and writes zeros over them, so that later writes inside change no metadata.
+    /// Durable after [`DiskFile::sync`]. `wants_zeros` is asked before each piece, and may block to slow this down. Once it says
+    /// no, the rest is only reserved.
     ///
     /// # Errors
     /// Those of the system.
-    fn preallocate(&self, len: u64, before_piece: &dyn Fn(u64)) -> io::Result<()>;
+    fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()>;
 
     /// Reserves disk space for bytes that are not written yet, so that they can be written even when the disk is full. The
     /// file's length does not change. A disk that cannot do this reserves nothing.
@@ -513,21 +513,22 @@ impl DiskFile for RealFile {
         self.file.set_len(len)
     }
 
-    fn preallocate(&self, len: u64, before_piece: &dyn Fn(u64)) -> io::Result<()> {
-        match retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len)) {
+    fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()> {
+        let reserved = retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len));
+        let is_reserved = match reserved {
+            Ok(()) => true,
             // without fallocate the zeros below reserve the space
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => false,
             Err(error) => return Err(error.into()),
-        }
+        };
         const PIECE: usize = 256 << 10;
         // an aligned part of a larger buffer, because a file opened with O_DIRECT needs one
         let zeros = vec![0_u8; PIECE + DIRECT_ALIGNMENT];
         let start = zeros.as_ptr().align_offset(DIRECT_ALIGNMENT);
         let zeros = &zeros[start..start + PIECE];
         let mut position = 0;
-        while position < len {
+        while position < len && (wants_zeros() || !is_reserved) {
             let count = usize::try_from(len - position).map_or(PIECE, |left| left.min(PIECE));
-            before_piece(count as u64);
             self.write_all_at(&[IoSlice::new(&zeros[..count])], position)?;
             position += count as u64;
         }
@@ -696,9 +697,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.wal");
         let file = RealDisk.open(&path, Access::Direct).unwrap();
-        let pieces = std::cell::Cell::new(0);
-        file.preallocate((3 << 20) + 4096, &|piece| pieces.set(pieces.get() + piece)).unwrap();
-        assert_eq!(pieces.get(), (3 << 20) + 4096);
+        // only the first piece gets zeros; the rest reads as zeros all the same
+        let is_first = std::cell::Cell::new(true);
+        file.preallocate((3 << 20) + 4096, &|| is_first.replace(false)).unwrap();
         file.sync().unwrap();
         assert_eq!(file.len().unwrap(), (3 << 20) + 4096);
         let buffer = vec![7_u8; 2 * DIRECT_ALIGNMENT];
@@ -707,7 +708,7 @@ mod tests {
         file.sync().unwrap();
         let all = RealDisk.open(&path, Access::Read).unwrap().read_all().unwrap();
         assert_eq!(all.len(), (3 << 20) + 4096);
-        assert_eq!(all.iter().filter(|byte| **byte == 7).count(), DIRECT_ALIGNMENT);
+        assert_eq!(all.iter().filter(|byte| **byte != 0).count(), DIRECT_ALIGNMENT);
         assert!(all[8192..8192 + DIRECT_ALIGNMENT].iter().all(|byte| *byte == 7));
     }
 

@@ -515,7 +515,7 @@ fn begin_ring(patient: &Patient<'_>, aside: &Path) -> Result<WalPosition, LogSto
         disk.rename(&note, &aside.join(LAST_ROUND)).map_err(LogStoreError::io("rename", &note))?;
     }
     let options = WalOptions::new(dir, patient.wal_file_bytes()?, 0);
-    NewWalFile::new(&options, next).make(disk, &|_| {})?;
+    NewWalFile::new(&options, next).make(disk, &|| true)?;
     Ok(WalPosition { round: 0, file: next, position: 0 })
 }
 

@@ -2,7 +2,7 @@
 //! the appends of any number of partitions durable.
 //!
 //! ```text
-//!   <wal.dir>/0.wal  |round 41|round 42  |..|      64 MiB each (4 MiB when ephemeral), zeroed before use
+//!   <wal.dir>/0.wal  |round 41|round 42  |..|      64 MiB each (4 MiB when ephemeral), zeros before use
 //!            1.wal  |round 43   |r. 44|0000|      a round never crosses files: it begins the next one instead
 //!            2.wal  |0000000000000000000000|      made ahead by a worker: eight as they are needed, up to 48 for bursts
 //!

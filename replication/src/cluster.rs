@@ -404,6 +404,8 @@ async fn watch_replicas(node: Weak<Node>) {
     let mut calm: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
     let mut seen = None;
     let mut led = Vec::new();
+    // the flusher's counters at the last look, if all groups were calm then: until these change, no log has
+    let mut all_calm = None;
     for round in 0_u64.. {
         tokio::time::sleep(SYNC_CHECK).await;
         let Some(node) = node.upgrade() else { return };
@@ -412,6 +414,7 @@ async fn watch_replicas(node: Weak<Node>) {
         if seen != now || round.is_multiple_of(COMPARED_EVERY) {
             seen = now;
             calm.clear();
+            all_calm = None;
             let all = node.replicas.partitions();
             led = all.iter().filter(|partition| partition.offsets().is_ok()).map(Arc::downgrade).collect();
             committed.retain(|replica, _| {
@@ -425,6 +428,10 @@ async fn watch_replicas(node: Weak<Node>) {
             node.tend_metadata(&image, expected);
             node.metadata.forget_unsent(expected);
             committed.insert(node.metadata.replica(), (upto, Instant::now()));
+        }
+        let written = Some(node.flusher.stats());
+        if std::mem::replace(&mut all_calm, written) == written {
+            continue;
         }
         let mut settled = Vec::new();
         for partition in led.iter().filter_map(Weak::upgrade) {
@@ -440,6 +447,7 @@ async fn watch_replicas(node: Weak<Node>) {
             if has_one && !moves || partition.offsets().is_err() {
                 continue;
             }
+            all_calm = None;
             let Some((progress, upto)) = partition.progress() else { continue };
             let last = committed.get(&partition.replica()).copied();
             let expected = last.map(|(upto, _)| upto);
@@ -456,7 +464,8 @@ async fn watch_replicas(node: Weak<Node>) {
             {
                 calm.insert(partition.replica(), end);
             }
-            if is_compared {
+            // a pause lets only a change of voters end that has begun
+            if is_compared && !(image.moves_are_paused() && partition.electorates().len() == 1) {
                 let wanted = topic.wanted(partition.index());
                 let voters = node.tend_partition(&partition, wanted, expected.unwrap_or(u64::MAX));
                 settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));

@@ -338,7 +338,13 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
         let mut stand = Vec::new();
         let before = std::mem::take(&mut needs);
         for partition in node.replicas.partitions() {
-            if !partition.is_waiting() {
+            // most groups have a leader, and finding their voters would take longer than all the rest
+            let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());
+            let placed =
+                topic.and_then(|topic| topic.partitions.get(usize::try_from(partition.index()).ok()?));
+            if !partition.is_waiting()
+                || placed.is_some_and(|nodes| node.needs_election(&partition, nodes).is_none())
+            {
                 continue;
             }
             let members = node.members(&image, &partition);

@@ -4,7 +4,7 @@
 //!   syncer   writes the bytes of dirty segments back in pieces, soon after they are written, at a pace that follows
 //!            the node's write rate: a sync of the write-ahead log has to wait for everything that the disk got before.
 //!            Syncs a segment once the node has written so much since it became dirty. For a checkpoint, syncs all dirty
-//!            segments, then writes the checkpoint and its copy. New files of the ring are zeroed at the same pace.
+//!            segments, then writes the checkpoint and its copy. New files of the ring are zeroed slowly, if there is time.
 //!            While the node is busy it does not touch segments until a checkpoint is due: the disk then writes only the ring
 //!   worker   writes indexes of rolled segments and seals them, unlinks files, removes directories of deleted partitions
 //!   check    checks batches from before the node's start when a reader uses their segment; runs only while there are any
@@ -70,9 +70,12 @@ const LOOK: Duration = Duration::from_millis(500);
 /// Longest wait before the next piece is written back, if the node writes little.
 const REST: Duration = Duration::from_millis(10);
 
-/// The same after a burst, and for new files of the ring: the sooner they are done, the sooner the node is ready for the
-/// next burst.
+/// The same after a burst: the sooner that is done, the sooner the node is ready for the next one.
 const SHORT_REST: Duration = Duration::from_millis(1);
+
+/// The pause between two pieces of zeros for a new file of the ring. With a pause of 1 ms, three nodes on one disk had a p99 of
+/// 37 ms at 1,000 records/s, and 7 ms while they made no file.
+const ZEROS_REST: Duration = Duration::from_millis(25);
 
 /// Background work on the disk.
 pub(crate) type DiskWork = Box<dyn FnOnce(&dyn Disk) + Send>;
@@ -445,20 +448,20 @@ impl Files {
         self.sync.notify_all();
     }
 
-    /// Makes the next file of the ring on a thread of its own, while the flusher goes on.
+    /// Makes the next file of the ring on a thread of its own, while the flusher goes on. A file that is `for_bursts` gets
+    /// no zeros, see [`Files::wants_zeros`].
     ///
     /// # Errors
     /// The thread could not be started; `done` is not called then.
     pub(crate) fn make_wal_file(
         self: &Arc<Self>,
         file: NewWalFile,
+        for_bursts: bool,
         done: impl FnOnce(Result<WalFile, LogStoreError>) + Send + 'static,
     ) -> std::io::Result<()> {
         let this = Arc::clone(self);
         self.spawn("wal-file", move || {
-            lock(&this.syncing).begin_pace();
-            let made = file.make(&*this.disk, &|piece| this.keep_pace(piece));
-            done(made);
+            done(file.make(&*this.disk, &|| !for_bursts && this.wants_zeros()));
         })
     }
 
@@ -586,26 +589,22 @@ impl Files {
         Ok(())
     }
 
-    /// Waits until the pace allows so many bytes to be written, or the flusher is waiting.
-    fn keep_pace(&self, bytes: u64) {
-        let mut left = bytes;
-        while left > 0
-            && let Some(piece) = self.next_piece_after(left, Some(SHORT_REST))
-        {
-            left -= piece;
+    /// Waits until the next piece of zeros is due. Zeros make the first sync of small rounds cheaper. Large rounds gain less than
+    /// the zeros cost, so a busy node does without, and so does a flusher that waits for the file.
+    fn wants_zeros(&self) -> bool {
+        let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZEROS_REST);
+        while !syncing.is_in_hurry() && !syncing.is_busy() {
+            let Some(rest) = due.checked_duration_since(Instant::now()) else { return true };
+            syncing = wait_for(&self.sync, syncing, rest);
         }
+        false
     }
 
     /// Waits until the pace allows a piece of the remaining `left` bytes to be written; returns its size. `None` if the
     /// flusher is waiting, because the pace does not apply then.
     pub(crate) fn next_piece(&self, left: u64) -> Option<u64> {
-        self.next_piece_after(left, None)
-    }
-
-    /// [`Files::next_piece`] with another longest wait.
-    fn next_piece_after(&self, left: u64, rest: Option<Duration>) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
-        let rested = Instant::now() + rest.unwrap_or(syncing.rest);
+        let rested = Instant::now() + syncing.rest;
         while syncing.allowance == 0 {
             let at = syncing.written_at_look + LEAST_PIECE / CATCH_UP;
             let rest = rested.saturating_duration_since(Instant::now());

@@ -851,8 +851,7 @@ impl Flusher {
     /// Starts making the next file of the ring, and a checkpoint, if they are due.
     fn make_room(self: &Arc<Self>, durable: &mut Durable) {
         let may_grow = durable.grow_after.is_none_or(|after| (self.monotonic)() >= after);
-        // After a load that was larger than the ring, prepare the ring for another one like it. Its zeros are written at a
-        // calm moment, too.
+        // After a load that was larger than the ring, prepare the ring for another one like it.
         let load = self.files.last_load().filter(|bytes| *bytes > durable.wal.fewest_bytes());
         if let Some(bytes) = load {
             durable.wal.expect_load(bytes);
@@ -874,7 +873,7 @@ impl Flusher {
             && let Some(file) = durable.wal.next_file(whole)
         {
             let this = Arc::clone(self);
-            let making = self.files.make_wal_file(file, move |made| {
+            let making = self.files.make_wal_file(file, whole, move |made| {
                 let mut durable = lock(&this.durable);
                 match made {
                     Ok(file) => {

@@ -90,6 +90,10 @@ impl Node {
         let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
         let turn = self.turn().await?;
         let image = self.metadata();
+        if image.moves_are_paused() {
+            // the damaged replica would go, and the new one would get no records
+            return Ok(());
+        }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
         for (topic, partition, replica) in damaged {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };

@@ -271,6 +271,10 @@ fn a_broker_is_replaced() {
     run("cluster reassign single 0:2");
     thread::sleep(Duration::from_secs(3));
     assert!(run("cluster moves").contains("single"), "a paused move has ended");
+    let first = cluster.nodes[0].as_ref().expect("the first broker");
+    eventually("it holds up no restart", || {
+        http_get(&first.admin, "/readyz?strict=1").starts_with("HTTP/1.1 200")
+    });
     run("cluster balance on");
     let leaving = thread::scope(|scope| {
         let leaving = scope.spawn(|| run("cluster decommission 1 --wait"));

@@ -131,6 +131,9 @@ async fn redrive(
     mut read: BTreeSet<Arc<str>>,
 ) -> Result<Exit, CommandError> {
     for topic in client.settings_of(&Vec::from_iter(read.iter().cloned())).await? {
+        if topic.error_code != 0 {
+            warn(format!("'{}' may be compacted: its settings cannot be read", topic.resource_name));
+        }
         let mut policies = topic.configs.iter().filter(|it| *it.name == *"cleanup.policy");
         if policies.any(|it| it.value.as_deref().is_some_and(|policy| policy.contains("compact"))) {
             read.remove(&*topic.resource_name);

@@ -26,7 +26,7 @@ fn files_of_the_ring_are_whole_blocks() {
         let options = WalOptions::new(dir.path().to_owned(), asked, u64::MAX);
         assert_eq!(options.file_bytes, bytes);
         assert!(options.round_bytes() > 0);
-        let file = NewWalFile::new(&options, 3).make(&RealDisk, &|_| {}).unwrap();
+        let file = NewWalFile::new(&options, 3).make(&RealDisk, &|| true).unwrap();
         assert_eq!(fs::metadata(&file.path).unwrap().len(), bytes);
     }
     assert_eq!(WalOptions::new(dir.path().to_owned(), u64::MAX, 0).file_bytes, u64::MAX - 4095);
@@ -42,14 +42,14 @@ fn a_stunted_ring_wants_its_checkpoints_sooner() {
     assert!(!writer.checkpoint_due(), "48 KiB of three files of 64");
     writer.add(None);
     assert!(writer.checkpoint_due(), "48 KiB of one");
-    let file = writer.next_file(false).expect("it is asked for again").make(&RealDisk, &|_| {}).unwrap();
+    let file = writer.next_file(false).expect("it is asked for again").make(&RealDisk, &|| true).unwrap();
     writer.add(Some(file));
     assert!(!writer.checkpoint_due());
 }
 
 fn writer(dir: &Path, salt: u64, round: u64) -> WalWriter {
     let first = NewWalFile::new(&options(dir), 0);
-    WalWriter::new(options(dir), salt, round, vec![first.make(&RealDisk, &|_| {}).unwrap()])
+    WalWriter::new(options(dir), salt, round, vec![first.make(&RealDisk, &|| true).unwrap()])
 }
 
 fn vote(term: u64) -> WalRecord {
@@ -67,7 +67,7 @@ fn write(writer: &mut WalWriter, records: &[WalRecord]) -> u64 {
         round.push(record);
     }
     while !writer.has_room(round.padded_len()) {
-        let file = writer.next_file(false).expect("a file may be made").make(&RealDisk, &|_| {}).unwrap();
+        let file = writer.next_file(false).expect("a file may be made").make(&RealDisk, &|| true).unwrap();
         writer.add(Some(file));
     }
     writer.write_round(&mut round).unwrap()
@@ -252,7 +252,7 @@ fn a_full_ring_waits_for_a_checkpoint() {
             assert!(matches!(writer.write_round(&mut round), Err(LogStoreError::WalFull)));
             let file = writer.next_file(false).unwrap();
             assert!(writer.next_file(false).is_none(), "one at a time");
-            writer.add(Some(file.make(&RealDisk, &|_| {}).unwrap()));
+            writer.add(Some(file.make(&RealDisk, &|| true).unwrap()));
         }
         writer.write_round(&mut round).unwrap();
         if writer.checkpoint_due() && due_after == 0 {
@@ -312,7 +312,7 @@ fn a_ring_is_as_large_as_the_load_that_is_expected() {
     assert!(writer.is_whole() && writer.next_file(true).is_none(), "nothing is expected");
     writer.expect_load(10 * (64 << 10));
     while let Some(file) = writer.next_file(true) {
-        writer.add(Some(file.make(&RealDisk, &|_| {}).unwrap()));
+        writer.add(Some(file.make(&RealDisk, &|| true).unwrap()));
     }
     assert_eq!((writer.files(), writer.is_whole()), (16, true));
     writer.expect_load(u64::MAX);
@@ -448,7 +448,7 @@ fn a_torn_round_is_not_believed_when_another_one_has_its_number() {
     assert_eq!(reader.next_round().unwrap().map(|round| round.number), Some(1));
     assert!(reader.next_round().unwrap().is_none(), "its payload is torn");
     let there = |number| WalFile::open(&RealDisk, number, path(number)).unwrap();
-    let new = NewWalFile::new(&options(dir.path()), 2).make(&RealDisk, &|_| {}).unwrap();
+    let new = NewWalFile::new(&options(dir.path()), 2).make(&RealDisk, &|| true).unwrap();
     let files = vec![there(0), new, there(1)];
     let uncovered = VecDeque::from([(1, 65_536)]);
     let mut resumed = WalWriter::resume(options(dir.path()), &mut reader, uncovered, files).unwrap();

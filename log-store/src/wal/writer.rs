@@ -145,14 +145,13 @@ impl NewWalFile {
         &self.path
     }
 
-    /// Makes the file: zeroed and durable, its name included. `before_piece` is called with the size of each piece of zeros
-    /// before it is written, and may block to slow the writing down.
+    /// Makes the file: durable, its name included. See [`DiskFile::preallocate`] for `wants_zeros`.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; the ring continues without the file until another one is requested.
-    pub fn make(self, disk: &dyn Disk, before_piece: &dyn Fn(u64)) -> Result<WalFile, LogStoreError> {
+    pub fn make(self, disk: &dyn Disk, wants_zeros: &dyn Fn() -> bool) -> Result<WalFile, LogStoreError> {
         let temporary = temporary_name(&self.path);
-        if let Err(error) = self.make_as(disk, &temporary, before_piece) {
+        if let Err(error) = self.make_as(disk, &temporary, wants_zeros) {
             // A full disk has no room for half a file. If the removal fails too, the next start removes it.
             let _ = disk.remove_file(&temporary);
             return Err(error);
@@ -166,13 +165,13 @@ impl NewWalFile {
         &self,
         disk: &dyn Disk,
         temporary: &Path,
-        before_piece: &dyn Fn(u64),
+        wants_zeros: &dyn Fn() -> bool,
     ) -> Result<(), LogStoreError> {
         let made = disk.open(temporary, Access::Replace).map_err(LogStoreError::io("open", temporary))?;
         // Zeros written through the page cache would reach the disk all at once, and a round would wait 30 ms for them.
         let file = disk.open(temporary, Access::Direct).map_err(LogStoreError::io("open", temporary))?;
         drop(made);
-        file.preallocate(self.bytes, before_piece).map_err(LogStoreError::io("preallocate", temporary))?;
+        file.preallocate(self.bytes, wants_zeros).map_err(LogStoreError::io("preallocate", temporary))?;
         file.sync().map_err(LogStoreError::io("sync", temporary))?;
         disk.rename(temporary, &self.path).map_err(LogStoreError::io("rename", temporary))
     }

@@ -268,7 +268,7 @@ impl Node {
         while !self.wal.has_room(self.builder.padded_len()) {
             match self.wal.next_file(false) {
                 Some(file) => {
-                    let file = file.make(&*self.seam, &|_| {})?;
+                    let file = file.make(&*self.seam, &|| true)?;
                     self.wal.add(Some(file));
                 }
                 None => {

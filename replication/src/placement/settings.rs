@@ -128,7 +128,7 @@ impl MetadataImage {
     }
 
     /// Whether all moves stand still.
-    pub(crate) fn moves_are_paused(&self) -> bool {
+    pub fn moves_are_paused(&self) -> bool {
         self.node_setting(None, PAUSE) == Some("true")
     }
 

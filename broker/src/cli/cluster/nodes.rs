@@ -18,7 +18,6 @@ use super::{
     },
     AGAIN,
 };
-use crate::protocol::ErrorCode;
 
 /// A command that waits says why after so long without progress.
 pub(super) const STALLED: Duration = Duration::from_secs(60);
@@ -124,12 +123,9 @@ pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Resul
     if arguments.switch == Balance::Pause {
         client.set_on_broker(None, PAUSE, Some("true")).await?;
     } else {
+        // first, because brokers of an earlier version refuse all other changes while a setting is stored that they do not know
+        client.set_on_broker(None, PAUSE, None).await?;
         client.set_on_broker(None, MOVES, (!moves).then_some("false")).await?;
-        // brokers of an earlier version do not know the setting
-        let ended = client.set_on_broker(None, PAUSE, None).await;
-        ended.or_else(
-            |it| if it.code == Some(ErrorCode::InvalidRequest.number()) { Ok(()) } else { Err(it) },
-        )?;
     }
     let columns = [Column::left("MOVES", "moves"), Column::right("UNDER-WAY", "under_way")];
     let mut report = Report::new("cluster balance", &columns);
