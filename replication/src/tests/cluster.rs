@@ -387,6 +387,17 @@ impl Cluster {
         self.members.iter().find_map(|member| member.node.clone().filter(|it| it.leads_metadata()))
     }
 
+    /// Waits until a node decides. A node that was cut off comes back with a higher term, which costs the metadata one election.
+    async fn elected(&self) -> Arc<Node> {
+        for _ in 0..600 {
+            match self.controller() {
+                Some(node) => return node,
+                None => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+        panic!("no node leads the metadata");
+    }
+
     /// Asks for replicas of a topic on other nodes, or takes that back.
     async fn reassign(&mut self) {
         let Some(node) = self.controller() else { return };

@@ -518,7 +518,7 @@ fn a_cluster_moves_to_other_nodes() {
             let leader = cluster.led(0).await;
             append(&leader, 8, gone as i32 * 10..gone as i32 * 10 + 10).await;
         }
-        let node = cluster.controller().unwrap();
+        let node = cluster.elected().await;
         assert_eq!(node.metadata().brokers.keys().copied().collect::<Vec<_>>(), [4, 5, 6]);
         assert_eq!(node.metadata.voters().len(), 3);
         drop(node);
@@ -623,7 +623,7 @@ fn an_append_costs_one_request_for_each_follower() {
 fn a_late_report_ends_no_later_move() {
     on_virtual_time(async {
         let cluster = Cluster::found(1, 3, Mutation::None).await;
-        let (node, topic) = (cluster.controller().unwrap(), cluster.topics[0].id);
+        let (node, topic) = (cluster.elected().await, cluster.topics[0].id);
         let before = node.metadata().next_offset;
         node.reassign(vec![Move { topic, partition: 0, to: Some(vec![2]) }]).await.remove(0).unwrap();
         let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
@@ -647,7 +647,7 @@ fn a_move_keeps_its_rate_and_can_be_paused() {
         }
         cluster.members.push(Member::new(4));
         cluster.heal().await;
-        let (node, topic) = (cluster.controller().unwrap(), leader.topic_id());
+        let (node, topic) = (cluster.elected().await, leader.topic_id());
         let set = async |paused: &str| {
             let settings =
                 [("leader.replication.throttled.rate", "1000000"), ("replica.moves.paused", paused)];
