@@ -210,13 +210,13 @@ pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Option<Ka
     }
 }
 
-/// The first of two free ports in a row; another process may take them a moment later, so that Kafka fails to start.
+/// The first of two free ports in a row. Kafka takes seconds until it listens, so they are none that a connection could get meanwhile.
 fn two_free_ports() -> u16 {
+    let port = |address: &String| address.parse::<std::net::SocketAddr>().expect("an address").port();
     loop {
-        let first = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = first.local_addr().expect("its address").port();
-        if port < u16::MAX && std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok() {
-            return port;
+        let ports: Vec<u16> = super::cluster::free_addresses(2).iter().map(port).collect();
+        if ports[1] == ports[0] + 1 {
+            return ports[0];
         }
     }
 }
