@@ -223,6 +223,8 @@ fn commits_outlive_their_coordinator() {
 fn a_broker_is_replaced() {
     let mut cluster = start();
     assert_eq!(create(&cluster.bootstrap[0], "orders", 3, &[]), 0);
+    // No disk is empty enough. That holds before the fourth broker comes, which would else get replicas for the balance.
+    cluster.set_for_all("replica.moves.disk.max.percent", "0");
     let address = free_addresses(2);
     let arguments: Vec<String> = [
         ("--node-id", "4".to_owned()),
@@ -258,14 +260,14 @@ fn a_broker_is_replaced() {
     create_on(&cluster, "single", &[0]);
     assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
-    // No disk is empty enough, so the broker keeps its replicas and can stay after all.
-    cluster.set_for_all("replica.moves.disk.max.percent", "0");
+    // The broker keeps its replicas, so it can stay after all.
     run("cluster decommission 1");
     eventually("the reason is told", || {
         let mut nodes = cluster.nodes.iter().flatten();
         nodes.any(|node| http_get(&node.admin, "/events").contains("replicas wait: the disks"))
     });
-    assert!(run("cluster decommission 1 --cancel -O csv").contains("1,serves,4,"));
+    let cancelled = run("cluster decommission 1 --cancel -O csv");
+    assert!(cancelled.contains("1,serves,4,"), "{cancelled}");
     cluster.ignore_disk_use();
     run("cluster balance pause");
     run("cluster reassign single 0:2");

@@ -170,8 +170,10 @@ fn announced_frames_do_not_stop_others_and_are_given_up() {
     for wire in &mut greedy {
         wire.raw(&(100_i32 << 20).to_be_bytes());
         wire.raw(&[0; 1_000]);
+        // Another request in between, so that the broker sees the frames in this order.
+        unharmed(&broker);
     }
-    for _ in 0..20 {
+    for _ in 0..12 {
         unharmed(&broker);
     }
     let grown = broker.peak_resident_bytes() - before;
