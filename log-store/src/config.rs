@@ -575,6 +575,17 @@ pub const QUEUE_SETTINGS: &[TopicSetting] = &[
 ];
 
 impl TopicSetting {
+    /// A setting that has an effect and no other names.
+    #[must_use]
+    pub const fn new(
+        name: &'static str,
+        kind: SettingKind,
+        default: &'static str,
+        meaning: &'static str,
+    ) -> Self {
+        Self { name, kind, default, synonyms: &[], has_effect: true, meaning }
+    }
+
     /// The setting of that name.
     ///
     /// # Errors

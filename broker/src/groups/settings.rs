@@ -23,18 +23,9 @@ pub(crate) const RESET: &str = "share.auto.offset.reset";
 
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
 
-const fn setting(
-    name: &'static str,
-    kind: SettingKind,
-    default: &'static str,
-    meaning: &'static str,
-) -> TopicSetting {
-    TopicSetting { name, kind, default, synonyms: &[], has_effect: true, meaning }
-}
-
 /// A setting whose default, bounds and meaning stand among those of brokers.
 const fn bounded(name: &'static str) -> TopicSetting {
-    setting(name, NUMBER, "", "")
+    TopicSetting::new(name, NUMBER, "", "")
 }
 
 pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
@@ -47,50 +38,50 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
     bounded("share.record.lock.duration.ms"),
     bounded("share.delivery.count.limit"),
     bounded("share.partition.max.record.locks"),
-    setting(
+    TopicSetting::new(
         RESET,
         SettingKind::Text,
         "latest",
         "Where a new queue begins: latest, earliest, or by_duration:PT1H.",
     ),
-    setting(
+    TopicSetting::new(
         "share.isolation.level",
         SettingKind::OneOf(&["read_uncommitted", "read_committed"]),
         "read_uncommitted",
         "Whether records of open and aborted transactions are delivered.",
     ),
-    setting(
+    TopicSetting::new(
         "share.renew.acknowledge.enable",
         SettingKind::Boolean,
         "true",
         "Whether readers may renew their locks.",
     ),
-    setting(
+    TopicSetting::new(
         "share.retry.backoff.ms",
         NUMBER,
         "0",
         "Milliseconds before a record's second delivery; twice as many before each further one.",
     ),
-    setting("share.retry.backoff.max.ms", NUMBER, "3600000", "The longest of these pauses."),
-    setting(
+    TopicSetting::new("share.retry.backoff.max.ms", NUMBER, "3600000", "The longest of these pauses."),
+    TopicSetting::new(
         "share.delivery.delay.ms",
         SettingKind::Long { min: -1 },
         "-1",
         "Takes the place of the topics' delivery.delay.ms, unless it is -1.",
     ),
-    setting(
+    TopicSetting::new(
         "share.lookahead.records",
         SettingKind::Int { min: 1, max: 1_000_000 },
         "2000",
         "Among how many ready records of a partition priority counts at least.",
     ),
-    setting(
+    TopicSetting::new(
         DEAD_LETTERS,
         SettingKind::Text,
         "",
         "The topic for records that were rejected or delivered too often; without one they are passed over.",
     ),
-    setting(
+    TopicSetting::new(
         "errors.deadletterqueue.copy.record.enable",
         SettingKind::Boolean,
         "true",

@@ -19,82 +19,73 @@ const CLEANER_PACE: &str = "log.cleaner.io.max.bytes.per.second";
 
 /// What can be set on nodes while they run, besides the defaults of topics.
 pub const NODE_SETTINGS: &[TopicSetting] = &[
-    node_setting(
+    TopicSetting::new(
         RATE,
         SettingKind::Long { min: 1 },
         "104857600",
         "Most bytes a second that this broker sends to replicas that are far behind",
     ),
-    node_setting(
+    TopicSetting::new(
         "follower.replication.throttled.rate",
         SettingKind::Long { min: 1 },
         "104857600",
         "Accepted for the sake of Kafka's tools; the leader's rate counts",
     ),
-    node_setting(
+    TopicSetting::new(
         STATE,
         SettingKind::OneOf(&["serves", "maintenance", "leaves"]),
         "serves",
         "In maintenance a broker leads nothing; one that leaves gives its replicas to others and is then taken out of the cluster",
     ),
-    node_setting(
+    TopicSetting::new(
         MOVES,
         SettingKind::Boolean,
         "true",
         "Whether replicas move by themselves: to new brokers, and away from those that leave",
     ),
-    node_setting(
+    TopicSetting::new(
         PAUSE,
         SettingKind::Boolean,
         "false",
         "Whether all moves stand still, also those that somebody asked for: no new replica gets records",
     ),
-    node_setting(
+    TopicSetting::new(
         FULLEST,
         SettingKind::Long { min: 0 },
         "80",
         "No replica moves by itself to a broker whose disk is fuller than this",
     ),
-    node_setting(
+    TopicSetting::new(
         ABSENCE,
         SettingKind::Long { min: 1 },
         "900000",
         "After so long without a sign of life from a broker, other brokers get copies of its replicas",
     ),
-    node_setting(
+    TopicSetting::new(
         CHECKS,
         SettingKind::Long { min: 1000 },
         "604800000",
         "How often a broker reads all closed segments to find damage that nobody noticed",
     ),
-    node_setting(
+    TopicSetting::new(
         CLEANER_BACKOFF,
         SettingKind::Long { min: 0 },
         "15000",
         "How often a broker looks for logs that are to be compacted",
     ),
-    node_setting(
+    TopicSetting::new(
         CLEANER_MEMORY,
         SettingKind::Long { min: 1 << 20 },
         "67108864",
         "Most bytes that a compaction takes for keys, 24 each; with more keys a log takes several compactions",
     ),
-    node_setting(
+    TopicSetting::new(
         CLEANER_PACE,
         SettingKind::Double { min: 1.0, max: f64::MAX },
         "52428800",
         "Most bytes a second that a compaction reads",
     ),
 ];
-
-const fn node_setting(
-    name: &'static str,
-    kind: SettingKind,
-    default: &'static str,
-    meaning: &'static str,
-) -> TopicSetting {
-    TopicSetting { name, kind, default, synonyms: &[], has_effect: true, meaning }
-}
 
 /// What a node is there for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
