@@ -103,8 +103,9 @@ impl ClusterOptions {
     }
 }
 
-/// Answers the requests of clients that another node passed on.
-pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
+/// Answers the requests of clients that another node passed on. `None`: only the leader of the metadata can, and this node has
+/// done nothing.
+pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// What this node knows of the others.
 pub(crate) struct Cluster {
@@ -236,7 +237,7 @@ impl Node {
             }
             Question::Client => match self.cluster.as_ref().and_then(|cluster| cluster.clients.get()) {
                 Some(handler) => {
-                    let answer = handler(body).await;
+                    let answer = handler(body).await.ok_or_else(|| unreachable("it does not lead the metadata"))?;
                     let mut out = BytesMut::with_capacity(8 + answer.len());
                     out.put_i64(self.metadata().next_offset);
                     out.put_slice(&answer);
@@ -256,6 +257,12 @@ impl Node {
     /// alone handles them even while it cannot.
     pub fn decides(&self) -> bool {
         self.cluster.is_none() || self.leads_metadata()
+    }
+
+    /// [`Node::decides`], and as long as the result is kept the node does not hand that over: a change that it begins is not refused.
+    pub async fn deciding(&self) -> Option<impl Drop + '_> {
+        let kept = self.deciding.read().await;
+        self.decides().then_some(kept)
     }
 
     /// The node that decides about topics, settings and ids, if one is known.

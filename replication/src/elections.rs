@@ -229,6 +229,11 @@ impl Node {
     /// again.
     pub(crate) async fn hand_over(&self, partition: Arc<Partition>, (node, replica): (i32, ReplicaId)) {
         let Some(core) = partition.core() else { return };
+        // changes that have begun end first, and later ones wait and go to the next leader
+        let _no_decisions = match partition.replica() == self.metadata.replica() {
+            true => tokio::time::timeout(HAND_OVER, self.deciding.write()).await.ok(),
+            false => None,
+        };
         let wire = self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.wire));
         let runtime = partition.lane().runtime().clone();
         let moves = async move {

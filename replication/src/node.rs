@@ -112,6 +112,8 @@ pub struct Node {
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) cluster: Option<Cluster>,
     pub(crate) changing: Changing,
+    /// Shared by requests that change the metadata; a leader of the metadata takes it alone while it hands over.
+    pub(crate) deciding: tokio::sync::RwLock<()>,
     /// Damaged replicas that were asked about, each with the epoch of its partition's leader.
     pub(crate) asked_to_renew: Mutex<HashMap<ReplicaId, i32>>,
     /// How many damaged replicas this node has had replaced.
@@ -262,6 +264,7 @@ impl Node {
             replicas,
             cluster,
             changing: Changing::default(),
+            deciding: Default::default(),
             asked_to_renew: Mutex::default(),
             repairs: Default::default(),
             events: Events::default(),

@@ -611,6 +611,8 @@ impl Replicas {
 
     fn insert(&self, partition: Arc<Partition>) {
         write(&self.partitions).insert((partition.topic_id(), partition.index()), partition);
+        // one without peers may have begun to lead before it stood in this list, and other nodes may have asked in between
+        self.changes.fetch_add(1, Ordering::Relaxed);
     }
 
     fn lane(&self) -> Arc<Lane> {

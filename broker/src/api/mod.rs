@@ -286,9 +286,10 @@ async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
         Ok(amend) => amend,
         Err(code) => return finish::<R>(context, correlation_id, request.refusal(code.number())),
     };
-    let mut response = if const { is_decided_by_one(R::KEY) }
-        && !context.is_passed_on
-        && !broker.node.decides()
+    let may_pass_on = const { is_decided_by_one(R::KEY) } && !context.is_passed_on;
+    let deciding = if may_pass_on { broker.node.deciding().await } else { None };
+    let mut response = if may_pass_on
+        && deciding.is_none()
         && let Ok(decided) = pass_on(broker, context, &request, DECISION_WAIT).await
     {
         decided
@@ -404,15 +405,19 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
     Arc::new(move |frame| {
         let broker = broker.upgrade();
         Box::pin(async move {
-            let Some(broker) = broker else { return Bytes::new() };
+            let broker = broker?;
             if let Some(call) = queues::calls::Call::in_frame(&frame) {
-                return call.answer(broker).await;
+                return Some(call.answer(broker).await);
             }
             let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
-                return Bytes::new();
+                return Some(Bytes::new());
             };
-            answer_whole(broker, context, frame).await
+            let _deciding = match key_and_version(&frame).is_some_and(|(key, _)| is_decided_by_one(key)) {
+                true => Some(broker.node.deciding().await?),
+                false => None,
+            };
+            Some(answer_whole(Arc::clone(&broker), context, frame).await)
         })
     })
 }
