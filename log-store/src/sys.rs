@@ -132,6 +132,40 @@ pub fn return_free_memory() {
     }
 }
 
+/// Unmaps the pages of this program's file that it has used so far; those that it uses again come back from the page cache. Most
+/// of them were needed only for the start, or were mapped because they lie near such a page. The system is then free to drop them.
+pub fn release_program_pages() {
+    let Ok(maps) = std::fs::read_to_string("/proc/self/smaps") else { return };
+    for range in unchanged_maps(&maps, release_program_pages as *const () as usize) {
+        // SAFETY: the range is a read-only map of the program's file, which stays mapped as long as the process lives, and none of
+        // its pages differs from the file. The next access reads the same bytes. If the call fails, nothing changes.
+        unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
+    }
+}
+
+/// The read-only maps, in the text of `/proc/self/smaps`, of the file that is mapped at an address. Leaves out those in which the loader
+/// or a debugger has changed a page.
+fn unchanged_maps(smaps: &str, address: usize) -> Vec<Range<usize>> {
+    // range, permissions, device and inode
+    let (mut map, mut unchanged, mut wanted) = (None, Vec::new(), None);
+    for line in smaps.lines() {
+        match line.split_ascii_whitespace().take(5).collect::<Vec<_>>()[..] {
+            [range, permissions, _, device, inode] if !range.ends_with(':') => {
+                let bound = |text| usize::from_str_radix(text, 16).ok();
+                let range = range.split_once('-').and_then(|(start, end)| Some(bound(start)?..bound(end)?));
+                if inode != "0" && range.as_ref().is_some_and(|range| range.contains(&address)) {
+                    wanted = Some((device, inode));
+                }
+                map = range.filter(|_| !permissions.contains('w')).map(|range| (range, (device, inode)));
+            }
+            ["Anonymous:", kib, _] if kib != "0" => map = None,
+            ["Swap:", "0", _] => unchanged.extend(map.take()),
+            _ => {}
+        }
+    }
+    unchanged.into_iter().filter(|(_, file)| Some(*file) == wanted).map(|(range, _)| range).collect()
+}
+
 /// Installs a handler for SIGBUS, which the process gets when it touches a mapped byte that is no longer in its file,
 /// because another program cut the file or the disk cannot read it. The handler prints the file's name to standard error
 /// and ends the process. Without the handler the process ends silently.
@@ -270,6 +304,28 @@ mod tests {
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{said}");
         assert!(said.contains("SIGBUS") && said.contains("00000000000000000042.log"), "{said}");
+    }
+
+    #[test]
+    fn only_unchanged_pages_of_the_program_are_released() {
+        let map = |head, own, swapped| {
+            format!("{head}\nAnonymous: {own} kB\nSwap: {swapped} kB\nVmFlags: rd mr mw me\n")
+        };
+        let maps = [
+            map("1000-2000 r--p 0 fe:00 7 /a program", 0, 0),
+            map("2000-3000 r-xp 0 fe:00 7 /a program", 0, 0),
+            map("3000-4000 r--p 0 fe:00 7 /a program", 4, 0),
+            map("4000-5000 r--p 0 fe:00 7 /a program", 0, 4),
+            map("5000-6000 rw-p 0 fe:00 7 /a program", 0, 0),
+            map("6000-7000 r-xp 0 fe:00 8 /a library", 0, 0),
+            map("7000-8000 r-xp 0 00:00 0", 0, 0),
+        ];
+        assert_eq!(unchanged_maps(&maps.concat(), 0x2800), [0x1000..0x2000, 0x2000..0x3000]);
+        assert_eq!(unchanged_maps(&maps.concat(), 0x7800), [], "a program that has unpacked itself");
+        let real = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let code = release_program_pages as *const () as usize;
+        assert!(unchanged_maps(&real, code).iter().any(|range| range.contains(&code)));
+        release_program_pages();
     }
 
     #[test]
