@@ -27,7 +27,8 @@ use crate::{
     partitions::Lookup,
 };
 
-/// How long requests spend in each phase.
+/// How long requests spend in each phase. Kafka has two more. Its `remote` is part of `local` here, because replicas sync at the same
+/// time as the leader. Its `throttle` delays the next request here, and is counted by [`Metrics::throttled`].
 #[derive(Clone, Debug)]
 pub struct Phases {
     /// From the frame's last byte to the start of its handler: the wait for earlier requests of the connection.

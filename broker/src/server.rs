@@ -24,7 +24,7 @@ use std::{
 use anyhow::Context as _;
 use log_store::disk::Disk;
 use prometheus::Histogram;
-use replication::{ClusterOptions, Node, NodeOptions, Sealing, metadata::BrokerInfo};
+use replication::{ClusterOptions, Node, NodeOptions, ReplicationError, Sealing, metadata::BrokerInfo};
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpSocket},
@@ -96,7 +96,14 @@ pub fn run(options: ServerOptions) -> anyhow::Result<()> {
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");
     }
-    run_until(options, None, |_| {})
+    loop {
+        match run_until(options.clone(), None, |_| log_store::sys::release_program_pages()) {
+            Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
+                tracing::warn!("this node starts again, to rejoin its cluster");
+            }
+            ended => return ended,
+        }
+    }
 }
 
 /// Runs a server until `stop` completes or, without `stop`, until a signal comes; calls `ready` once clients are served.
@@ -296,7 +303,7 @@ async fn serve(
     node.shutdown().await;
     tracing::info!("stopped");
     match disowned {
-        Some(reason) => Err(anyhow::anyhow!(reason)),
+        Some(reason) => Err(reason.into()),
         None => Ok(()),
     }
 }

@@ -1,5 +1,5 @@
-//! A node among the others of its cluster. `joining` is how it comes in, `hearing` what the nodes tell each other; here stand the
-//! answers to their questions, and what a node does for the cluster as long as it runs.
+//! A node among the others of its cluster. `joining` is how it comes in, `rejoining` how it comes back after a loss, `hearing` what the
+//! nodes tell each other; here stand the answers to their questions, and what a node does for the cluster as long as it runs.
 //!
 //! ```text
 //!  first start   greet the other founders until a majority is there -> metadata group with a replica on each founder
@@ -13,6 +13,7 @@
 
 mod hearing;
 mod joining;
+mod rejoining;
 
 use std::{
     collections::HashMap,
@@ -20,7 +21,7 @@ use std::{
     net::TcpListener,
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -113,6 +114,8 @@ pub(crate) struct Cluster {
     heard: Mutex<HashMap<i32, Heard>>,
     /// Counts what other nodes told of their leaders.
     told: AtomicU64,
+    /// Counts the starts of other nodes.
+    starts: AtomicU64,
     clients: std::sync::OnceLock<ClientHandler>,
     /// Locked while this node passes the registration of another one on to the leader of the metadata. Two nodes that take each other for
     /// the leader end their exchange here.
@@ -133,6 +136,7 @@ impl Cluster {
             wire,
             heard: Mutex::default(),
             told: AtomicU64::new(0),
+            starts: AtomicU64::new(0),
             clients: std::sync::OnceLock::new(),
             registering: tokio::sync::Mutex::default(),
             is_leaving: AtomicBool::new(false),
@@ -188,7 +192,7 @@ impl Node {
             }
             Question::Leaders => Ok(self.leads()),
             Question::Survey => Ok(self.holdings(body)),
-            Question::Register => {
+            Question::Register | Question::Rejoin => {
                 // a new node may know only this one
                 if !self.leads_metadata()
                     && let Some(cluster) = &self.cluster
@@ -196,6 +200,9 @@ impl Node {
                 {
                     let leader = self.address_of_leader(cluster)?;
                     return cluster.wire.ask(&leader, question, body, PATIENCE).await;
+                }
+                if question == Question::Rejoin {
+                    return self.let_rejoin(body).await;
                 }
                 let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)?
                 else {
@@ -237,7 +244,8 @@ impl Node {
             }
             Question::Client => match self.cluster.as_ref().and_then(|cluster| cluster.clients.get()) {
                 Some(handler) => {
-                    let answer = handler(body).await.ok_or_else(|| unreachable("it does not lead the metadata"))?;
+                    let answer =
+                        handler(body).await.ok_or_else(|| unreachable("it does not lead the metadata"))?;
                     let mut out = BytesMut::with_capacity(8 + answer.len());
                     out.put_i64(self.metadata().next_offset);
                     out.put_slice(&answer);
@@ -413,10 +421,17 @@ async fn watch_replicas(node: Weak<Node>) {
     let mut led = Vec::new();
     // the flusher's counters at the last look, if all groups were calm then: until these change, no log has
     let mut all_calm = None;
+    let mut starts = None;
     for round in 0_u64.. {
         tokio::time::sleep(SYNC_CHECK).await;
         let Some(node) = node.upgrade() else { return };
         let image = node.metadata();
+        let started = node.cluster.as_ref().map(|cluster| cluster.starts.load(Ordering::Relaxed));
+        if std::mem::replace(&mut starts, started) != started {
+            // a node that starts has forgotten what it was told to be committed since its last checkpoint
+            committed.values_mut().for_each(|(_, since)| *since = Instant::now());
+            seen = None;
+        }
         let now = Some((image.next_offset, node.leaders_version(), node.life_signs()));
         if seen != now || round.is_multiple_of(COMPARED_EVERY) {
             seen = now;

@@ -78,6 +78,9 @@ pub enum ReplicationError {
     /// The other nodes of the cluster do not take this node.
     #[error("{0}")]
     Refused(String),
+    /// This node lost what it had promised, and has to start again to get new replicas.
+    #[error("{0}")]
+    Suspect(String),
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,

@@ -25,7 +25,7 @@ use crate::{
     Node, Partition, ReplicationError,
     cluster::PATIENCE,
     lock,
-    metadata::{BrokerInfo, MetadataImage, MetadataRecord},
+    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord},
     peers::Question,
     placement::{NodeState, USUAL_REPLICAS},
 };
@@ -310,7 +310,9 @@ impl Node {
             voters.extend(may_vote.into_iter().take(added));
             // a node that was taken out has to hear of it
             let hears = |it: &&u64| {
-                gone(**it).is_some_and(|gone| self.is_alive(gone.node)) && !members.up_to_date.contains(it)
+                let is_out = |gone: &&Gone| !image.brokers.contains_key(&gone.node);
+                gone(**it).filter(is_out).is_some_and(|gone| self.is_alive(gone.node))
+                    && !members.up_to_date.contains(it)
             };
             let informed = members.learners.iter().filter(hears).copied();
             let learners = others.iter().copied().chain(informed).filter(|it| !voters.contains(it)).collect();

@@ -133,7 +133,7 @@ impl Node {
     /// every partition serves.
     ///
     /// # Errors
-    /// The data directory is refused, or recovery failed.
+    /// The data directory is refused, or recovery failed. After [`ReplicationError::Suspect`] the node has to be started again.
     pub async fn start(options: NodeOptions) -> Result<Arc<Self>, ReplicationError> {
         Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await
     }
@@ -145,7 +145,7 @@ impl Node {
         faults: Faults,
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, ReplicationError> {
-        let Opened { directory, pool, recovered } = Opened::recover(&options)?;
+        let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
         let known = known_metadata(&directory, &recovered.groups)?;
         let is_metadata = |group: &&RecoveredGroup| METADATA_REPLICAS.contains(&group.state.replica.0);
         let held = recovered.groups.iter().find(is_metadata);
@@ -165,6 +165,7 @@ impl Node {
                 founders,
                 run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
                 features: features::known(),
+                is_suspect: Some(false),
                 ..Hello::default()
             };
             let promises = Promises::read(&*options.disk, &options.data_dir);
@@ -205,11 +206,16 @@ impl Node {
             cluster.wire.book.learn(&Arc::new(known));
             cluster.wire.expect_founders();
             cluster.wire.listen(&replicas);
-            match is_new {
-                true => cluster.meet().await?,
-                false => cluster.greet_seeds().await?,
-            }
-            if is_new && cluster.wire.book.has_met_cluster() {
+            let greeted = match is_new {
+                true => cluster.meet().await,
+                false => cluster.greet_seeds().await,
+            };
+            let greeted = cluster.wire.book.why_disowned().map_or(greeted, Err);
+            if let Err(ReplicationError::Suspect(loss)) = greeted {
+                tracing::warn!("{loss}. It rejoins, and gets its records from the others");
+                own = cluster.rejoin(&replicas, &mut recovered.groups).await?;
+                joins = true;
+            } else if greeted.map(|()| is_new)? && cluster.wire.book.has_met_cluster() {
                 let Hello { address, directory, .. } = cluster.wire.book.own();
                 let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
                 own = cluster.enlist(BrokerInfo { peer, ..options.broker.clone() }).await?;
@@ -275,7 +281,16 @@ impl Node {
                 cluster.wire.answer_for(&node);
                 let directory = node.directory.meta().directory_id;
                 let peer = Some(PeerInfo { address: address.clone(), replica: own, directory });
-                node.join(cluster, BrokerInfo { peer, ..node.options.broker.clone() }).await?;
+                let joined = tokio::select! {
+                    biased;
+                    why = cluster.wire.book.disowned() => Err(why),
+                    joined = node.join(cluster, BrokerInfo { peer, ..node.options.broker.clone() }) => joined,
+                };
+                if let Some(why) = cluster.wire.book.why_disowned() {
+                    node.shutdown().await;
+                    return Err(why);
+                }
+                joined?;
             }
             _ => node.settle().await?,
         }
@@ -442,13 +457,13 @@ impl Node {
         }
     }
 
-    /// Waits until another node says that this one lost what it had promised; returns the reason in words. It must stop then.
-    pub async fn disowned(&self) -> String {
-        let Some(cluster) = &self.cluster else { return std::future::pending().await };
-        let mut disowned = cluster.wire.book.disowned();
-        // the sender lives as long as this node
-        let reason = disowned.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        reason.unwrap_or_default()
+    /// Waits until another node says that this one lost what it had promised. It must stop then, and after
+    /// [`ReplicationError::Suspect`] start again.
+    pub async fn disowned(&self) -> ReplicationError {
+        match &self.cluster {
+            Some(cluster) => cluster.wire.book.disowned().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Counters of the flusher.

@@ -52,10 +52,10 @@ use self::{
     frame::{APPEND, Hello, Messages, Outgoing, Request, answer_head, hear_hello, say_hello, say_refusal},
     link::Link,
     net::{Net, Stream},
-    promises::Promises,
+    promises::{Promises, former_life},
 };
 use crate::{
-    Node,
+    Node, ReplicationError,
     entry::TypeConfig,
     features::Levels,
     lock,
@@ -105,10 +105,12 @@ pub(crate) enum Question {
     Renew,
     /// How full is your disk, and what do these replicas hold?
     Survey,
+    /// To the leader of the metadata: this node lost what it had promised.
+    Rejoin,
 }
 
 impl Question {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Pulse,
         Self::Leaders,
         Self::Register,
@@ -119,6 +121,7 @@ impl Question {
         Self::MoveLeader,
         Self::Renew,
         Self::Survey,
+        Self::Rejoin,
     ];
 
     fn kind(self) -> u8 {
@@ -170,7 +173,7 @@ pub(crate) struct Book {
     image: ArcSwap<MetadataImage>,
     pub(crate) promises: Promises,
     /// Why nobody can count on this node any more.
-    disowned: watch::Sender<Option<String>>,
+    disowned: watch::Sender<Option<ReplicationError>>,
     /// Whether this node was taken out of the cluster.
     is_gone: watch::Sender<bool>,
 }
@@ -234,15 +237,6 @@ impl Book {
                 other.founders.join(",")
             ));
         }
-        if let (Some(round), Some(run)) = (self.promises.lost(other), other.run) {
-            return Err(format!(
-                "node {} lost records or votes: it had written round {round} of its write-ahead log, as node {} knows, and \
-                 started with round {}. Its disk forgot the rest, or an old copy of its data directory was put back. The others \
-                 have its records: start it on an empty directory with a new --node-id, then take the old number out with \
-                 'alluvium cluster decommission {}'",
-                other.node, own.node, run.after, other.node
-            ));
-        }
         let image = self.image.load();
         if let Some((name, level)) = image.features.unknown_to(&other.features) {
             return Err(format!(
@@ -267,11 +261,59 @@ impl Book {
         Ok(())
     }
 
+    /// Why nobody may count on another node: it lost what it had promised. The words are for the person who started it.
+    fn loss(&self, other: &Hello) -> Option<String> {
+        let image = self.image.load();
+        let is_member = !other.cluster.is_empty();
+        let known = image.brokers.get(&other.node).and_then(|broker| broker.peer.as_ref());
+        if is_member && known.is_some_and(|known| known.replica < other.replica) {
+            // it has rejoined, and this node's metadata does not say so yet
+            return None;
+        }
+        let evidence = match is_member
+            && image.gone.contains_key(&former_life(other.directory, other.replica))
+        {
+            true => "its replicas were replaced by others than those that it started with".to_owned(),
+            false => format!(
+                "it had written round {} of its write-ahead log, as node {} knows, and started with round {}",
+                self.promises.lost(other)?,
+                self.own().node,
+                other.run?.after
+            ),
+        };
+        Some(format!(
+            "node {} lost records or votes: {evidence}. Its disk forgot the rest, or an old copy of its data directory was put back",
+            other.node
+        ))
+    }
+
+    /// Notes that another node does not count on this one any more.
+    fn disown(&self, greeted_as: &Hello, loss: &str, by: &Hello) {
+        let own = lock(&self.own);
+        if (own.replica, own.is_suspect) != (greeted_as.replica, greeted_as.is_suspect) {
+            // the answer to a greeting from before it began to rejoin
+            return;
+        }
+        let node = own.node;
+        self.disowned.send_replace(Some(match by.is_suspect {
+            Some(_) => ReplicationError::Suspect(loss.to_owned()),
+            None => ReplicationError::Refused(format!(
+                "{loss}. Node {node} cannot rejoin by itself, because node {} runs an earlier version",
+                by.node
+            )),
+        }));
+    }
+
     /// Notes where a node is reached.
     fn met(&self, address: &Arc<str>, other: Hello) {
         // a node that comes to a cluster has a replica of the metadata only once it is registered; until then it counts itself among the
         // founders, where its number is another one's
         let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
+        // the same goes for one that ended while it rejoined
+        let image = self.image.load();
+        let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
+        let has_replica = has_replica
+            && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
         self.promises.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
@@ -292,9 +334,16 @@ impl Book {
         lock(&self.places).features.get(&node).cloned()
     }
 
-    /// Why nobody can count on this node any more, as soon as another node says so.
-    pub(crate) fn disowned(&self) -> watch::Receiver<Option<String>> {
-        self.disowned.subscribe()
+    /// Why nobody can count on this node any more, if another node has said so.
+    pub(crate) fn why_disowned(&self) -> Option<ReplicationError> {
+        self.disowned.borrow().clone()
+    }
+
+    /// Waits for [`Book::why_disowned`].
+    pub(crate) async fn disowned(&self) -> ReplicationError {
+        // the sender lives as long as this book
+        let why = self.disowned.subscribe().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        why.unwrap_or(ReplicationError::Stopping)
     }
 
     /// Notes that this node was taken out of the cluster.
@@ -323,6 +372,10 @@ impl Book {
         let changed = image.brokers.values().filter(|broker| before.brokers.get(&broker.id) != Some(broker));
         for broker in changed {
             if let Some(peer) = &broker.peer {
+                let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
+                if former.is_some_and(|former| former.replica < peer.replica) {
+                    self.promises.forgive(peer.directory);
+                }
                 let address: Arc<str> = Arc::from(peer.address.as_str());
                 places.nodes.insert(broker.id, Arc::clone(&address));
                 places.voters.insert(peer.replica, address);
@@ -431,6 +484,15 @@ impl Wire {
         lock(&self.links).clear();
     }
 
+    /// Changes what this node tells about itself, and makes new connections, so that the others judge it anew.
+    pub(crate) fn greet_anew(&self, change: impl FnOnce(&mut Hello)) {
+        let mut own = lock(&self.book.own);
+        change(&mut own);
+        self.book.disowned.send_replace(None);
+        drop(own);
+        lock(&self.links).clear();
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
@@ -465,10 +527,12 @@ impl Wire {
         }
         let greeting = async {
             let other = hear_hello(&mut stream).await?;
-            let lost = self.book.promises.lost(&other).unwrap_or(0);
+            let loss = self.book.loss(&other).filter(|_| other.is_suspect != Some(true));
             let is_gone = self.book.image.load().gone.contains_key(&other.directory);
+            let stranger = self.book.check(&other).err();
+            let lost = u64::from(loss.is_some() && stranger.is_none());
             say_hello(&mut stream, &Hello { lost, is_gone, ..self.book.own() }).await?;
-            let refusal = self.book.check(&other).err().unwrap_or_default();
+            let refusal = stranger.or(loss).unwrap_or_default();
             say_refusal(&mut stream, &refusal).await?;
             match refusal.is_empty() {
                 true => Ok(other),
@@ -477,7 +541,10 @@ impl Wire {
         };
         let other = timeout(GREETING, greeting).await??;
         let (node, directory) = (other.node, other.directory);
-        self.book.met(&Arc::from(other.address.as_str()), other);
+        let is_suspect = other.is_suspect == Some(true);
+        if !is_suspect {
+            self.book.met(&Arc::from(other.address.as_str()), other);
+        }
         let (mut from, mut to) = tokio::io::split(stream);
         let (answered, mut answers) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
         let receive = async {
@@ -492,7 +559,10 @@ impl Wire {
                 // it goes on even if the connection ends
                 tokio::spawn(async move {
                     let number = request.number;
-                    let answer = wire.answer(request).await;
+                    let answer = match is_suspect && request.kind != Question::Rejoin.kind() {
+                        true => Err(Failure::Unreachable("a suspect may only ask to rejoin".to_owned())),
+                        false => wire.answer(request).await,
+                    };
                     let _ = answered.send((number, answer));
                 });
             }

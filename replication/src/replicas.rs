@@ -53,6 +53,9 @@ use crate::{
     transport::{Peers, Throttle, Transport},
 };
 
+/// The count of changes begins so much higher for each millisecond that a node starts later.
+pub(crate) const CHANGES_APART: u64 = 1 << 20;
+
 /// The replicas of this node.
 pub(crate) struct Replicas {
     options: NodeOptions,
@@ -180,7 +183,7 @@ impl Replicas {
             throttle: Arc::default(),
             revive,
             // others must not take what this run leads for what they heard of the last one, so no count comes again
-            changes: Arc::new(AtomicU64::new((now_ms as u64) << 20)),
+            changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_APART))),
             image: Mutex::default(),
             unmade: Mutex::default(),
             found: Mutex::default(),
@@ -278,6 +281,15 @@ impl Replicas {
         let metadata = Arc::clone(&opening.partition);
         openings.push(opening);
         Ok((metadata, openings))
+    }
+
+    /// A recovered replica without a core: it answers nobody.
+    pub(crate) fn unopened(&self, RecoveredGroup { state, log, .. }: &RecoveredGroup) -> Arc<Partition> {
+        let whole = log
+            .as_ref()
+            .ok()
+            .and_then(|log| Partition::new(self.setup(state, self.lane()), Arc::clone(log)).ok());
+        whole.unwrap_or_else(|| Partition::offline(self.setup(state, self.lane()), "it is damaged"))
     }
 
     /// Makes the replicas and their settings match the image. Only one call at a time: the caller has the turn to change

@@ -204,6 +204,17 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
+    /// One of two voters stays in its group when its node has lost entries (`cluster::rejoining`). openraft sends entries that were
+    /// confirmed once more only if it was told so before.
+    async fn allow_forgetting(&self) {
+        let core = self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.core());
+        if let Some(core) = core {
+            // the core may be waiting for the end of this stream
+            let _ =
+                timeout(CORE_ANSWERS, core.trigger().allow_next_revert(&self.target.replica.0, true)).await;
+        }
+    }
+
     /// While moves are paused and the peer is a new replica: a future that ends with the pause.
     fn pause(&self) -> Option<BoxFuture<'static, ()>> {
         let is_held = *self.throttle.paused.borrow()
@@ -224,6 +235,9 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
         Peer { transport, throttle, own: Weak::clone(own), target, is_first: true }
     }
 }
+
+/// How long a stream of entries waits for its own core.
+const CORE_ANSWERS: Duration = Duration::from_secs(1);
 
 /// How long a group waits for an absent node before it tells openraft, which purges no entries that wait to be sent.
 const ABSENT: Duration = Duration::from_secs(5);
@@ -299,7 +313,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 self.throttle.take(bytes).await;
             }
         }
-        self.transport.append(self.target, request).await.map_err(RPCError::Unreachable)
+        let answer = self.transport.append(self.target, request).await.map_err(RPCError::Unreachable)?;
+        if answer == AppendEntriesResponse::Conflict {
+            self.allow_forgetting().await;
+        }
+        Ok(answer)
     }
 
     async fn vote(

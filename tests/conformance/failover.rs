@@ -4,12 +4,15 @@ use std::process::Command;
 
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
+    describe_cluster::DescribeClusterRequest,
     describe_producers::{DescribeProducersRequest, TopicRequest},
+    elect_leaders::{ElectLeadersRequest, TopicPartitions},
     fetch::FetchRequest,
     find_coordinator::FindCoordinatorRequest,
     init_producer_id::InitProducerIdRequest,
     produce::ProduceRequest,
     txn_offset_commit::TxnOffsetCommitRequest,
+    unregister_broker::UnregisterBrokerRequest,
 };
 use rustix::process::Signal;
 use uuid::Uuid;
@@ -301,4 +304,59 @@ fn a_coordinator_serves_again_when_its_partition_comes_back() {
     eventually("the commit is read", || {
         peer::committed(&mut first, "readers", "orders").is_ok_and(|read| read == (0, 7))
     });
+}
+
+/// Kafka's own requests: a preferred replica is elected, and a broker is taken out.
+#[test]
+fn leaders_are_elected_and_brokers_unregistered() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    cluster.ignore_disk_use();
+    create_on(&cluster, "orders", &[2, 0]);
+    let mut wire = Wire::open(&cluster.bootstrap[1]);
+    let state = |line: &str| {
+        let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.bootstrap[1]]).output();
+        assert!(ran.as_ref().is_ok_and(|ran| ran.status.success()), "{line}: {ran:?}");
+    };
+    let partitions = vec![TopicPartitions { topic: "orders".into(), partitions: vec![0] }];
+    let elect = ElectLeadersRequest { topic_partitions: Some(partitions), ..Default::default() };
+    let elect =
+        |wire: &mut Wire| wire.call(&elect, 2).replica_election_results[0].partition_result[0].error_code;
+    assert_eq!(elect(&mut wire), 84, "it leads already");
+    // The brokers would have it lead by themselves within seconds, so the request may be too late.
+    let mut preferred = [3, 1];
+    eventually("a request elects the preferred replica", || {
+        preferred.reverse();
+        state(&format!("cluster reassign orders 0:{},{}", preferred[0], preferred[1]));
+        elect(&mut wire) == 0
+    });
+    eventually("it leads", || describe(&mut wire, "orders").partitions[0].leader_id == preferred[0]);
+
+    assert_eq!(wire.call(&UnregisterBrokerRequest { broker_id: 3 }, 0).error_code, 0);
+    let mut third = cluster.nodes[2].take().expect("the third broker");
+    eventually("its replica has moved", || {
+        let nodes = describe(&mut wire, "orders").partitions.remove(0).replica_nodes;
+        nodes.len() == 2 && !nodes.contains(&3)
+    });
+    assert!(third.wait().success(), "{}", third.log());
+}
+
+/// The leader of the metadata hands over again and again. No change that is asked for meanwhile is refused.
+#[test]
+fn changes_wait_for_the_next_leader_of_the_metadata() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    for round in 0..3 {
+        let answer = Wire::open(&cluster.bootstrap[0]).call(&DescribeClusterRequest::default(), 0);
+        let leads = usize::try_from(answer.controller_id - 1).expect("a controller");
+        let mut wire = Wire::open(&cluster.bootstrap[(leads + 1) % 3]);
+        std::thread::scope(|scope| {
+            let stopping = scope.spawn(|| cluster.end(leads, Fall::Stopped));
+            for number in (0..).take_while(|_| !stopping.is_finished()) {
+                let topics = vec![new_topic(&format!("topic-{round}-{number}"), 1, &[])];
+                let request = CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only: true };
+                let created = wire.call(&request, 7).topics.remove(0);
+                assert_eq!(created.error_code, 0, "{created:?}");
+            }
+        });
+        cluster.start_all(&mut Vec::new);
+    }
 }

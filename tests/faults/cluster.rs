@@ -307,55 +307,92 @@ fn damaged_replicas_are_replaced() {
     assert_eq!(peer::read_all(&mut connection, "orders", 0), expected);
 }
 
-/// An old copy of a data directory is put back. The others have heard of more, so the node is refused: it neither votes nor confirms
-/// records. A new one takes its place, as the message says.
-///
-/// Proves: fault D13, fault D19.
-#[test]
-fn an_old_copy_of_a_directory_is_noticed() {
-    let mut cluster = Cluster::start(&mut Vec::new);
-    cluster.ignore_disk_use();
+/// Copies the third node's directory while it is stopped, and then has all three nodes take a second hundred of records.
+fn outdate_a_copy(cluster: &mut Cluster) -> PathBuf {
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
     cluster.end(2, Fall::Stopped);
-    let (data, kept) = (cluster.folder.path().join("3"), cluster.folder.path().join("kept"));
-    let copied = Command::new("cp").arg("-a").args([&data, &kept]).status().expect("cp");
-    assert!(copied.success());
+    let kept = cluster.folder.path().join("kept");
+    copy(&cluster.folder.path().join("3"), &kept);
     cluster.start_all(&mut Vec::new);
-    let at_leader = |brokers: &str| {
-        let leader = settled_leader(brokers);
-        peer::Connection::open(&leader).expect("a connection")
-    };
-    let mut connection = at_leader(&cluster.brokers());
+    let mut connection = peer::Connection::open(&settled_leader(&cluster.brokers())).expect("a connection");
     for start in (100..200).step_by(10) {
         let batch = peer::batch(&values("orders", start..start + 10));
         assert_eq!(peer::produce(&mut connection, "orders", 0, batch).expect("an answer"), (0, start as i64));
     }
-    eventually("the third node has them", || {
-        let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
-        let health = MetadataRequest::default().with_topics(None);
-        let answer = connection.call(&health, 9).expect("an answer");
-        answer.topics.iter().flat_map(|topic| &topic.partitions).all(|it| it.isr_nodes.len() == 3)
-    });
-    cluster.end(2, Fall::Killed);
-    fs::remove_dir_all(&data).expect("removing the directory");
-    fs::rename(&kept, &data).expect("putting the copy back");
-    let old = refused(&on(&cluster, 2, "3"));
-    assert!(old.contains("node 3 lost records or votes") && old.contains("decommission 3"), "{old}");
+    run(cluster, "cluster health --wait");
+    kept
+}
 
-    let mut new = on(&cluster, 2, "4");
-    new[1] = "4".to_owned();
-    let new: Vec<&str> = new.iter().map(String::as_str).collect();
-    let node = Broker::try_start(&new).unwrap_or_else(|refused| panic!("{}", refused.log));
-    let brokers = cluster.bootstrap[..2].join(",");
-    let arguments = ["cluster", "decommission", "3", "--wait", "--brokers", &brokers];
-    let gone = Command::new(program()).args(arguments).output().expect("the command");
-    assert!(gone.status.success(), "{gone:?}");
-    eventually("the new node has all replicas", || {
-        let health = ["cluster", "health", "--brokers", &brokers];
-        Command::new(program()).args(health).output().expect("the command").status.success()
+fn copy(from: &Path, to: &Path) {
+    _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
+}
+
+fn run(cluster: &Cluster, line: &str) -> String {
+    let ran = Command::new(program()).args(line.split(' ')).args(["-B", &cluster.brokers()]).output();
+    let ran = ran.expect("the command");
+    assert!(ran.status.success(), "{line}: {ran:?}");
+    String::from_utf8_lossy(&ran.stdout).into_owned()
+}
+
+/// The third node has new replicas that vote: without the first node it serves every record.
+fn assert_rejoined(cluster: &mut Cluster) {
+    let log = cluster.nodes[2].as_ref().expect("the third node").log();
+    assert!(log.contains("node 3 lost records or votes") && log.contains("It rejoins"), "{log}");
+    eventually("its replicas vote", || {
+        !run(cluster, "cluster moves").contains("orders")
+            && run(cluster, "cluster quorum -O csv").lines().filter(|it| !it.contains("observer")).count()
+                == 4
     });
-    assert_eq!(peer::read_all(&mut at_leader(&brokers), "orders", 0), values("orders", 0..200));
-    drop(node);
+    cluster.end(0, Fall::Killed);
+    run(cluster, "cluster reassign orders 0:3,1,2");
+    eventually("it leads", || {
+        peer::leader(&cluster.bootstrap[2], "orders", 0).is_ok_and(|leader| leader == cluster.bootstrap[2])
+    });
+    let mut connection = peer::Connection::open(&cluster.bootstrap[2]).expect("a connection");
+    assert_eq!(peer::read_all(&mut connection, "orders", 0), values("orders", 0..200));
+}
+
+/// An old copy of a data directory is put back. The others have heard of more, so the node's replicas neither vote nor confirm records:
+/// it gets new ones. The same copy is noticed a second time.
+///
+/// Proves: fault D13, fault D19.
+#[test]
+fn a_node_on_an_old_copy_rejoins() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let kept = outdate_a_copy(&mut cluster);
+    for _ in 0..2 {
+        cluster.end(2, Fall::Killed);
+        copy(&kept, &cluster.folder.path().join("3"));
+        cluster.start_all(&mut Vec::new);
+        assert_rejoined(&mut cluster);
+        cluster.start_all(&mut Vec::new);
+    }
+}
+
+/// The node with the old copy is the first one up, so it has opened its replicas when it hears of the loss. It starts again by itself.
+///
+/// Proves: fault D19.
+#[test]
+fn a_node_that_hears_late_of_its_loss_rejoins() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let kept = outdate_a_copy(&mut cluster);
+    // what was heard is written down each second
+    thread::sleep(Duration::from_secs(2));
+    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    copy(&kept, &cluster.folder.path().join("3"));
+    let start = |at: usize, after: u64| {
+        thread::sleep(Duration::from_secs(after));
+        let arguments = cluster.arguments(at);
+        let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
+        Broker::again(&cluster.folder.path().join((at + 1).to_string()), &cluster.bootstrap[at], &arguments)
+    };
+    let nodes = thread::scope(|scope| {
+        let starting = [(0, 2), (1, 2), (2, 0)].map(|(at, after)| scope.spawn(move || start(at, after)));
+        starting.map(|node| Some(node.join().expect("a node")))
+    });
+    cluster.nodes = nodes.into();
+    assert_rejoined(&mut cluster);
 }
 
 /// The same byte rots on two of three nodes. No reader gets anything else than was written, the node says what is damaged, and other

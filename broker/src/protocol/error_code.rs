@@ -193,9 +193,10 @@ impl ErrorCode {
 impl From<&ReplicationError> for ErrorCode {
     fn from(error: &ReplicationError) -> Self {
         match error {
-            ReplicationError::NotLeader | ReplicationError::Stopping | ReplicationError::Refused(_) => {
-                Self::NotLeaderOrFollower
-            }
+            ReplicationError::NotLeader
+            | ReplicationError::Stopping
+            | ReplicationError::Refused(_)
+            | ReplicationError::Suspect(_) => Self::NotLeaderOrFollower,
             ReplicationError::OffsetOutOfRange { .. } => Self::OffsetOutOfRange,
             ReplicationError::NotEnoughReplicas => Self::NotEnoughReplicas,
             ReplicationError::OutOfOrderSequence { .. } => Self::OutOfOrderSequenceNumber,

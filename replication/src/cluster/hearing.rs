@@ -16,6 +16,7 @@ use crate::{
     Node, Partition,
     metadata::TopicInfo,
     peers::{Failure, Question},
+    replicas::CHANGES_APART,
 };
 
 /// How often a node asks another one for its pulse.
@@ -133,6 +134,9 @@ impl Node {
             last.address = Arc::clone(address);
             last.hears.clone_from(&hears);
             if let Some((version, leads)) = told {
+                if version.abs_diff(last.version) >= CHANGES_APART {
+                    cluster.starts.fetch_add(1, Ordering::Relaxed);
+                }
                 (last.version, last.leads) = (version, leads);
                 cluster.told.fetch_add(1, Ordering::Relaxed);
             }

@@ -88,8 +88,10 @@ impl Cluster {
         while let Ok(Some(answer)) = tokio::time::timeout_at(end, greeted.recv()).await {
             if let Err(Failure::Refused(reason)) = answer {
                 refusals += 1;
-                let is_disowned = self.wire.book.disowned().borrow().is_some();
-                if is_disowned || 2 * refusals > founders.len() || refusals > welcomes + 1 {
+                if self.wire.book.why_disowned().is_some()
+                    || 2 * refusals > founders.len()
+                    || refusals > welcomes + 1
+                {
                     return Err(ReplicationError::Refused(reason));
                 }
                 tracing::warn!("a seed does not know this node: {reason}");
@@ -148,7 +150,7 @@ fn misleads_clients(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
 }
 
 /// Calls `tell` if it was not called for some time.
-fn say(said: &mut Option<Instant>, tell: impl FnOnce()) {
+pub(super) fn say(said: &mut Option<Instant>, tell: impl FnOnce()) {
     if said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
         *said = Some(Instant::now());
         tell();
@@ -265,7 +267,7 @@ impl Node {
     }
 
     /// The replica of the metadata for a node that has none: that of a founder who comes late, or a new one.
-    fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
+    pub(super) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
         let founders =
             self.cluster.as_ref().map(|cluster| cluster.wire.book.own().founders).unwrap_or_default();
         let taken: Vec<u64> =

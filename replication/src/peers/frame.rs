@@ -66,12 +66,14 @@ pub(crate) struct Hello {
     pub(crate) founders: Vec<String>,
     /// Its run; earlier programs do not say it, nor what follows.
     pub(crate) run: Option<Run>,
-    /// To a node that calls: the last round that it had made durable, if it does not have that round any more. Otherwise 0.
+    /// To a node that calls: above 0 if it lost what it had promised.
     pub(crate) lost: u64,
     /// The levels up to which it knows features.
     pub(crate) features: Levels,
     /// To a node that calls: it was taken out of the cluster.
     pub(crate) is_gone: bool,
+    /// Whether it lost what it had promised, and only asks to rejoin. `None`: its program knows no rejoining.
+    pub(crate) is_suspect: Option<bool>,
 }
 
 impl Hello {
@@ -96,6 +98,7 @@ impl Hello {
                 body.put_i16(*newest);
             }
             body.put_u8(self.is_gone.into());
+            body.extend(self.is_suspect.map(u8::from));
         }
         let mut out = BytesMut::with_capacity(16 + body.len());
         out.put_u32(MAGIC);
@@ -131,6 +134,7 @@ impl Hello {
         hello.features = (0..count).map(|_| feature()).collect::<io::Result<_>>()?;
         // the program of 1b9a3b5 and those before it end here
         hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
+        hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
         Ok(hello)
     }
 }
@@ -361,12 +365,20 @@ mod tests {
             lost: 8,
             features: Levels::from([("a".to_owned(), 1)]),
             is_gone: true,
+            is_suspect: Some(true),
         }
     }
 
     #[tokio::test]
     async fn nodes_greet_each_other_and_strangers_are_refused() {
-        let earlier = Hello { run: None, lost: 0, features: Levels::new(), is_gone: false, ..hello() };
+        let earlier = Hello {
+            run: None,
+            lost: 0,
+            features: Levels::new(),
+            is_gone: false,
+            is_suspect: None,
+            ..hello()
+        };
         for hello in [hello(), earlier] {
             assert_eq!(hear_hello(&mut &hello.encode()[..]).await.unwrap(), hello);
         }

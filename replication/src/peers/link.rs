@@ -172,7 +172,8 @@ impl Connection {
             io::ErrorKind::ConnectionRefused => Failure::Down,
             _ => unreachable(error),
         })?;
-        say_hello(&mut stream, &self.book.own()).await.map_err(unreachable)?;
+        let own = self.book.own();
+        say_hello(&mut stream, &own).await.map_err(unreachable)?;
         let other = hear_hello(&mut stream).await.map_err(unreachable)?;
         let refusal = hear_refusal(&mut stream).await.map_err(unreachable)?;
         if !refusal.is_empty() {
@@ -181,11 +182,15 @@ impl Connection {
                 self.book.leaves();
             }
             if other.lost > 0 {
-                self.book.disowned.send_replace(Some(refusal.clone()));
+                self.book.disown(&own, &refusal, &other);
             }
             return Err(Failure::Refused(refusal));
         }
         self.book.check(&other).map_err(Failure::Refused)?;
+        let rejoins = (other.is_suspect == Some(true)).then(|| "it waits to rejoin".to_owned());
+        if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
+            return Err(Failure::Unreachable(loss));
+        }
         self.book.met(&self.address, other);
         Ok(stream)
     }

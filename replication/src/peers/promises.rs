@@ -6,17 +6,19 @@
 //! ```text
 //!  answer of a replica   names the last durable round of its node
 //!  the others            remember the highest one, also in the file `promises`
-//!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and stops
+//!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and has to
+//!                        rejoin (`cluster::rejoining`)
 //!
 //!  <data>/promises       "ALVMPROM" | u16 version | u32 count | { directory id 16 | u64 run | u64 round } | u32 CRC-32C
 //! ```
 //! The file is written once a second, if there is something new, and never synced. After a power cut of all nodes it may be old or
-//! garbled, and then a loss may go unnoticed; a node that lost nothing is never refused.
+//! garbled, and then a loss may go unnoticed. A node that lost nothing is never refused; one that has just rejoined may have to do so again.
 
 use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
 use bytes::{Buf, BufMut};
 use log_store::{
+    ReplicaId,
     batch::crc32c,
     data_directory::PROMISES,
     disk::{Access, Disk},
@@ -38,6 +40,11 @@ pub(crate) struct Run {
     pub(crate) id: u64,
     /// The last round that recovery found.
     pub(crate) after: u64,
+}
+
+/// Stands among the directories that are gone for one that rejoined, as it was while it had this replica of the metadata.
+pub(crate) fn former_life(directory: Uuid, replica: ReplicaId) -> Uuid {
+    Uuid::from_u128(directory.as_u128() ^ u128::from(replica.0))
 }
 
 /// For each data directory the last run of its node that was met, and the last round that it made durable.
@@ -85,6 +92,11 @@ impl Promises {
         let mut rounds = lock(&self.rounds);
         let known = rounds.entry(node.directory).or_insert((run.id, run.after));
         *known = (run.id, known.1.max(run.after));
+    }
+
+    /// Forgets the rounds of a directory whose replicas were replaced.
+    pub(super) fn forgive(&self, directory: Uuid) {
+        lock(&self.rounds).entry(directory).and_modify(|(_, round)| *round = 0);
     }
 
     /// Notes that a run made a round durable.

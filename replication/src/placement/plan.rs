@@ -122,6 +122,7 @@ impl Plan {
             *replica = ReplicaId(self.next);
             self.next += 1;
             topic.moves.added.remove(&lost);
+            topic.moves.joining.remove(&lost);
             topic.moves.added.insert(*replica);
             topic.moves.joining.insert(*replica);
         }

@@ -129,10 +129,10 @@ impl Cluster {
         Self::start_with(seed, nodes, Mutation::None).await
     }
 
-    /// A cluster whose nodes found it themselves and speak their real protocol.
-    async fn found(seed: u64, nodes: i32, mutation: Mutation) -> Self {
+    /// Nodes that will found a cluster themselves and speak their real protocol.
+    fn unstarted(seed: u64, nodes: i32, mutation: Mutation) -> Self {
         chance::seed(seed);
-        let mut cluster = Self {
+        Self {
             seed,
             chance: Chance::new(seed),
             network: Network::new(seed + 1),
@@ -144,7 +144,12 @@ impl Cluster {
             whole: true,
             seeds: (1..=nodes).collect(),
             hanging: Arc::default(),
-        };
+        }
+    }
+
+    /// [`Cluster::unstarted`] once it is founded, with the topics on all nodes.
+    async fn found(seed: u64, nodes: i32, mutation: Mutation) -> Self {
+        let mut cluster = Self::unstarted(seed, nodes, mutation);
         cluster.heal().await;
         cluster.create_topics((1..=nodes).collect()).await;
         cluster
@@ -152,23 +157,7 @@ impl Cluster {
 
     /// One node, which others can join.
     async fn alone(seed: u64) -> Self {
-        chance::seed(seed);
-        let mut cluster = Self {
-            seed,
-            chance: Chance::new(seed),
-            network: Network::new(seed + 1),
-            members: vec![Member::new(1)],
-            topics: Vec::new(),
-            begun: Instant::now(),
-            fatal: Arc::default(),
-            mutation: Mutation::None,
-            whole: true,
-            seeds: vec![1],
-            hanging: Arc::default(),
-        };
-        cluster.start_node(0).await;
-        cluster.create_topics(vec![1]).await;
-        cluster
+        Self::found(seed, 1, Mutation::None).await
     }
 
     /// Creates the topics with a replica on each of these nodes.
@@ -242,7 +231,10 @@ impl Cluster {
         let member = &self.members[at];
         let (begun, ahead_ms) = (self.begun, Arc::clone(&member.ahead_ms));
         let defaults = LogConfig { segment_bytes: 4000, ..LogConfig::default() };
-        let own = Mutex::new(Chance::new(self.seed + 1000 * member.id as u64));
+        // each start has a number of its own, by which the others notice a node that forgot
+        let own = Mutex::new(Chance::new(
+            self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
+        ));
         let options = NodeOptions {
             now: Arc::new(move || {
                 1_700_000_000_000 + ahead_ms.load(Ordering::Relaxed) + begun.elapsed().as_millis() as i64

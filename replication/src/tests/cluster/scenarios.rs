@@ -1,6 +1,8 @@
 //! Single faults of a cluster, each with what must come of it.
 
 use std::{
+    collections::BTreeSet,
+    path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,7 +15,7 @@ use openraft::{
 };
 use tokio::time::Instant;
 
-use super::{Cluster, Fall, Member, Mutation, TOPICS, contents, on_virtual_time};
+use super::{Cluster, Fall, Member, Mutation, TOPICS, contents, on_virtual_time, send};
 use crate::{
     Partition, ReplicationError,
     entry::vote_to_raft,
@@ -694,6 +696,210 @@ fn a_wrong_clock_deletes_nothing() {
         assert_eq!(set_ahead(&[&cluster.members[cluster.node_of(&leader)]]).await, 0);
         assert!(set_ahead(&cluster.members.iter().collect::<Vec<_>>()).await > 0, "a month has passed");
         drop((node, leader));
+        cluster.end().await;
+    });
+}
+
+/// Copies a directory that no node uses, in place of another one.
+fn copy(from: &Path, to: &Path) {
+    _ = std::fs::remove_dir_all(to);
+    assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+impl Cluster {
+    /// Cuts the power of a node and copies its directory. The node starts again.
+    async fn back_up(&mut self, at: usize) -> tempfile::TempDir {
+        self.end_node(at, Fall::PowerCut).await;
+        let kept = tempfile::tempdir().unwrap();
+        copy(self.members[at].dir.path(), kept.path());
+        self.heal().await;
+        kept
+    }
+
+    /// Starts nodes, each after a random time. Returns how many nodes serve half a minute later.
+    async fn start_at_random(&mut self, nodes: Vec<usize>) -> usize {
+        let delays: Vec<_> = nodes.iter().map(|_| self.chance.below(3) * self.chance.below(700)).collect();
+        let starts = nodes.iter().zip(delays).map(async |(at, delay)| {
+            pass(delay).await;
+            tokio::time::timeout(Duration::from_secs(30), self.try_boot(*at)).await
+        });
+        for (at, started) in nodes.iter().zip(join_all(starts).await) {
+            match started {
+                Ok(Ok(node)) => self.members[*at].node = Some(node),
+                Ok(Err(ReplicationError::Refused(_))) | Err(_) => self.network.leave(*at as i32 + 1),
+                Ok(Err(error)) => panic!("seed {}: {error}", self.seed),
+            }
+        }
+        self.alive()
+    }
+
+    async fn put_back(&mut self, at: usize, kept: &tempfile::TempDir) {
+        self.end_node(at, Fall::PowerCut).await;
+        copy(kept.path(), self.members[at].dir.path());
+    }
+}
+
+/// A node comes back with an old copy of its directory, and has partitions of three replicas, of two and of one. The first get new
+/// replicas, the second its forgotten records again, and the third stays as it was in the copy.
+///
+/// Proves: fault D13, fault D19.
+#[test]
+fn a_node_that_forgot_rejoins() {
+    for seed in 0..6 {
+        on_virtual_time(async {
+            let mut cluster = Cluster::found(40 + seed, 3, Mutation::None).await;
+            let at = seed as usize % 3;
+            let (own, other) = (at as i32 + 1, (at as i32 + 1) % 3 + 1);
+            for (name, nodes) in [("two", vec![other, own]), ("one", vec![own])] {
+                let new =
+                    NewTopic { name: name.to_owned(), partitions: vec![nodes], configs: Configs::new() };
+                let node = cluster.elected().await;
+                let topic = node.create_topics(vec![new], false).await.remove(0).unwrap();
+                let fixed = Move { topic: topic.id, partition: 0, to: Some(topic.partitions[0].clone()) };
+                node.reassign(vec![fixed]).await.remove(0).unwrap();
+                cluster.topics.push((*topic).clone());
+            }
+            let write = async |cluster: &Cluster, sequences: std::ops::Range<i32>| {
+                for (topic, sequence) in
+                    sequences.flat_map(|it| cluster.topics.iter().map(move |of| (of.id, it)))
+                {
+                    send(&cluster.network, topic, 7, sequence).await;
+                }
+            };
+            write(&cluster, 0..20).await;
+            let kept = cluster.back_up(at).await;
+            write(&cluster, 20..60).await;
+            cluster.agree().await;
+            cluster.put_back(at, &kept).await;
+            cluster.heal().await;
+            cluster.settle().await;
+            cluster.agree().await;
+            let image = cluster.elected().await.metadata();
+            for (topic, (is_kept, records)) in
+                cluster.topics.iter().zip([(false, 60), (false, 60), (true, 60), (true, 20)])
+            {
+                let now = image.topics_by_id[&topic.id].replica(0, own);
+                assert_eq!(now == topic.replica(0, own), is_kept, "seed {seed}: {}", topic.name);
+                for replica in cluster.network.replicas(topic.id) {
+                    assert_eq!(contents(&replica).len(), records, "seed {seed}: {replica:?}");
+                }
+            }
+            pass(5000).await;
+            let brokers = image.brokers.values().map(|it| it.peer.as_ref().unwrap().replica.0);
+            let leader = cluster.elected().await;
+            assert_eq!(leader.metadata.voters(), brokers.collect(), "seed {seed}");
+            assert_eq!(leader.metadata.members().len(), 3, "seed {seed}");
+            drop(leader);
+            cluster.end().await;
+        });
+    }
+}
+
+/// Of a partition's three nodes one is down, and one has forgotten. That one removes nothing, and rejoins once the other is back.
+#[test]
+fn a_node_that_forgot_waits_for_a_majority_of_others() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(47, 5, Mutation::None).await;
+        let moves =
+            cluster.topics.iter().map(|it| Move { topic: it.id, partition: 0, to: Some(vec![1, 4, 5]) });
+        let moves = moves.collect();
+        assert!(cluster.elected().await.reassign(moves).await.iter().all(Result::is_ok));
+        cluster.settle().await;
+        let kept = cluster.back_up(4).await;
+        for sequence in 0..30 {
+            send(&cluster.network, cluster.topics[0].id, 7, sequence).await;
+        }
+        cluster.agree().await;
+        cluster.end_node(3, Fall::Killed).await;
+        cluster.put_back(4, &kept).await;
+        let before = cluster.elected().await.metadata().topics.clone();
+        let other = async {
+            pass(20_000).await;
+            assert_eq!(cluster.elected().await.metadata().topics, before);
+            cluster.boot(3).await
+        };
+        let (forgetful, other) = tokio::join!(cluster.boot(4), other);
+        (cluster.members[3].node, cluster.members[4].node) = (Some(other), Some(forgetful));
+        cluster.settle().await;
+        cluster.agree().await;
+        assert_ne!(cluster.elected().await.metadata().topics, before);
+        assert_eq!(contents(&*cluster.led(0).await).len(), 30);
+        cluster.end().await;
+    });
+}
+
+/// A node with a partition's only replica starts again and again. That replica leads before the node has joined, and the others ask for
+/// the node's leaders at any moment of its start. They always hear of it.
+#[test]
+fn others_hear_of_a_leader_that_has_no_peers() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(48, 3, Mutation::None).await;
+        let single =
+            NewTopic { name: "single".to_owned(), partitions: vec![vec![2]], configs: Configs::new() };
+        let node = cluster.elected().await;
+        let topic = node.create_topics(vec![single], false).await.remove(0).unwrap();
+        node.reassign(vec![Move { topic: topic.id, partition: 0, to: Some(vec![2]) }])
+            .await
+            .remove(0)
+            .unwrap();
+        drop(node);
+        for round in 0..20 {
+            for at in 0..3 {
+                cluster.end_node(at, Fall::Killed).await;
+            }
+            cluster.heal().await;
+            pass(1000).await;
+            for node in cluster.members.iter().flat_map(|member| &member.node) {
+                assert_eq!(node.leader(&topic, 0).map(|leader| leader.node), Some(2), "round {round}");
+            }
+        }
+        cluster.end().await;
+    });
+}
+
+/// Three seeds start in any order, and the disks of the first two may be wiped before the third comes. All nodes that serve belong to
+/// one cluster; the others are refused, or wait. `ALLUVIUM_SEEDS=0..1000` runs more starts.
+#[test]
+fn seeds_found_one_cluster() {
+    for seed in super::seeds(0..40) {
+        on_virtual_time(async {
+            let mut cluster = Cluster::unstarted(seed, 3, Mutation::None);
+            let late = cluster.chance.below(3) as usize;
+            let first = (0..3).filter(|at| *at != late).collect();
+            assert_eq!(cluster.start_at_random(first).await, 2, "seed {seed}");
+            let mut wiped = 0;
+            for at in (0..3).filter(|at| *at != late) {
+                if cluster.chance.one_in(2) {
+                    cluster.end_node(at, Fall::PowerCut).await;
+                    if cluster.chance.one_in(2) {
+                        cluster.members[at] = Member::new(at as i32 + 1);
+                        wiped += 1;
+                    }
+                }
+            }
+            let missing = (0..3).filter(|at| cluster.members[*at].node.is_none()).collect();
+            let serving = cluster.start_at_random(missing).await;
+            assert!(serving == 3 || wiped == 1, "seed {seed}: {serving} nodes serve");
+            pass(5000).await;
+            let nodes = cluster.members.iter().flat_map(|member| &member.node);
+            let ids: BTreeSet<_> = nodes.map(|node| node.metadata().cluster_id.clone()).collect();
+            assert!(ids.len() <= 1, "seed {seed}: clusters {ids:?}");
+            cluster.end().await;
+        });
+    }
+}
+
+/// A follower that starts again learns what is committed although nobody writes, so that consumers who read from it get all records.
+#[test]
+fn a_follower_that_starts_again_hears_what_is_committed() {
+    on_virtual_time(async {
+        let mut cluster = Cluster::found(49, 3, Mutation::None).await;
+        append(&cluster.led(0).await, 7, 0..10).await;
+        cluster.agree().await;
+        let follower = (cluster.node_of(&*cluster.led(0).await) + 1) % 3;
+        cluster.end_node(follower, Fall::PowerCut).await;
+        cluster.heal().await;
+        cluster.agree().await;
         cluster.end().await;
     });
 }
