@@ -224,8 +224,19 @@ async fn serve(
     let http = Port::bind(&config, &entrances)?;
     let options = node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
-    let node = Node::start(options)
-        .await
+    let gives_up = async {
+        asked_to_stop.wait().await;
+        tokio::time::sleep(START_AFTER_STOP).await;
+    };
+    let started = tokio::select! {
+        biased;
+        started = Node::start(options) => started,
+        () = gives_up, if config.peers.is_some() => {
+            tracing::info!("stopped while waiting for the other nodes");
+            return Ok(());
+        }
+    };
+    let node = started
         .with_context(|| format!("could not open the data directory {}", config.data_dir.display()))?;
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
@@ -308,6 +319,8 @@ async fn serve(
     }
 }
 
+/// How long a start goes on after the signal to stop. A node of a cluster could wait for the others for ever.
+const START_AFTER_STOP: Duration = Duration::from_secs(2);
 /// Niceness of the blocking threads, which read from the disk for consumers and followers.
 const READER_NICE: i32 = 10;
 /// Niceness of those that check passwords: anybody can keep them busy.

@@ -2,15 +2,16 @@
 
 use std::{
     fs,
+    io::{BufRead, BufReader},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
 use kafka_protocol::messages::MetadataRequest;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     connect, eventually, fill,
@@ -305,6 +306,29 @@ fn damaged_replicas_are_replaced() {
 
     let mut connection = peer::Connection::open(&cluster.bootstrap[leads(&cluster)]).expect("a connection");
     assert_eq!(peer::read_all(&mut connection, "orders", 0), expected);
+}
+
+/// A node that waits for a majority ends at the first SIGTERM.
+#[test]
+fn a_node_that_waits_for_the_others_can_be_stopped() {
+    let (folder, addresses) = (tempfile::tempdir().expect("a folder"), free_addresses(3));
+    let mut node = Command::new(program())
+        .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--peer-listen", &addresses[0]])
+        .args(["--seeds", &addresses.join(","), "--set", "wal.file.bytes=4194304", "--data-dir"])
+        .arg(folder.path())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the program");
+    let mut log = BufReader::new(node.stderr.take().expect("its log")).lines().map_while(Result::ok);
+    let waits = log.any(|line| line.contains("waiting for a majority"));
+    _ = kill_process(Pid::from_child(&node), Signal::TERM);
+    // it says every few seconds that it still waits
+    let stops = log.by_ref().take(5).any(|line| line.contains("stopped while waiting"));
+    if !stops {
+        _ = node.kill();
+    }
+    let status = node.wait().expect("its end");
+    assert!(waits && stops && status.success(), "{waits}, {stops}, {status}");
 }
 
 /// Copies the third node's directory while it is stopped, and then has all three nodes take a second hundred of records.

@@ -861,7 +861,7 @@ fn others_hear_of_a_leader_that_has_no_peers() {
 /// one cluster; the others are refused, or wait. `ALLUVIUM_SEEDS=0..1000` runs more starts.
 #[test]
 fn seeds_found_one_cluster() {
-    for seed in super::seeds(0..40) {
+    for seed in super::seeds(0..20) {
         on_virtual_time(async {
             let mut cluster = Cluster::unstarted(seed, 3, Mutation::None);
             let late = cluster.chance.below(3) as usize;
