@@ -332,6 +332,11 @@ impl Partition {
         self.append_in_transaction(batch, acks, completion, None);
     }
 
+    /// Notes that a batch was refused with an error after which clients send it again, so that no later batch of its producer overtakes it.
+    pub fn note_refusal(&self, header: &log_store::BatchHeader) {
+        lock(&self.producers).refused((header.producer_id, header.producer_epoch), header.base_sequence);
+    }
+
     /// What to ask a producer's coordinator before a batch of its transaction is appended; `None` if that is open here already.
     pub fn question(&self, producer_id: i64, producer_epoch: i16) -> Option<Question> {
         lock(&self.producers).question(producer_id, producer_epoch)
@@ -351,6 +356,7 @@ impl Partition {
         if !self.internal
             && let Err(error) = self.space.admit()
         {
+            self.note_refusal(&batch.header());
             return ticket.fail(&error);
         }
         if batch.size() > self.max_batch_bytes {
@@ -360,6 +366,7 @@ impl Partition {
         let submit = lock(&self.submit);
         if submit.is_none() {
             drop(submit);
+            self.note_refusal(&batch.header());
             return ticket.fail(&self.refuse());
         }
         let header = batch.header();

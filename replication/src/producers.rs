@@ -14,8 +14,10 @@
 //! A batch of a transaction is taken only if the producer has one here: it is open in the log, or its coordinator was asked after the last
 //! marker ([`Question`]). A batch that was under way for long would else open a transaction that nobody ends (KIP-890).
 //!
-//! A producer that is not known may begin anywhere: it may have been idle for long. But a replica that was just elected has perhaps
-//! refused the first batches, and those sent behind them arrive now. So for a moment an unknown producer begins with sequence 0 there.
+//! A producer that is not known may begin anywhere: it may have been idle for long. But if its first batch was refused and one sent
+//! behind it were taken, the first could never follow. So the partition remembers such a refusal, and refuses later batches until the
+//! producer has sent the first again. A replica that was just elected may not have seen the refusal; for a moment it takes only sequence 0
+//! from unknown producers.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -32,6 +34,10 @@ use crate::{ReplicationError, completion::Completion};
 
 /// How long batches may still arrive that were sent before their leader was elected, behind others that it refused.
 const SENT_BEFORE: Duration = Duration::from_secs(1);
+/// How long the partition waits for a refused first batch to come again.
+const SENT_AGAIN: Duration = Duration::from_secs(30);
+/// Most producers of a partition whose refused first batches are remembered.
+const MOST_REFUSED: usize = 1024;
 
 /// The result of checking a batch.
 #[derive(Debug, PartialEq, Eq)]
@@ -75,6 +81,17 @@ struct Entries {
 fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: i16) -> bool {
     committed.is_some_and(|state| state.transaction_start.is_some() && state.epoch == epoch)
         || in_flight.iter().any(|batch| batch.is_transactional && batch.epoch == epoch)
+}
+
+/// Whether the batch of an unknown producer may have been sent behind one that was refused.
+fn overtakes(
+    refused: &HashMap<(i64, i16), (i32, Instant)>,
+    unnoted: Option<Instant>,
+    header: &BatchHeader,
+) -> bool {
+    let earliest = refused.get(&(header.producer_id, header.producer_epoch));
+    earliest.is_some_and(|(sequence, at)| *sequence < header.base_sequence && at.elapsed() < SENT_AGAIN)
+        || header.base_sequence != 0 && unnoted.is_some_and(|at| at.elapsed() < SENT_BEFORE)
 }
 
 impl Entries {
@@ -126,14 +143,32 @@ pub(crate) struct Producers {
     committed: ProducerState,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     entries: Entries,
-    /// When this replica was elected among several.
-    elected: Option<Instant>,
+    /// The earliest refused sequence of each unknown producer and epoch, and when it was refused.
+    refused: HashMap<(i64, i16), (i32, Instant)>,
+    /// When batches may last have been refused that are not in `refused`.
+    unnoted: Option<Instant>,
 }
 
 impl Producers {
     /// Notes that this replica leads from now on, and may have refused batches until now.
     pub(crate) fn elected(&mut self) {
-        self.elected = Some(Instant::now());
+        self.unnoted = Some(Instant::now());
+    }
+
+    /// Notes that a batch was refused for a reason that passes, so that its producer will send it again.
+    pub(crate) fn refused(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
+        if producer < 0 || sequence < 0 || self.committed.get(producer).is_some() {
+            return;
+        }
+        let now = Instant::now();
+        if self.refused.len() >= MOST_REFUSED && !self.refused.contains_key(&(producer, epoch)) {
+            self.refused.clear();
+            self.unnoted = Some(now);
+        }
+        let earliest = self.refused.entry((producer, epoch)).or_insert((sequence, now));
+        if sequence <= earliest.0 || now - earliest.1 >= SENT_AGAIN {
+            *earliest = (sequence, now);
+        }
     }
 
     /// What to ask the producer's coordinator before a batch of a transaction is appended; `None` if the transaction is open here.
@@ -213,10 +248,7 @@ impl Producers {
             (_, Some(batch)) if is_newest_epoch => {
                 Ok(Admission::Duplicate { base_offset: batch.base_offset(), timestamp: batch.timestamp })
             }
-            _ if newest.is_none()
-                && first != 0
-                && self.elected.is_some_and(|elected| elected.elapsed() < SENT_BEFORE) =>
-            {
+            _ if newest.is_none() && overtakes(&self.refused, self.unnoted, header) => {
                 Err(ReplicationError::NotLeader)
             }
             _ => match check_sequence(newest, epoch, first) {
@@ -306,9 +338,11 @@ impl Producers {
     pub(crate) fn fail_from(&mut self, producer: i64, sequence: i32) -> Vec<Completion> {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
         let Some(at) = in_flight.iter().position(|batch| batch.first == sequence) else { return Vec::new() };
+        let epoch = in_flight[at].epoch;
         let joined = in_flight.drain(at..).flat_map(|batch| batch.joined).collect();
         if in_flight.is_empty() {
             self.in_flight.remove(&producer);
+            self.refused((producer, epoch), sequence);
         }
         joined
     }
@@ -323,6 +357,7 @@ impl Producers {
     /// Removes producers that appended nothing since `before_ms` (`producer.id.expiration.ms`).
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
+        self.refused.retain(|_, (_, at)| at.elapsed() < SENT_AGAIN);
         // nobody waits so long for an answer
         let Entries { questions, next, before, .. } = &mut self.entries;
         questions.retain(|_, number| *number > *before);

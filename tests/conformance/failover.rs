@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use uuid::Uuid;
 
 use crate::{
-    batches::values,
+    batches::{of_producer, values},
     cluster::eventually,
     compaction::read_committed,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
@@ -358,5 +358,26 @@ fn changes_wait_for_the_next_leader_of_the_metadata() {
             }
         });
         cluster.start_all(&mut Vec::new);
+    }
+}
+
+/// A new producer's first batch is refused while a replica is missing. Its second batch arrives when the replica is back, and is not taken
+/// before the first: that one would get error 45 for ever.
+///
+/// Proves: M17.
+#[test]
+fn no_batch_overtakes_a_first_one_that_was_refused() {
+    let mut cluster = Cluster::start(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
+    let id = create_on(&cluster, "orders", &[0, 1, 2]);
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    let mut send = |batch| produce(&mut wire, 9, "orders", id, 0, batch).error_code;
+    cluster.end(2, Fall::Killed);
+    eventually("the replica is missed", || send(batch(&["plain"])) == 19);
+    assert_eq!(send(of_producer(7, 0, 0, 1)), 19);
+    cluster.start_all(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
+    eventually("the replica is back", || send(batch(&["plain"])) == 0);
+    assert_ne!(send(of_producer(7, 0, 1, 1)), 0);
+    for sequence in 0..2 {
+        eventually("the batch is taken", || send(of_producer(7, 0, sequence, 1)) == 0);
     }
 }

@@ -21,7 +21,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use log_store::batch::{self, BatchError, ProduceRules, Validated};
+use log_store::batch::{self, BatchError, BatchHeader, ProduceRules, Validated};
 use replication::{Acks, Completion, CompletionQueue, Partition, access::Quota};
 use tokio::{sync::oneshot, time::Instant};
 
@@ -217,19 +217,22 @@ impl Submission<'_> {
                 return answer;
             }
         };
-        if self.broker.node.may_be_replaced(&partition) {
+        let records = data.records.unwrap_or_default();
+        let not_now = if self.broker.node.may_be_replaced(&partition) {
             // with this error clients look for the leader again
             let message = Str::from_static("this broker does not hear most of the partition's others");
-            fail(ErrorCode::NotLeaderOrFollower, message);
+            Some((ErrorCode::NotLeaderOrFollower, message))
+        } else {
+            let lacks = (self.acks == Acks::All).then(|| lacks_replicas(topic, &partition)).flatten();
+            lacks.map(|message| (ErrorCode::NotEnoughReplicas, Str::from(message)))
+        };
+        if let Some((code, message)) = not_now {
+            if let Ok(header) = BatchHeader::parse(&records) {
+                partition.note_refusal(&header);
+            }
+            fail(code, message);
             return answer;
         }
-        if self.acks == Acks::All
-            && let Some(message) = lacks_replicas(topic, &partition)
-        {
-            fail(ErrorCode::NotEnoughReplicas, Str::from(message));
-            return answer;
-        }
-        let records = data.records.unwrap_or_default();
         let validated = match batch::validate_short(records, rules, self.broker.clock.now_ms()) {
             Ok(Validated::Long(_)) if topic.is_internal() => {
                 let message = Str::from_static("coordinators load internal topics: a batch has to be small");
