@@ -11,7 +11,7 @@
 use std::{
     alloc::{Layout, handle_alloc_error},
     fs::File,
-    io,
+    io::{self, Read},
     mem::MaybeUninit,
     ops::Range,
     os::fd::AsRawFd,
@@ -135,8 +135,13 @@ pub fn return_free_memory() {
 /// Unmaps the pages of this program's file that it has used so far; those that it uses again come back from the page cache. Most
 /// of them were needed only for the start, or were mapped because they lie near such a page. The system is then free to drop them.
 pub fn release_program_pages() {
-    let Ok(maps) = std::fs::read_to_string("/proc/self/smaps") else { return };
-    for range in unchanged_maps(&maps, release_program_pages as *const () as usize) {
+    // The program's maps come first. Thousands of segments may follow, and the system walks the pages of each map that is read.
+    let mut maps = Vec::new();
+    if File::open("/proc/self/smaps").and_then(|file| file.take(16 << 10).read_to_end(&mut maps)).is_err() {
+        return;
+    }
+    for range in unchanged_maps(&String::from_utf8_lossy(&maps), release_program_pages as *const () as usize)
+    {
         // SAFETY: the range is a read-only map of the program's file, which stays mapped as long as the process lives, and none of
         // its pages differs from the file. The next access reads the same bytes. If the call fails, nothing changes.
         unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
