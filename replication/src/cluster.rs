@@ -428,7 +428,7 @@ async fn watch_replicas(node: Weak<Node>) {
         let image = node.metadata();
         let started = node.cluster.as_ref().map(|cluster| cluster.starts.load(Ordering::Relaxed));
         if std::mem::replace(&mut starts, started) != started {
-            // a node that starts has forgotten what it was told to be committed since its last checkpoint
+            // A follower keeps its commit index only in checkpoints, so a restart may set it back. `remind` sends the index again.
             committed.values_mut().for_each(|(_, since)| *since = Instant::now());
             seen = None;
         }

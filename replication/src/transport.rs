@@ -204,8 +204,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// One of two voters stays in its group when its node has lost entries (`cluster::rejoining`). openraft sends entries that were
-    /// confirmed once more only if it was told so before.
+    /// Lets the leader of two voters send entries again that the peer has confirmed before. The peer's node may have lost them, and
+    /// keeps its replica then (`cluster::rejoining`). Without this call openraft never goes back behind a confirmed entry.
     async fn allow_forgetting(&self) {
         let core = self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.core());
         if let Some(core) = core {

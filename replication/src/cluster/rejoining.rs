@@ -13,7 +13,7 @@
 //!
 //! Nothing is removed while a partition depends on the node's replica for its majority. The node waits then, and says for which.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use log_store::{ReplicaId, recovery::RecoveredGroup};
@@ -164,7 +164,7 @@ impl Node {
     }
 
     /// Whether the other replicas of a partition that vote and answer are a majority, before and after the moves that are under way.
-    fn can_do_without(&self, topic: &Arc<TopicInfo>, partition: i32, lost: ReplicaId) -> bool {
+    fn can_do_without(&self, topic: &TopicInfo, partition: i32, lost: ReplicaId) -> bool {
         let counts = |replica: &ReplicaId| {
             *replica != lost
                 && !topic.moves.joining.contains(replica)
