@@ -147,6 +147,8 @@ struct Running {
     future: Pin<Box<dyn Future<Output = Handled> + Send>>,
     api: usize,
     started: Instant,
+    /// When the handler first had to wait.
+    waits_since: Option<Instant>,
     share: Share,
 }
 
@@ -357,7 +359,7 @@ impl Connection {
     /// Takes no request for this time, because the client is over a quota (KIP-219).
     fn delay(&mut self, delay: Duration, context: &Context<'_>) {
         if !delay.is_zero() {
-            self.broker.metrics.throttled.with_label_values(&[self.context.api]).inc_by(delay.as_secs_f64());
+            self.broker.metrics.throttle(self.context.api, delay);
             self.delayed = Some(Box::pin(tokio::time::sleep(delay)));
             // The next turn registers the timer.
             context.waker().wake_by_ref();
@@ -529,7 +531,7 @@ impl Connection {
             Started::Task { api, future } => {
                 let started = Instant::now();
                 self.broker.metrics.phases(api).queue.observe((started - frame.arrived).as_secs_f64());
-                self.running = Some(Running { future, api, started, share: frame.share });
+                self.running = Some(Running { future, api, started, waits_since: None, share: frame.share });
                 self.poll_running(context)
             }
         }
@@ -546,6 +548,7 @@ impl Connection {
     fn poll_running(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         let Some(running) = &mut self.running else { return Ok(()) };
         let Poll::Ready(handled) = running.future.as_mut().poll(context) else {
+            running.waits_since.get_or_insert_with(Instant::now);
             if self.ended && api::may_wait(running.api) {
                 // The client has closed the connection: nobody would read the answer, whatever the request waits for.
                 self.running = None;
@@ -556,7 +559,7 @@ impl Connection {
             }
             return Ok(());
         };
-        if let Some(Running { api, started, share, .. }) = self.running.take() {
+        if let Some(Running { api, started, waits_since, share, .. }) = self.running.take() {
             let (answer, now) = (handled?, Instant::now());
             if api::may_wait(api) {
                 self.check_user()?;
@@ -564,6 +567,9 @@ impl Connection {
             self.delay(answer.delay, context);
             let phases = self.broker.metrics.phases(api);
             phases.local.observe((now - started).as_secs_f64());
+            if let Some(remote) = &phases.remote {
+                remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
+            }
             self.output.push(answer, share, now, &phases.send);
             self.last_active = now;
         }
@@ -598,7 +604,9 @@ impl Connection {
             let now = *now.get_or_insert_with(Instant::now);
             self.last_active = now;
             let phases = self.broker.metrics.phases(produce.api);
-            phases.local.observe((now - produce.started).as_secs_f64());
+            // Its batches were submitted before `started`, so all of this time is a wait.
+            let waited = (now - produce.started).as_secs_f64();
+            [&phases.local].into_iter().chain(&phases.remote).for_each(|phase| phase.observe(waited));
             let Some(share) = produce.share.take() else { continue };
             self.produce_bytes -= share.bytes();
             if let Some(answer) = produce.into_answer(&self.broker)? {

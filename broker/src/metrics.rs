@@ -27,14 +27,15 @@ use crate::{
     partitions::Lookup,
 };
 
-/// How long requests spend in each phase. Kafka has two more. Its `remote` is part of `local` here, because replicas sync at the same
-/// time as the leader. Its `throttle` delays the next request here, and is counted by [`Metrics::throttled`].
+/// How long requests spend in each phase.
 #[derive(Clone, Debug)]
 pub struct Phases {
     /// From the frame's last byte to the start of its handler: the wait for earlier requests of the connection.
     pub queue: Histogram,
     /// In the handler, waiting for watermarks included.
     pub local: Histogram,
+    /// Of Produce and Fetch: the part of `local` in which the request waited for disks, replicas or records.
+    pub remote: Option<Histogram>,
     /// From the finished answer to its last byte handed to the kernel.
     pub send: Histogram,
 }
@@ -44,6 +45,7 @@ pub struct Phases {
 pub struct Metrics {
     registry: Registry,
     phases: Vec<Phases>,
+    requests: HistogramVec,
     /// Open connections of clients.
     pub connections: IntGauge,
     /// Connections accepted.
@@ -63,7 +65,7 @@ pub struct Metrics {
     /// Operations that the ACLs denied, by the kind of resource.
     pub denied: IntCounterVec,
     /// Seconds for which quotas delayed clients, by API.
-    pub throttled: CounterVec,
+    throttled: CounterVec,
     /// When the certificate of each port expires.
     pub certificate_expiry: IntGaugeVec,
     /// Bytes read from clients.
@@ -115,6 +117,9 @@ impl Metrics {
             .map(|api| Phases {
                 queue: requests.with_label_values(&[api, "queue"]),
                 local: requests.with_label_values(&[api, "local"]),
+                remote: ["Produce", "Fetch"]
+                    .contains(api)
+                    .then(|| requests.with_label_values(&[api, "remote"])),
                 send: requests.with_label_values(&[api, "send"]),
             })
             .collect();
@@ -152,6 +157,7 @@ impl Metrics {
         registry.register(Box::new(build_info))?;
         Ok(Self {
             phases,
+            requests,
             connections: gauge(
                 "kafka_server_socket_server_metrics_connection_count",
                 "Open connections of clients",
@@ -191,6 +197,12 @@ impl Metrics {
             last_scrape: Mutex::new((Instant::now(), Duration::ZERO)),
             registry,
         })
+    }
+
+    /// Counts that a quota delays a client after a request of this API.
+    pub fn throttle(&self, api: &str, delay: std::time::Duration) {
+        self.throttled.with_label_values(&[api]).inc_by(delay.as_secs_f64());
+        self.requests.with_label_values(&[api, "throttle"]).observe(delay.as_secs_f64());
     }
 
     /// The phases of the API at this position.
@@ -601,4 +613,17 @@ fn of_partition(
         i64::from(in_sync < replicas),
     );
     add("kafka_log_log_size", "Bytes in segments", i64::try_from(size).unwrap_or(i64::MAX));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_by_a_quota_is_a_phase_of_its_request() {
+        let metrics = Metrics::new(&["Produce"], fsync_seconds().unwrap()).unwrap();
+        metrics.throttle("Produce", std::time::Duration::from_millis(250));
+        assert_eq!(metrics.requests.with_label_values(&["Produce", "throttle"]).get_sample_sum(), 0.25);
+        assert_eq!(metrics.throttled.with_label_values(&["Produce"]).get(), 0.25);
+    }
 }

@@ -121,8 +121,8 @@ fn requests_are_timed_by_api_and_phase() {
         }
         assert_eq!(value("count", "ListOffsets", phase), 0.0, "{phase}");
     }
-    assert_eq!(["queue", "local"].map(|phase| value("count", "Produce", phase)), [2.0; 2]);
-    let longest = [("Fetch", "local"), ("Metadata", "queue")];
+    assert_eq!(["queue", "local", "remote"].map(|phase| value("count", "Produce", phase)), [2.0; 3]);
+    let longest = [("Fetch", "local"), ("Fetch", "remote"), ("Metadata", "queue")];
     for (api, phase) in longest {
         assert!(value("sum", api, phase) > 0.9 * WAIT.as_secs_f64(), "{api} {phase}: {text}");
     }
