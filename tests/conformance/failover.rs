@@ -1,6 +1,9 @@
 //! What clients are answered while a leader or a coordinator is replaced, stops, or cannot be reached.
 
-use std::process::Command;
+use std::{
+    process::Command,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
@@ -9,6 +12,7 @@ use alluvium::protocol::messages::{
     elect_leaders::{ElectLeadersRequest, TopicPartitions},
     fetch::FetchRequest,
     find_coordinator::FindCoordinatorRequest,
+    incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
     init_producer_id::InitProducerIdRequest,
     produce::ProduceRequest,
     txn_offset_commit::TxnOffsetCommitRequest,
@@ -340,24 +344,40 @@ fn leaders_are_elected_and_brokers_unregistered() {
     assert!(third.wait().success(), "{}", third.log());
 }
 
-/// The leader of the metadata hands over again and again. No change that is asked for meanwhile is refused.
+/// The leader of the metadata leaves the cluster, and so does the next one. No change that is asked for meanwhile is refused.
 #[test]
 fn changes_wait_for_the_next_leader_of_the_metadata() {
     let mut cluster = Cluster::start(&mut Vec::new);
-    for round in 0..3 {
-        let answer = Wire::open(&cluster.bootstrap[0]).call(&DescribeClusterRequest::default(), 0);
+    let mut staying = vec![0, 1, 2];
+    for round in 0..2 {
+        let answer = Wire::open(&cluster.bootstrap[staying[0]]).call(&DescribeClusterRequest::default(), 0);
         let leads = usize::try_from(answer.controller_id - 1).expect("a controller");
-        let mut wire = Wire::open(&cluster.bootstrap[(leads + 1) % 3]);
-        std::thread::scope(|scope| {
-            let stopping = scope.spawn(|| cluster.end(leads, Fall::Stopped));
-            for number in (0..).take_while(|_| !stopping.is_finished()) {
-                let topics = vec![new_topic(&format!("topic-{round}-{number}"), 1, &[])];
-                let request = CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only: true };
-                let created = wire.call(&request, 7).topics.remove(0);
-                assert_eq!(created.error_code, 0, "{created:?}");
+        staying.retain(|at| *at != leads);
+        let (other, stopped) = (cluster.bootstrap[staying[0]].clone(), AtomicBool::new(false));
+        let change = || {
+            let mut wire = Wire::open(&other);
+            // the limit ends this thread even if the test fails elsewhere
+            for rate in (1_000_000..1_020_000).take_while(|_| !stopped.load(Ordering::Relaxed)) {
+                let configs = vec![AlterableConfig {
+                    name: "leader.replication.throttled.rate".into(),
+                    config_operation: 0,
+                    value: Some(rate.to_string().into()),
+                }];
+                let resources =
+                    vec![AlterConfigsResource { resource_type: 4, resource_name: "".into(), configs }];
+                let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+                let changed = wire.call(&request, 1).responses.remove(0);
+                assert_eq!(changed.error_code, 0, "round {round}: {changed:?}");
             }
+        };
+        std::thread::scope(|scope| {
+            (0..3).for_each(|_| _ = scope.spawn(change));
+            let request = UnregisterBrokerRequest { broker_id: answer.controller_id };
+            let code = Wire::open(&other).call(&request, 0).error_code;
+            let left = code == 0 && cluster.nodes[leads].take().expect("the leader").wait().success();
+            stopped.store(true, Ordering::Relaxed);
+            assert!(left, "round {round}: error {code}");
         });
-        cluster.start_all(&mut Vec::new);
     }
 }
 
