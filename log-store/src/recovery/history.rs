@@ -1,0 +1,185 @@
+//! Steps 1 and 2 of recovery: folds the rounds of the write-ahead log into the checkpoint's states, in memory.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+
+use super::{Progress, RecoveryOptions};
+use crate::{
+    BatchHeader, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, WalRecord,
+    checkpoint::Checkpoint, mutation::Mutation, wal::WalReader,
+};
+
+/// The result of folding all rounds into the checkpoint's states.
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) states: GroupStates,
+    pub(super) last_round: u64,
+    /// Bytes of batches whose contents are in the rounds.
+    pub(super) batch_bytes: u64,
+    /// For each round its number, and its bytes together with those of the batches that it refers to.
+    pub(super) uncovered: VecDeque<(u64, u64)>,
+    /// An earlier recovery continued the ring and left its mark.
+    pub(super) marked: bool,
+    /// Replicas that have records in the rounds.
+    pub(super) told: HashSet<ReplicaId>,
+    /// Replicas that were dropped, with the names of their directories.
+    pub(super) dropped: HashMap<ReplicaId, String>,
+    pub(super) replicas: HashMap<ReplicaId, ReplicaHistory>,
+}
+
+/// What the rounds say about one replica, in addition to its state.
+#[derive(Default)]
+pub(super) struct ReplicaHistory {
+    /// It was created after the checkpoint: all of its batches are in the rounds, or the rounds refer to them.
+    pub(super) new: bool,
+    /// Some rounds refer to batches in its segments. So its directory was durable before these rounds were written.
+    pub(super) placed: bool,
+    /// The lowest end that the log had since the checkpoint. Everything after it was written since.
+    pub(super) unchecked: Option<LogEnd>,
+    /// Each cut: the number of its record in the history, and the first index that it removed.
+    pub(super) cuts: Vec<(u64, u64)>,
+    /// Segments that were closed since the checkpoint, with the position at which each ends.
+    pub(super) closed: BTreeMap<i64, u64>,
+    /// The error of the first record that did not fit. All later records are ignored.
+    pub(super) broken: Option<LogStoreError>,
+}
+
+impl ReplicaHistory {
+    /// Whether the batch in record `number` of the history was not cut off later.
+    pub(super) fn survives(&self, number: u64, index: u64, mutation: Mutation) -> bool {
+        if mutation.planted(Mutation::OnlyAfterTheLastCut) {
+            return self.cuts.iter().all(|(cut, _)| *cut < number);
+        }
+        self.broken.is_none() && self.cuts.iter().all(|(cut, from)| *cut < number || index < *from)
+    }
+}
+
+impl History {
+    pub(super) fn read(
+        checkpoint: &Checkpoint,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<Self, LogStoreError> {
+        let mut history = Self {
+            states: checkpoint.groups.clone(),
+            last_round: checkpoint.position.round,
+            batch_bytes: 0,
+            uncovered: VecDeque::new(),
+            marked: false,
+            told: HashSet::new(),
+            dropped: HashMap::new(),
+            replicas: HashMap::new(),
+        };
+        for state in checkpoint.groups.iter() {
+            let known = ReplicaHistory { unchecked: Some(state.end), ..ReplicaHistory::default() };
+            history.replicas.insert(state.replica, known);
+        }
+        let damaged: HashSet<_> = checkpoint.damaged.iter().map(|group| group.replica).collect();
+        let mut number = 0;
+        let mut bytes = 0;
+        while let Some(round) = rounds.next_round()? {
+            let mut uncovered = round.padded_len;
+            for record in round.records() {
+                number += 1;
+                let (record, held) = record?;
+                if let WalRecord::Placed { head, .. } = &record
+                    && held.is_none()
+                {
+                    uncovered += BatchHeader::decode(head).size() as u64;
+                }
+                if !damaged.contains(&record.replica()) {
+                    history.fold(number, &record, held.is_some());
+                }
+            }
+            history.last_round = round.number;
+            history.marked |= round.marks_recovery();
+            history.uncovered.push_back((round.number, uncovered));
+            bytes += round.padded_len;
+            (options.progress)(Progress::Reading(bytes));
+        }
+        for state in history.states.iter_mut() {
+            if !options.mutation.planted(Mutation::ClampForgotten) {
+                state.clamp(state.committed, state.log_start);
+            }
+        }
+        Ok(history)
+    }
+
+    /// Folds a record. `held`: it is a batch, and its contents are in the round.
+    fn fold(&mut self, number: u64, record: &WalRecord, held: bool) {
+        let replica = record.replica();
+        self.told.insert(replica);
+        let known = self.replicas.entry(replica).or_default();
+        if known.broken.is_some() {
+            return;
+        }
+        let resets = match record {
+            WalRecord::Installed { log_id, .. } => {
+                self.states.get(replica).is_some_and(|state| !state.holds(*log_id))
+            }
+            _ => false,
+        };
+        let before = self.states.get(replica).map(|state| state.end);
+        if let WalRecord::Dropped { .. } = record
+            && let Some(state) = self.states.get(replica)
+        {
+            self.dropped.insert(replica, state.directory());
+        }
+        if let Err(error) = self.states.fold(record) {
+            tracing::error!(%replica, %error, "a round of the write-ahead log does not fit; the replica stays offline");
+            known.broken = Some(error);
+            return;
+        }
+        match record {
+            WalRecord::Created { .. } => known.new = true,
+            WalRecord::Dropped { .. } => _ = self.replicas.remove(&replica),
+            WalRecord::Placed { segment, head, .. } => {
+                if held {
+                    self.batch_bytes += BatchHeader::decode(head).size() as u64;
+                } else {
+                    known.placed = true;
+                }
+                known.close_before(before, *segment);
+            }
+            WalRecord::Cut { after, end, .. } => {
+                known.closed.split_off(&end.segment);
+                known.cuts.push((number, after.map_or(0, |after| after.index + 1)));
+                known.lower_unchecked(*end);
+            }
+            WalRecord::Installed { next_offset, log_id, .. } if resets => {
+                known.cuts.push((number, 0));
+                known.closed.clear();
+                let (segment, last) = (*next_offset, Some(*log_id));
+                known.unchecked = Some(LogEnd { segment, position: 0, last, next_offset: segment });
+            }
+            WalRecord::Vote { .. }
+            | WalRecord::Control { .. }
+            | WalRecord::Batch { .. }
+            | WalRecord::Purge { .. }
+            | WalRecord::Installed { .. }
+            | WalRecord::Snapshot { .. } => {}
+        }
+    }
+}
+
+impl ReplicaHistory {
+    /// Notes that the log ended at `end` when a batch went into `segment`: if that is another segment, the earlier one was
+    /// closed.
+    fn close_before(&mut self, end: Option<LogEnd>, segment: i64) {
+        if let Some(end) = end.filter(|end| end.segment != segment) {
+            self.closed.insert(end.segment, end.position);
+        }
+    }
+
+    /// Whether a segment still has batches above the purge floor. If not, its file may have been removed.
+    pub(super) fn is_needed(&self, state: &GroupState, segment: i64) -> bool {
+        let next = self.closed.range(segment + 1..).next().map_or(state.end.segment, |(base, _)| *base);
+        let end = if next > segment { next } else { state.end.next_offset };
+        state.floor.is_none_or(|(_, floor)| floor < end)
+    }
+
+    fn lower_unchecked(&mut self, end: LogEnd) {
+        if self.unchecked.is_some_and(|old| (end.segment, end.position) < (old.segment, old.position)) {
+            self.unchecked = Some(end);
+        }
+    }
+}

@@ -1,0 +1,799 @@
+//! Steps 3 to 6 of recovery: changes directories and segments until they match the history, and opens the logs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    io::IoSlice,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use super::{
+    Progress, RecoveredGroup, RecoveryOptions,
+    history::{History, ReplicaHistory},
+    ring::Ring,
+};
+use crate::{
+    BatchHeader, GroupState, Log, LogEnd, LogStoreError, RecordBatch, ReplicaId, Segment, SegmentPool,
+    WalRecord,
+    batch::HEADER_BYTES,
+    checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
+    data_directory::{DataDirectory, META},
+    disk::{Access, Advice, Disk, DiskFile},
+    error::doctor,
+    mutation::Mutation,
+    partition_files::{
+        is_directory_of, is_missing, is_partition_file, is_partition_name, remove_partition_directory,
+        write_partition_metadata,
+    },
+    raft_file::{RAFT_HEAD_BYTES, RaftHead},
+    rescued,
+    unclaimed::{holds_records, set_aside},
+    wal::{Payload, WalOptions, WalReader, WalWriter},
+};
+
+/// Number of segment files that recovery keeps open while it writes batches.
+const OPEN_FILES: usize = 256;
+/// Up to so many touched files are synced one by one; more are synced by one sync of the file system.
+const SYNCED_ALONE: usize = 256;
+
+/// A batch whose contents are in a round.
+struct Held {
+    position: u64,
+    head: [u8; HEADER_BYTES],
+    record: WalRecord,
+    payload: Payload,
+}
+
+/// Changes the files so that they match the history.
+pub(super) struct Redo<'a> {
+    disk: &'a dyn Disk,
+    data: &'a Path,
+    history: &'a History,
+    /// The directory of each replica.
+    dirs: HashMap<ReplicaId, PathBuf>,
+    /// Segment files open for writing, by replica and base offset.
+    open: HashMap<(ReplicaId, i64), Arc<dyn DiskFile>>,
+    /// Every segment that has batches in the rounds, with their range in the segment, and every segment that was cut.
+    /// Sorted, so that recovery does the same operations on the same disk, and a crash in it can be reproduced.
+    touched: BTreeMap<(ReplicaId, i64), Range<u64>>,
+    /// Why replicas cannot be written, until the error is reported as that of their log.
+    failed: HashMap<ReplicaId, LogStoreError>,
+    /// Replicas that cannot be written.
+    unwritten: BTreeSet<ReplicaId>,
+    /// Batches that an earlier recovery could not write, and had saved.
+    rescued: HashMap<ReplicaId, Vec<WalRecord>>,
+    /// Files with such batches that can be removed once the new checkpoint is durable.
+    needless: Vec<PathBuf>,
+}
+
+impl<'a> Redo<'a> {
+    pub(super) fn new(disk: &'a dyn Disk, data: &'a Path, history: &'a History) -> Self {
+        let dirs = history.states.iter().map(|state| (state.replica, data.join(state.directory()))).collect();
+        Self {
+            disk,
+            data,
+            history,
+            dirs,
+            open: HashMap::new(),
+            touched: BTreeMap::new(),
+            failed: HashMap::new(),
+            unwritten: BTreeSet::new(),
+            rescued: HashMap::new(),
+            needless: Vec::new(),
+        }
+    }
+
+    /// Removes the directories of deleted replicas, those of replicas whose creation was never promised, and temporary
+    /// files. A directory with records that belongs to no replica is moved aside instead.
+    pub(super) fn clear_data_directory(&self) -> Result<(), LogStoreError> {
+        let owned: HashSet<_> = self.dirs.values().collect();
+        for entry in self.disk.list(self.data).map_err(LogStoreError::io("list", self.data))? {
+            let path = self.data.join(&entry.name);
+            let name = entry.name.to_string_lossy();
+            if !entry.is_dir {
+                if name.strip_suffix(".tmp").is_some_and(is_data_file) {
+                    self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+                }
+            } else if owned.contains(&path) || !is_partition_name(&name) {
+                // a partition's directory, or not one of ours
+            } else if !self.is_given_up(&name) && holds_records(self.disk, &path)? {
+                set_aside(self.disk, self.data, &name)?;
+            } else if let Err(error) = remove_partition_directory(self.disk, &path) {
+                // it does no harm: a new replica of that name makes its own check
+                tracing::warn!(%error, "a directory that belongs to no partition could not be removed");
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a durable record says that the replica was dropped to which this directory belonged. The ending `-delete` is
+    /// only given to a directory after such a record.
+    fn is_given_up(&self, directory: &str) -> bool {
+        directory.ends_with("-delete") || self.history.dropped.values().any(|dropped| dropped == directory)
+    }
+
+    /// Creates missing directories, and writes the batches of replicas whose segments differ from the rounds; returns these
+    /// replicas. Rounds are read again instead of being kept in memory, because the ring may be larger than that.
+    pub(super) fn prepare(
+        &mut self,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<BTreeSet<ReplicaId>, LogStoreError> {
+        for state in self.history.states.iter() {
+            if let Err(error) = self.make_directory(state, options.mutation) {
+                self.fail(state.replica, error);
+            }
+        }
+        self.write_rescued(options.mutation)?;
+        let mut different = self.compare(rounds, options)?;
+        different.extend(self.rescued.keys());
+        if options.mutation.planted(Mutation::HeadsNotCompared) {
+            different.retain(|replica| self.rescued.contains_key(replica));
+        }
+        self.write_batches(&different, Access::Write, rounds, options)?;
+        if !options.mutation.planted(Mutation::CutTailsKept) {
+            self.remove_cut_tails();
+        }
+        Ok(different)
+    }
+
+    /// Every replica with the error that its log would fail with at a start. Changes nothing.
+    pub(super) fn examine(
+        mut self,
+        pool: &Arc<SegmentPool>,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<Vec<(GroupState, Option<LogStoreError>)>, LogStoreError> {
+        self.compare(rounds, options)?;
+        let rescued = BTreeSet::from_iter(self.compare_rescued());
+        let mut groups = Vec::with_capacity(self.history.states.len());
+        // If a log does not open, the next start writes its batches from the rounds, and checks it again.
+        let mut mendable = BTreeSet::new();
+        for state in self.history.states.iter() {
+            let damage = match self.failed.remove(&state.replica) {
+                Some(error) => Some(error),
+                None if rescued.contains(&state.replica) => None,
+                None => {
+                    let unchecked = self.unchecked(state, options.mutation);
+                    let (dir, config) = (&self.dirs[&state.replica], (options.config)(state));
+                    let damage =
+                        Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms).err();
+                    mendable.extend(damage.is_some().then_some(state.replica));
+                    damage
+                }
+            };
+            groups.push((state.clone(), damage));
+        }
+        let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
+        mendable.retain(|replica| held.contains(replica));
+        self.each_run(rounds, options, |_, rounds, _, replica, _, batches| {
+            for batch in &batches {
+                if mendable.contains(&replica) && rounds.payload(&batch.record, &batch.payload)?.is_none() {
+                    mendable.remove(&replica);
+                }
+            }
+            Ok(())
+        })?;
+        for (_, damage) in groups.iter_mut().filter(|(state, _)| mendable.contains(&state.replica)) {
+            *damage = None;
+        }
+        Ok(groups)
+    }
+
+    /// Finds the replicas whose segments lack batches that the rounds contain. A replica whose segments lack earlier bytes,
+    /// too, is marked as failed.
+    fn compare(
+        &mut self,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<BTreeSet<ReplicaId>, LogStoreError> {
+        let mut different = BTreeSet::new();
+        let mut compared = 0;
+        self.each_run(rounds, options, |redo, _, progress, replica, segment, batches| {
+            let begin = batches[0].position;
+            if !redo.touched.contains_key(&(replica, segment))
+                && let Err(error) = redo.check_reaches(replica, segment, begin)
+            {
+                redo.fail(replica, error);
+            }
+            let range = redo.touched.entry((replica, segment)).or_insert(begin..0);
+            range.start = range.start.min(begin);
+            for batch in &batches {
+                let end = batch.position + BatchHeader::decode(&batch.head).size() as u64;
+                range.end = range.end.max(end);
+                compared += end - batch.position;
+            }
+            if !different.contains(&replica) && !redo.has_heads(replica, segment, &batches) {
+                different.insert(replica);
+            }
+            progress(Progress::Comparing(compared, redo.history.batch_bytes));
+            Ok(())
+        })?;
+        Ok(different)
+    }
+
+    /// Checks that a segment has all bytes before `position`, the place of its first batch from the rounds. The rounds
+    /// cannot restore earlier bytes: if that batch were written after a hole, the file would only seem complete.
+    fn check_reaches(&self, replica: ReplicaId, segment: i64, position: u64) -> Result<(), LogStoreError> {
+        if position == 0 {
+            return Ok(());
+        }
+        let path = self.segment_path(replica, segment);
+        let file = match self.disk.open(&path, Access::Read) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(LogStoreError::lost(&path));
+            }
+            opened => opened.map_err(LogStoreError::io("open", &path))?,
+        };
+        match file.len().map_err(LogStoreError::io("measure", &path))? {
+            len if len < position => Err(LogStoreError::cut_short(&path, len, position)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Calls `take` for the surviving batches in the rounds, with all batches that one round has for one segment at a time.
+    fn each_run(
+        &mut self,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+        mut take: impl FnMut(
+            &mut Self,
+            &mut WalReader,
+            &mut dyn FnMut(Progress),
+            ReplicaId,
+            i64,
+            Vec<Held>,
+        ) -> Result<(), LogStoreError>,
+    ) -> Result<(), LogStoreError> {
+        rounds.rewind();
+        let mut number = 0;
+        while let Some(round) = rounds.next_round()? {
+            let mut runs: BTreeMap<(ReplicaId, i64), Vec<Held>> = BTreeMap::new();
+            for record in round.records() {
+                number += 1;
+                if let (record @ WalRecord::Placed { replica, index, segment, position, head }, Some(payload)) =
+                    record?
+                    && self.dirs.contains_key(&replica)
+                    && let Some(known) = self.history.replicas.get(&replica)
+                    && known.survives(number, index, options.mutation)
+                    && let Some(state) = self.history.states.get(replica)
+                    && known.is_needed(state, segment)
+                {
+                    let held = Held { position, head, record, payload };
+                    runs.entry((replica, segment)).or_default().push(held);
+                }
+            }
+            for ((replica, segment), batches) in runs {
+                take(self, rounds, options.progress, replica, segment, batches)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a segment has the headers of these batches at their places.
+    fn has_heads(&mut self, replica: ReplicaId, segment: i64, batches: &[Held]) -> bool {
+        let Ok(file) = self.open_segment(replica, segment, Access::Read) else { return false };
+        if let (Some(first), Some(last)) = (batches.first(), batches.last()) {
+            // read everything ahead, because reading header by header would ask the disk for each one; without the advice
+            // it is only slower
+            let _ = file.advise(first.position..last.position + HEADER_BYTES as u64, Advice::WillNeed);
+        }
+        let mut there = [0; HEADER_BYTES];
+        batches.iter().all(|batch| {
+            file.read_at(&mut there, batch.position).is_ok_and(|read| read == there.len())
+                && there == batch.head
+        })
+    }
+
+    /// Writes the surviving batches of these replicas from the rounds into their segments.
+    pub(super) fn write_batches(
+        &mut self,
+        replicas: &BTreeSet<ReplicaId>,
+        access: Access,
+        rounds: &mut WalReader,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<(), LogStoreError> {
+        self.open.clear();
+        if replicas.is_empty() {
+            return Ok(());
+        }
+        let mutation = options.mutation;
+        let mut written = 0;
+        self.each_run(rounds, options, |redo, rounds, progress, replica, segment, batches| {
+            if !replicas.contains(&replica) {
+                return Ok(());
+            }
+            let mut whole = Vec::with_capacity(batches.len());
+            for held in &batches {
+                // a batch that is damaged in the round may be intact in its segment; if not, the log will not open
+                if let Some(batch) = rounds.payload(&held.record, &held.payload)? {
+                    written += batch.size() as u64;
+                    whole.push((held.position, batch));
+                }
+            }
+            match redo.write_run(replica, segment, &whole, access, mutation) {
+                Err(error) if access == Access::Existing && is_missing(&error) => {}
+                Err(error) => redo.fail(replica, error),
+                Ok(()) => {}
+            }
+            progress(Progress::Writing(written, redo.history.batch_bytes));
+            Ok(())
+        })?;
+        self.open.clear();
+        Ok(())
+    }
+
+    /// Writes the batches of logs that did not open, and opens these logs again.
+    pub(super) fn mend(
+        &mut self,
+        pool: &Arc<SegmentPool>,
+        rounds: &mut WalReader,
+        groups: &mut [RecoveredGroup],
+        written: BTreeSet<ReplicaId>,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<(), LogStoreError> {
+        let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
+        let mendable: BTreeSet<_> = groups
+            .iter()
+            .filter(|group| group.log.is_err())
+            .map(|group| group.state.replica)
+            .filter(|replica| {
+                held.contains(replica) && !written.contains(replica) && !self.unwritten.contains(replica)
+            })
+            .collect();
+        self.write_batches(&mendable, Access::Write, rounds, options)?;
+        for group in groups.iter_mut().filter(|group| mendable.contains(&group.state.replica)) {
+            group.log = self.open_log(pool, &group.state, options);
+        }
+        for RecoveredGroup { state, log } in groups.iter() {
+            if let Err(error) = log {
+                tracing::error!(
+                    topic = state.topic,
+                    partition = state.partition,
+                    %error,
+                    "this partition is offline, the others are served. Nothing of it was changed: restore its directory from a \
+                     copy or make it readable. {}",
+                    doctor(self.data)
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether no replica needs special treatment, so that the node can continue the ring.
+    pub(super) fn is_ordinary(&self, groups: &[RecoveredGroup]) -> bool {
+        self.rescued.is_empty()
+            && self.needless.is_empty()
+            && self.unwritten.is_empty()
+            && groups.iter().all(|group| group.log.is_ok())
+    }
+
+    /// Marks the batches of the rounds as unsynced in their segments, so that the next checkpoint syncs them.
+    pub(super) fn mark_unsynced(&self, groups: &[RecoveredGroup], mutation: Mutation) -> Vec<Arc<Segment>> {
+        let logs: HashMap<_, _> =
+            groups.iter().filter_map(|group| Some((group.state.replica, group.log.as_ref().ok()?))).collect();
+        if mutation.planted(Mutation::MarkedSynced) {
+            return Vec::new();
+        }
+        self.touched
+            .iter()
+            .filter_map(|((replica, segment), range)| {
+                logs.get(replica)?.mark_unsynced(*segment, range.clone())
+            })
+            .collect()
+    }
+
+    /// Makes everything durable, and begins a new ring with a checkpoint.
+    pub(super) fn end(
+        &self,
+        directory: &mut DataDirectory,
+        mut wal_options: WalOptions,
+        mut checkpoint: Checkpoint,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Result<WalWriter, LogStoreError> {
+        let mutation = options.mutation;
+        if mutation.planted(Mutation::CheckpointBeforeSegments) {
+            let ring = Ring::prepare(self.disk, &mut wal_options)?;
+            checkpoint.position.file = ring.first();
+            checkpoint.write(self.disk, self.data)?;
+        }
+        (options.progress)(Progress::Syncing);
+        self.sync(mutation)?;
+        if mutation.planted(Mutation::MetaFirst) {
+            directory.finish_first_start()?;
+        }
+        let ring = if mutation.planted(Mutation::RingNotMadeFirst) {
+            checkpoint.write(self.disk, self.data)?;
+            directory.finish_first_start()?;
+            Ring::prepare(self.disk, &mut wal_options)?
+        } else {
+            let ring = Ring::prepare(self.disk, &mut wal_options)?;
+            checkpoint.position.file = ring.first();
+            checkpoint.write(self.disk, self.data)?;
+            ring
+        };
+        self.forget_rescued()?;
+        directory.finish_first_start()?;
+        let files = ring.open(self.disk)?;
+        Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
+    }
+
+    /// Finds the replicas that have batches from an earlier recovery which the next start can write.
+    fn compare_rescued(&mut self) -> Vec<ReplicaId> {
+        let mut different = Vec::new();
+        for state in self.history.states.iter() {
+            let reached = match rescued::read(self.disk, &rescued::path(self.data, state.replica)) {
+                Err(error) if is_missing(&error) => continue,
+                Err(error) => Err(error),
+                Ok(records) => match records.first() {
+                    Some(WalRecord::Batch { segment, position, .. }) => {
+                        self.check_reaches(state.replica, *segment, *position)
+                    }
+                    _ => continue,
+                },
+            };
+            match reached {
+                Ok(()) => different.push(state.replica),
+                Err(error) => self.fail(state.replica, error),
+            }
+        }
+        different
+    }
+
+    /// Writes the batches that an earlier recovery had saved because it could not write them.
+    fn write_rescued(&mut self, mutation: Mutation) -> Result<(), LogStoreError> {
+        for entry in self.disk.list(self.data).map_err(LogStoreError::io("list", self.data))? {
+            let name = entry.name.to_string_lossy();
+            let Some(replica) = rescued::replica_of(&name) else { continue };
+            let path = self.data.join(&entry.name);
+            if !self.dirs.contains_key(&replica) {
+                match self.history.dropped.contains_key(&replica) {
+                    true => self.needless.push(path),
+                    false => _ = set_aside(self.disk, self.data, &name)?,
+                }
+                continue;
+            }
+            let records = match rescued::read(self.disk, &path) {
+                Ok(records) => records,
+                Err(error) => {
+                    self.fail(replica, error);
+                    continue;
+                }
+            };
+            for record in &records {
+                if let WalRecord::Batch { segment, position, batch, .. } = record
+                    && let Err(error) = self.check_reaches(replica, *segment, *position).and_then(|()| {
+                        let batch = (*position, batch.clone());
+                        self.write_run(replica, *segment, &[batch], Access::Write, mutation)
+                    })
+                {
+                    self.fail(replica, error);
+                }
+            }
+            self.rescued.insert(replica, records);
+            if !self.unwritten.contains(&replica) {
+                self.needless.push(path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the batches in the rounds of replicas that cannot be written.
+    pub(super) fn rescue(&mut self, rounds: &mut WalReader, mutation: Mutation) -> Result<(), LogStoreError> {
+        if self.unwritten.is_empty() || mutation.planted(Mutation::NothingRescued) {
+            return Ok(());
+        }
+        let mut kept: BTreeMap<ReplicaId, Vec<WalRecord>> = BTreeMap::new();
+        for replica in &self.unwritten {
+            kept.insert(*replica, self.rescued.remove(replica).unwrap_or_default());
+        }
+        rounds.rewind();
+        let mut number = 0;
+        while let Some(round) = rounds.next_round()? {
+            for record in round.records() {
+                number += 1;
+                if let (record @ WalRecord::Placed { replica, index, segment, position, .. }, Some(payload)) =
+                    record?
+                    && let Some(known) = self.history.replicas.get(&replica)
+                    && known.survives(number, index, mutation)
+                    && let Some(records) = kept.get_mut(&replica)
+                    && let Some(batch) = rounds.payload(&record, &payload)?
+                {
+                    records.push(WalRecord::Batch { replica, index, segment, position, batch });
+                }
+            }
+        }
+        for (replica, records) in kept.into_iter().filter(|(_, records)| !records.is_empty()) {
+            rescued::write(self.disk, &rescued::path(self.data, replica), &records)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the files with saved batches, durably. These batches are in their segments now, and the next recovery must
+    /// not write them over newer ones.
+    fn forget_rescued(&self) -> Result<(), LogStoreError> {
+        for path in &self.needless {
+            self.disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
+        }
+        if self.needless.is_empty() {
+            return Ok(());
+        }
+        self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
+    }
+
+    /// Repeats earlier cuts, because their removals may not have become durable: cuts the segments that were closed since
+    /// to their ends, and removes the segments between them. The active segment is cut when its log is opened.
+    fn remove_cut_tails(&mut self) {
+        let mut failed = Vec::new();
+        for state in self.history.states.iter().filter(|state| !self.unwritten.contains(&state.replica)) {
+            if let Some(known) =
+                self.history.replicas.get(&state.replica).filter(|known| !known.cuts.is_empty())
+                && let Err(error) = self.remove_cut_tails_of(state, known)
+            {
+                failed.push((state.replica, error));
+            }
+        }
+        failed.into_iter().for_each(|(replica, error)| self.fail(replica, error));
+    }
+
+    fn remove_cut_tails_of(&self, state: &GroupState, known: &ReplicaHistory) -> Result<(), LogStoreError> {
+        let dir = &self.dirs[&state.replica];
+        for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
+            let name = entry.name.to_string_lossy();
+            let Some(base) = name.split_once('.').and_then(|(base, _)| base.parse::<i64>().ok()) else {
+                continue;
+            };
+            // only this file has the producers' state of purged batches
+            if name.ends_with(".snapshot") && state.floor.is_some_and(|(_, offset)| offset == base) {
+                continue;
+            }
+            let path = dir.join(&entry.name);
+            // nothing was cut before the lowest end since the checkpoint
+            let since = known.unchecked.is_none_or(|end| base > end.segment);
+            if since && base != state.end.segment && !known.closed.contains_key(&base) {
+                self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+            } else if let Some(end) = known.closed.get(&base)
+                && name.ends_with(".log")
+            {
+                let file = self.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+                if file.len().map_err(LogStoreError::io("measure", &path))? > *end {
+                    file.set_len(*end).map_err(LogStoreError::io("cut", &path))?;
+                }
+                // even if the file is short enough: that may be so in the page cache only
+                file.sync().map_err(LogStoreError::io("sync", &path))?;
+            }
+        }
+        self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
+    }
+
+    fn make_directory(&self, state: &GroupState, mutation: Mutation) -> Result<(), LogStoreError> {
+        let dir = &self.dirs[&state.replica];
+        self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
+        let known = self.history.replicas.get(&state.replica);
+        let placed_is_kept = !mutation.planted(Mutation::PlacedDirectoriesEmptied);
+        if known.is_some_and(|known| known.new && !(known.placed && placed_is_kept))
+            && !mutation.planted(Mutation::NewDirectoriesKept)
+        {
+            let name = state.directory();
+            match writer_of(self.disk, dir)? {
+                Some(writer) if writer == state.replica => {}
+                // a former replica of the same topic would have left its number
+                None if is_directory_of(self.disk, dir, state.topic_id) => {}
+                Some(_) if !self.is_given_up(&name) => {
+                    set_aside(self.disk, self.data, &name)?;
+                    self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
+                }
+                _ => self.empty_directory(dir)?,
+            }
+        }
+        write_partition_metadata(self.disk, dir, state.topic_id)
+    }
+
+    /// Removes a dropped replica's files from the directory of the partition's next replica. When the replica was dropped,
+    /// its directory was renamed but not synced, so after a power cut it may be back under its old name. The next replica
+    /// loses nothing, because all its batches are in the rounds. This is not done once a round refers to batches in the
+    /// next replica's segments: before such a round the directory, and with it the rename, became durable.
+    fn empty_directory(&self, dir: &Path) -> Result<(), LogStoreError> {
+        let mut emptied = false;
+        for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
+            if !entry.is_dir && is_partition_file(&entry.name.to_string_lossy()) {
+                let path = dir.join(&entry.name);
+                self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+                emptied = true;
+            }
+        }
+        if !emptied {
+            return Ok(());
+        }
+        // the new checkpoint will contain the replica, and later recoveries will not empty its directory again
+        self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
+    }
+
+    fn fail(&mut self, replica: ReplicaId, error: LogStoreError) {
+        self.unwritten.insert(replica);
+        self.failed.entry(replica).or_insert(error);
+    }
+
+    fn write_run(
+        &mut self,
+        replica: ReplicaId,
+        segment: i64,
+        batches: &[(u64, RecordBatch)],
+        access: Access,
+        mutation: Mutation,
+    ) -> Result<(), LogStoreError> {
+        if self.unwritten.contains(&replica) {
+            return Ok(());
+        }
+        let path = self.segment_path(replica, segment);
+        let file = self.open_segment(replica, segment, access)?;
+        if let (Some((first, _)), Some((last, batch))) = (batches.first(), batches.last()) {
+            let range = self.touched.entry((replica, segment)).or_insert(*first..0);
+            *range = range.start.min(*first)..range.end.max(last + batch.size() as u64);
+        }
+        let mut slices = Vec::new();
+        let (mut begin, mut end) = (0, 0);
+        for (position, batch) in batches {
+            if *position != end || slices.len() >= 512 {
+                write(&*file, &path, &slices, begin, mutation)?;
+                slices.clear();
+                begin = *position;
+                end = begin;
+            }
+            slices.push(IoSlice::new(&batch.head));
+            slices.push(IoSlice::new(&batch.records));
+            end += batch.size() as u64;
+        }
+        write(&*file, &path, &slices, begin, mutation)
+    }
+
+    /// The file of a segment, which stays open for later calls.
+    fn open_segment(
+        &mut self,
+        replica: ReplicaId,
+        segment: i64,
+        access: Access,
+    ) -> Result<Arc<dyn DiskFile>, LogStoreError> {
+        if let Some(file) = self.open.get(&(replica, segment)) {
+            return Ok(Arc::clone(file));
+        }
+        if self.open.len() >= OPEN_FILES {
+            self.open.clear();
+        }
+        let path = self.segment_path(replica, segment);
+        let file = self.disk.open(&path, access).map_err(LogStoreError::io("open", &path))?;
+        self.open.insert((replica, segment), Arc::clone(&file));
+        Ok(file)
+    }
+
+    fn segment_path(&self, replica: ReplicaId, segment: i64) -> PathBuf {
+        self.dirs[&replica].join(format!("{segment:020}.log"))
+    }
+
+    pub(super) fn open_logs(
+        &mut self,
+        pool: &Arc<SegmentPool>,
+        options: &mut RecoveryOptions<'_>,
+    ) -> Vec<RecoveredGroup> {
+        self.open.clear();
+        let total = self.history.states.len();
+        let mut groups = Vec::with_capacity(total);
+        for state in self.history.states.iter() {
+            let log = self.open_log(pool, state, options);
+            groups.push(RecoveredGroup { state: state.clone(), log });
+            (options.progress)(Progress::Opening(groups.len(), total));
+        }
+        groups
+    }
+
+    fn open_log(
+        &mut self,
+        pool: &Arc<SegmentPool>,
+        state: &GroupState,
+        options: &RecoveryOptions<'_>,
+    ) -> Result<Arc<Log>, LogStoreError> {
+        if let Some(error) = self.failed.remove(&state.replica) {
+            return Err(error);
+        }
+        let known = self.history.replicas.get(&state.replica);
+        if let Some(ReplicaHistory { broken: Some(error), .. }) = known {
+            return Err(LogStoreError::Invariant { replica: state.replica, reason: error.to_string() });
+        }
+        let unchecked = self.unchecked(state, options.mutation);
+        let dir = &self.dirs[&state.replica];
+        // The cut must be durable before the checkpoint, which no longer mentions it: the next segment may be created
+        // without another write to this one.
+        let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
+        let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
+        if cut {
+            self.touched.entry((state.replica, state.end.segment)).or_default();
+        }
+        Ok(log)
+    }
+
+    /// The position from which on every batch of a log is checked.
+    fn unchecked(&self, state: &GroupState, mutation: Mutation) -> Option<LogEnd> {
+        if self.rescued.contains_key(&state.replica) {
+            return None;
+        }
+        if mutation.planted(Mutation::WalkSkipped) {
+            return Some(state.end);
+        }
+        let known = self.history.replicas.get(&state.replica)?;
+        known.unchecked.or(Some(LogEnd { segment: 0, position: 0, last: None, next_offset: 0 }))
+    }
+
+    /// Whether the active segment has more bytes than were promised.
+    fn is_longer(&self, state: &GroupState) -> bool {
+        let file = self.disk.open(&self.segment_path(state.replica, state.end.segment), Access::Read);
+        file.and_then(|file| file.len()).is_ok_and(|len| len > state.end.position)
+    }
+
+    /// Makes the changed segments and their directories durable.
+    pub(super) fn sync(&self, mutation: Mutation) -> Result<(), LogStoreError> {
+        if self.touched.len() > SYNCED_ALONE {
+            return self.disk.sync_file_system(self.data).map_err(LogStoreError::io("sync", self.data));
+        }
+        for (replica, segment) in self.touched.keys().filter(|(replica, _)| !self.unwritten.contains(replica))
+        {
+            let path = self.segment_path(*replica, *segment);
+            // a segment that was purged by a later round no longer exists
+            if self.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+                let file = self.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+                file.sync().map_err(LogStoreError::io("sync", &path))?;
+            }
+        }
+        if mutation.planted(Mutation::DirectoriesNotSynced) {
+            return Ok(());
+        }
+        let touched: BTreeSet<_> = self.touched.keys().map(|(replica, _)| replica).collect();
+        for replica in touched.into_iter().filter(|replica| !self.unwritten.contains(replica)) {
+            let dir = &self.dirs[replica];
+            self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
+        }
+        self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
+    }
+}
+
+fn write(
+    file: &dyn DiskFile,
+    path: &Path,
+    slices: &[IoSlice<'_>],
+    position: u64,
+    mutation: Mutation,
+) -> Result<(), LogStoreError> {
+    if slices.is_empty() {
+        return Ok(());
+    }
+    if mutation.planted(Mutation::EqualBytesSkipped) {
+        let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+        let mut there = vec![0; bytes.len()];
+        if file.read_at(&mut there, position).is_ok_and(|read| read == bytes.len()) && there == bytes {
+            return Ok(());
+        }
+    }
+    file.write_all_at(slices, position).map_err(LogStoreError::io("write", path))
+}
+
+/// Whether a file in the data directory is one of ours.
+fn is_data_file(name: &str) -> bool {
+    [CHECKPOINT, CHECKPOINT_COPY, META].contains(&name) || rescued::replica_of(name).is_some()
+}
+
+/// The replica that owns the segments in a directory, according to their `.raft` files; `None` where none is intact, as
+/// after a power cut.
+fn writer_of(disk: &dyn Disk, dir: &Path) -> Result<Option<ReplicaId>, LogStoreError> {
+    for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
+        if entry.name.to_string_lossy().ends_with(".raft") {
+            let path = dir.join(&entry.name);
+            let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
+            let mut head = [0; RAFT_HEAD_BYTES];
+            let read = file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
+            if let Ok(head) = RaftHead::decode(&head[..read]) {
+                return Ok(Some(head.owner.replica));
+            }
+        }
+    }
+    Ok(None)
+}
