@@ -172,7 +172,7 @@ impl Node {
         (2 * living.len() > nodes.len()).then_some(place as u32)
     }
 
-    /// Hands all leaders of this node over to other nodes, as far as their replicas are in sync. They hand none back.
+    /// Hands all leaders of this node over to other nodes, the metadata's too, as far as their replicas are in sync. They hand none back.
     pub(crate) async fn leave_leadership(&self) {
         let Some(cluster) = &self.cluster else { return };
         cluster.is_leaving.store(true, Ordering::Relaxed);
@@ -183,7 +183,8 @@ impl Node {
             let to = self.successors(&partition, topic).next()?;
             Some((partition, to))
         });
-        let moves: Vec<_> = moves.collect();
+        let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.metadata), to));
+        let moves: Vec<_> = moves.chain(metadata).collect();
         if moves.is_empty() {
             return;
         }
@@ -223,6 +224,19 @@ impl Node {
                     && self.takes_records(*node)
             })
             .map(|(_, placed)| placed)
+    }
+
+    /// If this node leads the metadata: the living voter that has most of it, with its node. One that is not about to stop comes first.
+    fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
+        let (progress, _) = self.metadata.progress().filter(|_| self.leads_metadata())?;
+        let (image, voters) = (self.metadata(), self.metadata.voters());
+        let others =
+            progress.into_iter().filter(|(it, _)| *it != self.metadata.replica() && voters.contains(&it.0));
+        let living = others.filter_map(|(replica, index)| {
+            let node = self.place_of(&self.metadata, replica).filter(|node| self.is_alive(*node))?;
+            Some((image.node_state(node) == NodeState::Serves, index, (node, replica)))
+        });
+        living.max().map(|(.., to)| to)
     }
 
     /// Moves the leadership of a partition to another replica. Writes are refused until that one leads, and clients send them

@@ -120,6 +120,29 @@ fn a_leader_that_stops_names_its_successor() {
     });
 }
 
+/// The leader of the metadata is asked to stop. It names its successor before it closes connections, so nobody waits for an election.
+///
+/// Proves: R7.
+#[test]
+fn a_controller_that_stops_names_its_successor() {
+    let cluster = Cluster::start(&mut Vec::new);
+    let named = |wire: &mut Wire| wire.call(&DescribeClusterRequest::default(), 0).controller_id;
+    let mut wires = Vec::from_iter(cluster.bootstrap.iter().map(|broker| Wire::open(broker)));
+    let mut old = 0;
+    eventually("all brokers name one controller", || {
+        old = named(&mut wires[0]);
+        wires.iter_mut().all(|wire| named(wire) == old)
+    });
+    let at = usize::try_from(old - 1).expect("a controller");
+    cluster.nodes[at].as_ref().expect("the controller").terminate();
+    while named(&mut wires[at]) == old {}
+    wires.remove(at);
+    eventually("the others agree on one of them", || {
+        let new = named(&mut wires[0]);
+        new != old && named(&mut wires[1]) == new
+    });
+}
+
 /// Clients reach the followers but not the leader. The followers name the leader, take no records, and serve readers that name a rack.
 /// A write to the leader is stored once, when the leader is reached again.
 ///
