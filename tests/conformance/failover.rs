@@ -424,3 +424,29 @@ fn no_batch_overtakes_a_first_one_that_was_refused() {
         eventually("the batch is taken", || send(of_producer(7, 0, sequence, 1)) == 0);
     }
 }
+
+/// The same for the first batch of a transaction, which is refused because its coordinator cannot answer for it yet.
+///
+/// Proves: M17.
+#[test]
+fn no_batch_overtakes_one_that_waits_for_its_coordinator() {
+    let mut cluster = Cluster::start(&mut one_coordinator);
+    let at = coordinator(&cluster, 1);
+    let away = (at + 1) % 3;
+    let orders = ("orders", create_on(&cluster, "orders", &[at]));
+    create_on(&cluster, "away", &[away]);
+    let mut wire = Wire::open(&cluster.bootstrap[at]);
+    let mut producer = Transactional::begin(&mut wire, "writer");
+    assert_eq!(producer.add(&mut wire, 3, "away", 0), 0);
+    cluster.end(away, Fall::Killed);
+    assert_eq!(patiently(|| (producer.end(&mut wire, 3, true), ())).0, 0);
+    assert_eq!(producer.produce(&mut wire, 11, orders, "second"), 19);
+    cluster.start_all(&mut one_coordinator);
+    assert_eq!(producer.add(&mut wire, 3, "orders", 0), 0);
+    assert_ne!(Transactional { sequence: 1, ..producer.clone() }.produce(&mut wire, 11, orders, "third"), 0);
+    for value in ["second", "third"] {
+        assert_eq!(producer.produce(&mut wire, 11, orders, value), 0);
+    }
+    assert_eq!(producer.end(&mut wire, 3, true), 0);
+    assert_eq!(settled(&mut wire, orders.1), ["first", "second", "third"]);
+}

@@ -8,7 +8,7 @@ use std::{pin::Pin, sync::Arc, task, time::Duration};
 
 use log_store::{
     RecordBatch,
-    batch::{BatchError, LongBatch},
+    batch::{BatchError, BatchHeader, LongBatch},
 };
 use replication::{Acks, Completion, Partition, Question};
 use rustix::time::{ClockId, clock_gettime};
@@ -34,8 +34,8 @@ pub(in crate::api) struct Checked {
 pub(in crate::api) enum Refusal {
     /// It is malformed, or the topic does not accept it.
     Batch(BatchError),
-    /// The transaction does not take it.
-    Transaction(ErrorCode),
+    /// The transaction does not take the batch with this header.
+    Transaction(ErrorCode, BatchHeader),
 }
 
 /// A batch that is being checked, and what to do with it afterwards.

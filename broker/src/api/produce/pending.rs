@@ -164,7 +164,10 @@ impl PendingProduce {
             let answer = &mut self.response.responses[place.topic].partitions[place.partition];
             match verdict {
                 Some(Err(Refusal::Batch(error))) => refuse_batch(answer, &error),
-                Some(Err(Refusal::Transaction(code))) => {
+                Some(Err(Refusal::Transaction(code, header))) => {
+                    if matches!(code, ErrorCode::NotEnoughReplicas | ErrorCode::ConcurrentTransactions) {
+                        check.partition.note_refusal(&header);
+                    }
                     let message = Str::from_static("the partition has no part in the producer's transaction");
                     refuse(answer, code, message);
                 }

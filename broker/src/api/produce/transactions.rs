@@ -54,8 +54,10 @@ pub(super) fn join_all(broker: &Arc<Broker>, id: Str, version: i16, joining: Vec
                     (Ok(()), Validated::Whole(batch)) => {
                         let _ = one.verdict.send(Ok(Checked { batch, asked: Some(asked) }));
                     }
-                    (Err(code), _) => {
-                        let _ = one.verdict.send(Err(Refusal::Transaction(code_for(code, version))));
+                    (Err(code), batch) => {
+                        let _ = one
+                            .verdict
+                            .send(Err(Refusal::Transaction(code_for(code, version), batch.header())));
                     }
                 }
             }
