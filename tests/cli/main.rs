@@ -30,7 +30,7 @@ use std::{
 use json::document;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::broker::Broker;
+use support::broker::{Broker, without_test_variables};
 
 /// The broker of the tests that only add topics of their own.
 fn shared() -> &'static str {
@@ -394,9 +394,10 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
     let run = |line: &str, variables: &[(&str, &str)]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
         command.arg("server").args(line.split_whitespace()).current_dir(folder.path()).stdin(Stdio::null());
-        command.env("ALLUVIUM_DATA_DIR", &data).env("HOME", &home).env_remove("XDG_CONFIG_HOME");
-        // This variable is for the tests: the server would warn that it knows no such setting.
-        command.env_remove("ALLUVIUM_REQUIRE_CLIENTS");
+        without_test_variables(&mut command)
+            .env("ALLUVIUM_DATA_DIR", &data)
+            .env("HOME", &home)
+            .env_remove("XDG_CONFIG_HOME");
         let output = command.envs(variables.iter().copied()).output().expect("its end");
         assert!(!data.exists(), "{line}: it made its data directory");
         assert!(!folder.path().join("alluvium-data").exists(), "{line}: it made a data directory");
@@ -631,9 +632,8 @@ fn a_closed_pipe_is_no_error() {
     // The reading end is closed before anything is written.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
+    let output = without_test_variables(&mut Command::new(env!("CARGO_BIN_EXE_alluvium")))
         .args(["server", "--check-config"])
-        .env_remove("ALLUVIUM_REQUIRE_CLIENTS")
         .stdout(writer)
         .output()
         .expect("its end");

@@ -26,6 +26,14 @@ pub(crate) fn program() -> PathBuf {
     std::env::var_os("ALLUVIUM_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
+/// Removes the variables that steer the tests from a server's environment: it would warn that they stand for no setting.
+pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
+    let ours = std::env::vars_os()
+        .map(|(name, _)| name)
+        .filter(|name| name.to_string_lossy().starts_with("ALLUVIUM_"));
+    ours.fold(command, Command::env_remove)
+}
+
 /// How a broker ended that did not become ready.
 pub(crate) struct Refused {
     /// What it wrote to stderr.
@@ -170,14 +178,12 @@ impl Broker {
     ) -> Result<Self, Refused> {
         let listens = arguments.contains(&"--listen");
         let port: &[&str] = if listens { &[] } else { &["--port", port] };
-        let mut child = program
+        let mut child = without_test_variables(&mut program)
             .arg("server")
             .args(port)
             .args(["--admin-listen", "127.0.0.1:0", "--print-ready", "json"])
             .args(arguments)
             .env("NO_COLOR", "1")
-            // This variable is for the tests: the server would warn that it knows no such setting.
-            .env_remove("ALLUVIUM_REQUIRE_CLIENTS")
             .stdin(stdin)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
