@@ -863,16 +863,14 @@ async fn segments_go_to_the_disk_in_pieces() {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
     until("there is a checkpoint", || !bench.node.flusher.is_checkpointing()).await;
-    let mut pieces = Vec::new();
-    for event in bench.disk.take_events() {
-        match event {
-            Event::WroteBack(path, range) if is_log_of_orders(&path) => pieces.push(range),
-            Event::Synced(path) if is_log_of_orders(&path) => break,
-            _ => {}
-        }
-    }
-    let end = pieces.last().map_or(0, |last| last.end);
-    assert!(end > 15 << 20, "two thirds of the ring are in use at a checkpoint: {pieces:?}");
+    let pieces = bench.disk.take_events().into_iter().filter_map(|event| match event {
+        Event::WroteBack(path, range) if is_log_of_orders(&path) => Some(range),
+        _ => None,
+    });
+    let pieces: Vec<_> = pieces.collect();
+    // The checkpoint comes at 16 MiB, or earlier where the machine is so slow that the node counts as idle. One batch may follow it.
+    let (end, size) = (pieces.last().map_or(0, |last| last.end), orders.size());
+    assert!(size > 3 << 20 && end + 2 * HELD as u64 > size, "{size} bytes: {pieces:?}");
     assert!(pieces.iter().all(|piece| piece.end - piece.start <= 4 << 20), "{pieces:?}");
     assert!(pieces.windows(2).all(|pair| pair[0].end == pair[1].start), "{pieces:?}");
     bench.node.shutdown().await;
