@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::{Cluster, PATIENCE, unreachable};
 use crate::{
     Node, Partition,
+    files::Job,
     metadata::TopicInfo,
     peers::{Failure, Question},
     replicas::CHANGES_APART,
@@ -347,7 +348,9 @@ pub(super) async fn take_pulses(node: Weak<Node>) {
         let others = match node.upgrade() {
             Some(node) => {
                 let Some(cluster) = &node.cluster else { return };
-                cluster.wire.book.promises.save(&*node.options.disk, &node.options.data_dir);
+                // on the worker, so that a disk that stands still does not stop the thread that serves clients
+                let (book, data) = (Arc::clone(&cluster.wire.book), node.options.data_dir.clone());
+                node.flusher.files().add(Job::Run(Box::new(move |disk| book.promises.save(disk, &data))));
                 cluster.wire.book.others()
             }
             None => return,
