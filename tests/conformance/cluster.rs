@@ -294,8 +294,6 @@ fn a_broker_is_replaced() {
         nodes.sort_unstable();
         assert_eq!(nodes, [2, 3, 4]);
     }
-    let mut leader =
-        Connection::open(&peer::leader(&fourth.bootstrap, "orders", 0).expect("a leader")).expect("it");
-    assert_eq!(peer::read_all(&mut leader, "orders", 0).len(), 40);
+    assert_eq!(peer::read_at_leader(&fourth.bootstrap, "orders", 0).len(), 40);
     assert!(run("cluster quorum").contains("leader"));
 }

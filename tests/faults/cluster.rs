@@ -304,8 +304,7 @@ fn damaged_replicas_are_replaced() {
         .join(before.file_name().expect("a name"));
     eventually("the missing segment is back", || is_whole(&cluster, &segment));
 
-    let mut connection = peer::Connection::open(&cluster.bootstrap[leads(&cluster)]).expect("a connection");
-    assert_eq!(peer::read_all(&mut connection, "orders", 0), expected);
+    assert_eq!(peer::read_at_leader(&cluster.brokers(), "orders", 0), expected);
 }
 
 /// A node that waits for a majority ends at the first SIGTERM.

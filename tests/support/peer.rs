@@ -284,16 +284,33 @@ pub(crate) fn set_for_all_brokers(connection: &mut Connection, name: &str, value
 
 /// Every value of a partition, from offset 0 to the high watermark.
 pub(crate) fn read_all(connection: &mut Connection, topic: &str, partition: i32) -> Vec<String> {
+    read_if_it_leads(connection, topic, partition).unwrap_or_else(|| panic!("{topic}-{partition}: error 6"))
+}
+
+/// [`read_all`] in a cluster, whose leaders may move for balance at any time.
+pub(crate) fn read_at_leader(brokers: &str, topic: &str, partition: i32) -> Vec<String> {
+    let read = (0..300).find_map(|attempt| {
+        std::thread::sleep(Duration::from_millis(100) * attempt.min(1));
+        let mut connection = Connection::open(&leader(brokers, topic, partition).ok()?).ok()?;
+        read_if_it_leads(&mut connection, topic, partition)
+    });
+    read.unwrap_or_else(|| panic!("{topic}-{partition} has no leader"))
+}
+
+fn read_if_it_leads(connection: &mut Connection, topic: &str, partition: i32) -> Option<Vec<String>> {
     let mut values = Vec::new();
     loop {
         let fetched = fetch(connection, topic, partition, values.len() as i64, 0).expect("a fetch");
+        if fetched.error_code == 6 {
+            return None;
+        }
         assert_eq!(fetched.error_code, 0, "{topic}-{partition} at {}", values.len());
         for (offset, value) in fetched.records {
             assert_eq!(offset, values.len() as i64, "{topic}-{partition}: offsets without gaps");
             values.push(String::from_utf8(value.to_vec()).expect("text"));
         }
         if values.len() as i64 >= fetched.high_watermark {
-            return values;
+            return Some(values);
         }
     }
 }
