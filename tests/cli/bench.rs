@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Broker, document, rows, run, run_with, topic, well};
+use super::{Broker, document, rows, run, run_with, topic, well};
 
 /// `consume` counts what the topic has; without a topic it fills one, and deletes it.
 #[test]

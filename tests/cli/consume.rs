@@ -4,9 +4,8 @@ use alluvium::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 
-use crate::{
-    Broker, Running, document, eventually, rows, run, run_with, shared, support::wire::Wire, topic, well,
-};
+use super::{Broker, Running, document, eventually, rows, run, run_with, shared, topic, well};
+use crate::support::wire::Wire;
 
 /// The value of a line of JSONL.
 fn value(line: &str) -> String {

@@ -1,6 +1,8 @@
 //! `demo`: what its card promises works, and nothing is left behind.
 
 use std::{
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
     path::Path,
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -8,28 +10,116 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{Running, eventually, rows, run_with};
+use super::{Running, eventually, rows, run_with};
 
-/// Starts a demo on a free port, with its temporary directories in `folder`, whose `bin` may have the program. Returns it with the first
-/// line of its card, and its address.
-pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
+/// Spawns a demo with its temporary directories in `folder`, whose `bin` may have the program.
+fn spawn(folder: &Path, arguments: &[&str]) -> Running {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
+    spawn_in(folder, command.arg("demo").args(arguments))
+}
+
+fn spawn_in(folder: &Path, command: &mut Command) -> Running {
     let path = std::env::var("PATH").expect("a path");
-    let child = Command::new(env!("CARGO_BIN_EXE_alluvium"))
-        .args(["demo", "--port", "0"])
-        .args(more)
+    let child = command
         .env("TMPDIR", folder)
+        .env("HOME", folder)
         .env("PATH", format!("{}/bin:{path}", folder.display()))
+        .env_remove("ALLUVIUM_BROKERS")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("starting the demo");
-    let mut demo = Running::of(child);
+        .expect("starting the command");
+    Running::of(child)
+}
+
+/// Starts a demo on free ports. Returns it with the first line of its card, and its address.
+pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
+    let mut demo = spawn(folder, &[&["--port", "0"], more].concat());
     let first = demo.line();
     let bootstrap =
         first.split_whitespace().find(|word| word.starts_with("127.0.0.1:")).expect("its address");
     let bootstrap = bootstrap.trim_end_matches([',', '.']).to_owned();
     (demo, first, bootstrap)
+}
+
+/// Reads the rest of the card that begins with `first`, and checks its width.
+fn read_card(demo: &mut Running, first: &str) -> String {
+    let mut card = first.to_owned();
+    while !card.contains("Ctrl-C") {
+        card = card + "\n" + &demo.line();
+    }
+    assert!(card.lines().all(|line| line.chars().count() <= 80), "{card}");
+    card
+}
+
+/// The card's commands for `program`, each with its continuation lines.
+pub(crate) fn commands(card: &str, program: &str) -> Vec<String> {
+    let (mut commands, mut command) = (Vec::new(), String::new());
+    for line in card.lines() {
+        command = command + line + "\n";
+        if !line.ends_with('\\') {
+            commands.push(std::mem::take(&mut command).trim().to_owned());
+        }
+    }
+    commands.retain(|command| command.split(' ').next() == Some(program));
+    commands
+}
+
+/// A directory whose `bin` has the program, so that the card does not depend on the path of the checkout.
+fn folder() -> tempfile::TempDir {
+    let folder = tempfile::tempdir().expect("a folder");
+    let bin = folder.path().join("bin");
+    std::fs::create_dir(&bin).expect("a folder");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_alluvium"), bin.join("alluvium")).expect("a link");
+    folder
+}
+
+/// The response body for a URL. Any status but 200 is an error.
+fn get(url: &str) -> io::Result<Value> {
+    let (address, path) = url.trim_start_matches("http://").split_once('/').expect("a path");
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(serde_json::from_str(body)?),
+        _ => Err(io::Error::other(response)),
+    }
+}
+
+fn http_urls(card: &str) -> Vec<&str> {
+    let urls = card.lines().find_map(|line| line.strip_prefix("HTTP API: ")).expect("the HTTP addresses");
+    urls.split(", ").collect()
+}
+
+/// Checks that three brokers serve HTTP on consecutive ports.
+fn assert_http_is_served(urls: &[&str]) {
+    let port = |url: &&str| url.rsplit(':').next().expect("a port").parse::<u32>().expect("a number");
+    let first = port(&urls[0]);
+    assert_eq!(urls.iter().map(port).collect::<Vec<_>>(), [first, first + 1, first + 2]);
+    for url in urls {
+        eventually(url, || get(&format!("{url}/v1/topics/orders")).is_ok());
+    }
+}
+
+/// Waits until the worker has finished a job that does not exist yet, and all before it.
+fn queue_advances(bootstrap: &str) {
+    let mut end = None;
+    eventually("the end of the queue", || {
+        end = ask(bootstrap, "topic offsets emails").first().and_then(|row| row["log_end"].as_i64());
+        end.is_some()
+    });
+    eventually("the worker finishes a new job", || {
+        ask(bootstrap, "queue describe mailers").iter().any(|row| row["start"].as_i64() > end)
+    });
+}
+
+fn stop(demo: Running) {
+    demo.interrupt();
+    let ran = demo.end();
+    assert_eq!(ran.code, 130, "{ran:?}");
 }
 
 /// Waits until the group `dashboard` is complete: each of its two members has half of the partitions.
@@ -92,12 +182,73 @@ fn demo_runs_and_cleans_up() {
     assert!(left.is_empty(), "{left:?}");
 }
 
+/// The card fits 80 columns with five-digit ports, its commands work in a shell, and the queue has a worker and a dead letter.
+#[test]
+fn demo_card_and_queue_work() {
+    let folder = folder();
+    let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "20"]);
+    let card = read_card(&mut demo, &first);
+    assert!(card.contains("Console: http://") && card.contains("--chaos"), "{card}");
+    assert_http_is_served(&http_urls(&card));
+
+    let printed = commands(&card, "alluvium").into_iter().map(|command| {
+        let ran = spawn_in(folder.path(), Command::new("sh").args(["-c", &format!("exec {command}")])).end();
+        assert!(ran.code == 0 && !ran.stdout.is_empty(), "{command}: {ran:?}");
+        ran.stdout
+    });
+    let [orders, _, _, queue, dead_letter] = &printed.collect::<Vec<_>>()[..] else { panic!("{card}") };
+    assert_eq!(orders.lines().count(), 1 + 5, "{orders}");
+    assert!(queue.contains("emails"), "{queue}");
+    for part in ["customer-000.example.com", "__dlq.errors.group", "mailers"] {
+        assert!(dead_letter.contains(part), "{part}: {dead_letter}");
+    }
+    let curl = &commands(&card, "curl")[0];
+    let response = get(curl.split('\'').nth(1).expect("a URL")).expect("a response");
+    assert_eq!(response["records"][0]["topic"], "orders", "{response}");
+
+    queue_advances(&bootstrap);
+    let dead_letters = run_with(&bootstrap, "consume emails.dead -e -f %v\\n", "");
+    assert!(dead_letters.code == 0 && !dead_letters.stdout.contains('@'), "{dead_letters:?}");
+    stop(demo);
+}
+
+/// Two demos that compete for the default ports both start, each on ports of its own.
+#[test]
+fn two_demos_start_at_the_same_time() {
+    let folder = folder();
+    let mut demos = [(); 2].map(|()| spawn(folder.path(), &["--rate", "5", "--print-ready", "json"]));
+    let mut addresses = std::collections::BTreeSet::new();
+    for demo in &mut demos {
+        let ready: Value = serde_json::from_str(&demo.line()).expect("JSON");
+        let list = |name: &str| -> Vec<&str> {
+            ready[name].as_array().expect(name).iter().filter_map(Value::as_str).collect()
+        };
+        assert_eq!((&ready["http"], &ready["bootstrap"]), (&ready["http_urls"][0], &ready["brokers"][0]));
+        assert_http_is_served(&list("http_urls"));
+        addresses.extend([list("http_urls"), list("brokers")].concat().into_iter().map(str::to_owned));
+    }
+    assert_eq!(addresses.len(), 2 * 6, "{addresses:?}");
+    demos.into_iter().for_each(stop);
+}
+
+#[test]
+fn demo_fails_if_the_requested_port_is_taken() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = taken.local_addr().expect("its address").port().to_string();
+    let ran = spawn(folder.path(), &["--port", &port]).end();
+    assert!(ran.code == 1 && ran.stderr.contains(&port), "{ran:?}");
+    assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
+}
+
 /// `demo --chaos` goes on when a broker dies and when it comes back, and counts nothing lost and nothing twice. Commands go on too: where
-/// a leader or a group's coordinator died, they wait for the next one.
+/// a leader or a group's coordinator died, they wait for the next one. The broker keeps its ports, and the queue advances afterwards.
 #[test]
 fn demo_survives_its_chaos() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (demo, first, _) = start(folder.path(), &["--chaos"]);
+    let folder = folder();
+    let (mut demo, first, _) = start(folder.path(), &["--chaos"]);
+    let card = read_card(&mut demo, &first);
+    let urls = http_urls(&card);
     let words = first.split_whitespace().map(|word| word.trim_end_matches([',', '.']));
     let bootstrap = words.filter(|word| word.starts_with("127.0.0.1:")).collect::<Vec<_>>().join(",");
     settles(&bootstrap);
@@ -108,6 +259,8 @@ fn demo_survives_its_chaos() {
             let ran = run_with(&bootstrap, &format!("{line} --timeout 60s"), "");
             assert_eq!(ran.code, 0, "{line}, after {commands} others: {ran:?}");
             commands += 1;
+            let taken = TcpListener::bind(urls[0].trim_start_matches("http://")).is_err();
+            assert!(taken, "{} was released", urls[0]);
         }
         let lines: Vec<String> = std::iter::from_fn(|| demo.lines.try_recv().ok()).collect();
         if let Some(line) = lines.into_iter().find(|line| line.contains("is back")) {
@@ -115,7 +268,7 @@ fn demo_survives_its_chaos() {
         }
     };
     assert!(counted.contains("0 lost, 0 duplicated of "), "{counted}");
-    demo.interrupt();
-    let ran = demo.end();
-    assert_eq!(ran.code, 130, "{ran:?}");
+    assert_http_is_served(&urls);
+    queue_advances(&bootstrap);
+    stop(demo);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::{Broker, rows, run, run_with};
+use super::{Broker, rows, run, run_with};
 
 /// Keys, values and headers stand as `consume` prints them: strings where they are UTF-8, else base64; null is null.
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Broker, document, records_in, rows, run, run_with, shared, topic, well};
+use super::{Broker, document, records_in, rows, run, run_with, shared, topic, well};
 
 /// Rows without the field that differs between a dry run and the real command.
 fn without_result(mut rows: Vec<Value>) -> Vec<Value> {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::{rows, run, shared, topic, well};
+use super::{rows, run, shared, topic, well};
 
 /// What `alluvium` answers to a shell that completes the last of these words.
 fn completed(words: &str) -> Vec<String> {

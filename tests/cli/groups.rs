@@ -1,6 +1,6 @@
 //! `alluvium group`: all groups at a glance, and what they have committed as a file.
 
-use crate::{Broker, document, eventually, rows, run, run_with, topic, well};
+use super::{Broker, document, eventually, rows, run, run_with, topic, well};
 
 /// `group lag` without names has a row for each group, with the sum of its partitions, and the sum of all; `--max` applies to each group.
 #[test]
@@ -76,7 +76,7 @@ fn an_export_is_what_seek_reads() {
 #[test]
 fn a_dry_run_knows_that_a_group_has_members() {
     topic("staffed", 2);
-    let mut member = crate::Running::start(crate::shared(), "consume staffed -g staff --jsonl");
+    let mut member = super::Running::start(super::shared(), "consume staffed -g staff --jsonl");
     member.line();
     for how in ["--dry-run", "--yes", ""] {
         let ran = run(&format!("group delete staff {how}"));
@@ -104,7 +104,7 @@ fn group_delete_offsets_forgets_topics() {
     assert_eq!(done, [row(0, "deleted"), row(1, "deleted")]);
     assert_eq!(committed(), 4);
 
-    let mut member = crate::Running::start(crate::shared(), "consume kept -g forgetful --jsonl");
+    let mut member = super::Running::start(super::shared(), "consume kept -g forgetful --jsonl");
     member.line();
     for how in ["--yes", "--dry-run", ""] {
         let read = run(&format!("group delete-offsets forgetful --topics kept {how}"));

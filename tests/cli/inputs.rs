@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Ran, document, records_in, run, run_with, shared, well};
+use super::{Ran, document, records_in, run, run_with, shared, well};
 
 /// A file of `inputs/`.
 fn file(name: &str) -> String {

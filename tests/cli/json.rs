@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::{Ran, Running, eventually, records_in, rows, run, run_with, shared, topic, well};
+use super::{Ran, Running, eventually, records_in, rows, run, run_with, shared, topic, well};
 
 /// The JSON document of a command, checked against the schema.
 pub(crate) fn document(ran: &Ran) -> Value {

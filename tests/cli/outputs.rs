@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Broker, Running, eventually, rows, run_with, well};
+use super::{Broker, Running, eventually, rows, run_with, well};
 
 /// Replaces `found` by as many `letter`s.
 fn hide(text: &mut String, found: &str, letter: &str) {

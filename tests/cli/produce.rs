@@ -7,9 +7,8 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::{
-    Running, document, eventually, records_in, run, run_with, shared, support::broker::Broker, well,
-};
+use super::{Running, document, eventually, records_in, run, run_with, shared, well};
+use crate::support::broker::Broker;
 
 /// A bad line of JSONL names its number; what stands before it is sent, nothing after it.
 #[test]

@@ -7,7 +7,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{Broker, Ran, Running, demo, eventually, rows, run_with, support::toolchain};
+use super::{Broker, Ran, Running, demo, eventually, rows, run_with};
+use crate::support::toolchain;
 
 const README: &str = include_str!("../../README.md");
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::{document, records_in, rows, run, run_with, shared, topic, well};
+use super::{document, records_in, rows, run, run_with, shared, topic, well};
 
 /// The names in the first column.
 fn names(line: &str) -> Vec<String> {
@@ -74,7 +74,7 @@ fn a_pattern_deletes_what_it_showed() {
 /// A dry run refuses what the broker would refuse.
 #[test]
 fn a_dry_run_knows_that_topics_may_not_be_deleted() {
-    let broker = crate::Broker::ephemeral_with(&["--set", "delete.topic.enable=false"]);
+    let broker = super::Broker::ephemeral_with(&["--set", "delete.topic.enable=false"]);
     assert_eq!(run_with(&broker.bootstrap, "topic create kept", "").code, 0);
     for how in ["--dry-run", "--yes", ""] {
         let ran = run_with(&broker.bootstrap, &format!("topic delete kept {how}"), "");
@@ -221,7 +221,7 @@ fn disk_use_is_shown() {
 /// The server's log says what happened to data: topics made, altered, grown and deleted, and what retention removed and why.
 #[test]
 fn the_log_says_what_happened_to_data() {
-    let broker = crate::Broker::ephemeral_with(&["--set", "log.retention.check.interval.ms=100"]);
+    let broker = super::Broker::ephemeral_with(&["--set", "log.retention.check.interval.ms=100"]);
     for (line, says) in [
         ("topic create logged", "topic created topic=logged"),
         ("produce logged value", "ready"),

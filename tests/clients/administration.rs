@@ -3,14 +3,14 @@
 
 use std::process::Command;
 
-use crate::{
+use super::{
     java::{java, tool},
     python::script,
-    support::{
-        cluster::Cluster,
-        toolchain::{self, Printed, run, run_well},
-    },
     target::{Target, fresh},
+};
+use crate::support::{
+    cluster::Cluster,
+    toolchain::{self, Printed, run, run_well},
 };
 
 /// One of Kafka's tools against the broker; `None` where there is no Java.

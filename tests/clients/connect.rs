@@ -10,14 +10,14 @@ use std::{
 
 use serde_json::json;
 
-use crate::{
+use super::{
     java::{java, tool},
-    support::{
-        cluster::free_addresses,
-        toolchain::{self, run},
-    },
     target::{Target, fresh},
     working::{Working, eventually},
+};
+use crate::support::{
+    cluster::free_addresses,
+    toolchain::{self, run},
 };
 
 /// Asks a worker's HTTP side, and returns its answer, head and all.

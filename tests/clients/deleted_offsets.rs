@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use super::{
     java::tool,
-    support::toolchain::{Printed, run, run_well},
     target::{Target, fresh},
 };
+use crate::support::toolchain::{Printed, run, run_well};
 
 /// A console consumer that is ended with the test.
 struct Consumer(Child);

@@ -2,10 +2,8 @@
 
 use std::process::Command;
 
-use crate::{
-    support::toolchain::{self, run_well},
-    target::{Target, fresh},
-};
+use super::target::{Target, fresh};
+use crate::support::toolchain::{self, run_well};
 
 /// An idempotent producer with its default pipelining, a cooperative group whose second member gets half of the first one's
 /// partitions while that keeps the rest, admin requests and lag.

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
+use super::target::{Target, fresh};
 use crate::{
     support::broker::Broker,
     support::toolchain::{self, Printed, run, run_well},
-    target::{Target, fresh},
 };
 
 /// Java with Kafka's jars.

@@ -2,10 +2,8 @@
 
 use std::process::Command;
 
-use crate::{
-    support::toolchain::{self, run_well},
-    target::{Target, fresh},
-};
+use super::target::{Target, fresh};
+use crate::support::toolchain::{self, run_well};
 
 /// kcat with the broker's address, or `None` where it is absent.
 fn kcat(target: &Target, arguments: &[&str]) -> Option<Command> {

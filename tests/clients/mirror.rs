@@ -2,14 +2,14 @@
 
 use std::{fs, process::Command};
 
-use crate::{
+use super::{
     java::java,
-    support::{
-        broker::program,
-        toolchain::{self, run, run_well},
-    },
     target::Target,
     working::{Working, eventually},
+};
+use crate::support::{
+    broker::program,
+    toolchain::{self, run, run_well},
 };
 
 /// What our command line prints when it asks this broker.

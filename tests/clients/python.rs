@@ -2,10 +2,8 @@
 
 use std::{path::PathBuf, process::Command};
 
-use crate::{
-    support::toolchain::{self, run_well},
-    target::{Target, fresh},
-};
+use super::target::{Target, fresh};
+use crate::support::toolchain::{self, run_well};
 
 /// Runs one of the scripts; `None` where its Python is not here.
 pub(crate) fn script(

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use crate::{
+use super::{
     java::program,
-    support::toolchain::{self, run_well},
     target::{Target, fresh},
 };
+use crate::support::toolchain::{self, run_well};
 
 fn java(mode: &str) -> Option<String> {
     let target = Target::start();

@@ -5,14 +5,12 @@ use std::{fs, process::Command};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{
-    java::tool,
-    support::{
-        broker::{Broker, program},
-        cluster::free_addresses,
-        tokens::Issuer,
-        toolchain::{self, run, run_well},
-    },
+use super::java::tool;
+use crate::support::{
+    broker::{Broker, program},
+    cluster::free_addresses,
+    tokens::Issuer,
+    toolchain::{self, run, run_well},
 };
 
 /// A broker whose first listener is open to a super user, and whose second is SASL_SSL. There, ann has the password `secret`, a token, and
@@ -71,7 +69,7 @@ fn java() {
     let admin = |class: &str, line: &str| {
         let arguments: Vec<&str> =
             [class, "--bootstrap-server", &broker.bootstrap].into_iter().chain(line.split(' ')).collect();
-        run_well(&mut crate::java::java(&arguments).expect("Java"), "").stdout
+        run_well(&mut super::java::java(&arguments).expect("Java"), "").stdout
     };
     let (configs, acls) = ("kafka.admin.ConfigCommand", "org.apache.kafka.tools.AclCommand");
     admin(configs, "--alter --user bob --add-config SCRAM-SHA-512=[iterations=8192,password=his]");

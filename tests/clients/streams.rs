@@ -2,12 +2,12 @@
 
 use std::{thread, time::Duration};
 
-use crate::{
+use super::{
     java::program,
-    support::toolchain::{self, run_well},
     target::{Target, fresh},
     working::Working,
 };
+use crate::support::toolchain::{self, run_well};
 
 /// Words are counted in a store and in one with windows. The program loses its directory, restores both stores from their changelogs, and
 /// counts on.

@@ -4,13 +4,10 @@ use std::{process::Command, thread, time::Duration};
 
 use rustix::process::Signal;
 
-use crate::{
-    java::program,
-    support::{
-        cluster::{Cluster, Fall},
-        peer, toolchain,
-    },
-    working::Working,
+use super::{java::program, working::Working};
+use crate::support::{
+    cluster::{Cluster, Fall},
+    peer, toolchain,
 };
 
 /// Gives the brokers that lead the first partitions of these topics trouble of each kind.

@@ -2,11 +2,11 @@
 
 use serde_json::{Deserializer, Value, json};
 
-use crate::{
+use super::{
     java::{formatted, program, tool},
-    support::{broker::Broker, toolchain::run_well},
     target::{Target, fresh},
 };
+use crate::support::{broker::Broker, toolchain::run_well};
 
 /// kafka-transactions lists and describes a transaction that its producer left open. Once `__transaction_state` is deleted no coordinator
 /// knows of it: the tool finds that it hangs, and aborts it.

@@ -20,13 +20,11 @@ use alluvium::protocol::{
 use log_store::disk::overlay::SLOW_SYNC;
 use uuid::Uuid;
 
-use crate::{
-    requests::{
-        LONG_POLL_MS, batch, create, describe, ended_at_once, fetch_from, fresh, named, new_topic,
-        produce_to, shared,
-    },
-    support::{broker::Broker, wire::Wire},
+use super::requests::{
+    LONG_POLL_MS, batch, create, describe, ended_at_once, fetch_from, fresh, named, new_topic, produce_to,
+    shared,
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 fn creating(topics: Vec<CreatableTopic>, validate_only: bool) -> CreateTopicsRequest {
     CreateTopicsRequest { topics, timeout_ms: 30_000, validate_only }

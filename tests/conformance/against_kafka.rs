@@ -40,10 +40,8 @@ use alluvium::protocol::{
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::{
-    requests::{batch_at, fetch_from, named, new_topic, produce_to},
-    support::{broker::Broker, toolchain, wire::Wire},
-};
+use super::requests::{batch_at, fetch_from, named, new_topic, produce_to};
+use crate::support::{broker::Broker, toolchain, wire::Wire};
 
 mod administration;
 mod alterations;
@@ -619,7 +617,7 @@ impl Asked {
                 }
             }
         }
-        let end = crate::requests::end_of(&mut self.wire, &name, 0);
+        let end = super::requests::end_of(&mut self.wire, &name, 0);
         self.answers.note("the end", end);
 
         for version in [4, 7, 11, 12, 13, 16, 17] {

@@ -14,13 +14,13 @@ use alluvium::protocol::{
 };
 use log_store::RecordBatch;
 
-use crate::{
+use super::{
     admin::configs_of,
     batches::{batches, now, of_size, records},
     groups::find_coordinator,
     requests::{batch, batch_at, create, describe, fetch_all, fetch_from, fresh, produce, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 /// Kafka's numbers of resource types and operations.
 pub(crate) const TOPIC: i8 = 2;

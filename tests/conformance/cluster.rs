@@ -18,16 +18,16 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{
+use super::{
     batches::records,
     failover::create_on,
     requests::{batch, describe, fetch_from, new_topic, produce},
-    support::{
-        broker::{Broker, http_get, program},
-        cluster::{Cluster, Fall, free_addresses},
-        peer::{self, Connection},
-        wire::Wire,
-    },
+};
+use crate::support::{
+    broker::{Broker, http_get, program},
+    cluster::{Cluster, Fall, free_addresses},
+    peer::{self, Connection},
+    wire::Wire,
 };
 
 /// Three brokers in the racks a, b and c.

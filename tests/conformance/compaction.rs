@@ -15,18 +15,18 @@ use bytes::Bytes;
 use log_store::{batch::BatchBuilder, compression::Codec};
 use uuid::Uuid;
 
-use crate::{
+use super::{
     alter::{BROKER, SET, TOPIC, alter},
     batches::batches,
     cluster::eventually,
     failover::{coordinator, create_on, one_coordinator},
     requests::{create, end_of, fetch_all, fetch_from, produce},
-    support::{
-        broker::{Broker, http_get},
-        cluster::{Cluster, Fall},
-        wire::Wire,
-    },
     transactions::Transactional,
+};
+use crate::support::{
+    broker::{Broker, http_get},
+    cluster::{Cluster, Fall},
+    wire::Wire,
 };
 
 /// Offset, timestamp and value.

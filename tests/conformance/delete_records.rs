@@ -8,12 +8,12 @@ use alluvium::protocol::messages::{
     list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
 };
 
-use crate::{
+use super::{
     batches::{headers, of_producer, of_size},
     groups::find_coordinator,
     requests::{batch, batch_at, create, end_of, fetch_from, fresh, produce, shared},
-    support::wire::Wire,
 };
+use crate::support::wire::Wire;
 
 fn deleting(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequest {
     let partitions = vec![DeleteRecordsPartition { partition_index, offset }];

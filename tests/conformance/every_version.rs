@@ -69,16 +69,16 @@ use alluvium::{
 };
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::{now, of_producer, values},
     groups::{deletes_offsets, groups, join, sync},
     requests::{
         batch, batch_at, create, describe, fetch_all, fetch_from, fresh, named, new_topic, produce,
         produce_to,
     },
-    support::wire::Wire,
     transactions::call_in,
 };
+use crate::support::wire::Wire;
 
 /// An API, the versions in which it can be called here, and the call.
 type Calls = (i16, RangeInclusive<i16>, fn(&mut Wire, i16));

@@ -21,19 +21,19 @@ use alluvium::protocol::messages::{
 use rustix::process::Signal;
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::{of_producer, values},
     cluster::eventually,
     compaction::read_committed,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
-    support::{
-        broker::program,
-        cluster::{Cluster, Fall, free_addresses},
-        gate::Gate,
-        peer::{self, Connection},
-        wire::Wire,
-    },
     transactions::{Transactional, commit_offset, patiently, settled},
+};
+use crate::support::{
+    broker::program,
+    cluster::{Cluster, Fall, free_addresses},
+    gate::Gate,
+    peer::{self, Connection},
+    wire::Wire,
 };
 
 /// Longer than a test waits for an answer, so a poll that is answered did not just run out.

@@ -13,14 +13,14 @@ use alluvium::protocol::{
 use log_store::{compression::Codec, disk::overlay::SLOW_SYNC};
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::{bytes, headers, in_codec, of_size, records, values},
     requests::{
         LONG_POLL_MS, batch, create, describe, end_of, ended_at_once, fetch_all, fetch_from, fresh, produce,
         produce_to, shared,
     },
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 fn one(response: FetchResponse) -> PartitionRecords {
     assert_eq!(response.error_code, 0);

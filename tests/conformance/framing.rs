@@ -17,11 +17,11 @@ use alluvium::{
     },
 };
 
-use crate::{
+use super::{
     batches::of_size,
     requests::{batch, create, fresh, named, produce_to, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 /// A request header v1.
 fn header(key: i16, version: i16, correlation: i32, client_id: Option<&str>) -> Vec<u8> {
@@ -161,7 +161,7 @@ fn answers_keep_the_order_of_requests() {
     let mut wire = Wire::open(shared());
     let topic = fresh("order");
     let id = create(&mut wire, &topic, 1, &[]);
-    let fetch = crate::requests::fetch_from(id, 0, 0, 300);
+    let fetch = super::requests::fetch_from(id, 0, 0, 300);
     let first = wire.send(&fetch, 16);
     let second = wire.send(&ApiVersionsRequest::default(), 0);
     let third = wire.send(&named(&[&topic]), 9);
@@ -408,7 +408,7 @@ fn idle_connections_are_closed() {
     let broker = Broker::ephemeral_with(&["--set", "connections.max.idle.ms=500"]);
     let mut polling = Wire::open(&broker.bootstrap);
     let id = create(&mut polling, "idle", 1, &[]);
-    let correlation = polling.send(&crate::requests::fetch_from(id, 0, 0, 2500), 16);
+    let correlation = polling.send(&super::requests::fetch_from(id, 0, 0, 2500), 16);
     let mut idle = Wire::open(&broker.bootstrap);
     assert_eq!(idle.call(&ApiVersionsRequest::default(), 0).error_code, 0);
     idle.assert_closed();
@@ -425,12 +425,12 @@ fn records_travel_in_both_encodings() {
     let topic = fresh("encodings");
     let id = create(&mut wire, &topic, 1, &[]);
     for version in 3..=13 {
-        let request = crate::requests::produce_to(&topic, id, 0, crate::requests::batch(&["value"]));
+        let request = super::requests::produce_to(&topic, id, 0, super::requests::batch(&["value"]));
         let response = wire.call::<ProduceRequest>(&request, version);
         assert_eq!(response.responses[0].partitions[0].error_code, 0, "v{version}");
     }
     for version in 4..=17 {
-        let mut fetch = crate::requests::fetch_from(id, 0, 0, 0);
+        let mut fetch = super::requests::fetch_from(id, 0, 0, 0);
         fetch.topics[0].name = Str::from(topic.as_str());
         let response = wire.call(&fetch, version);
         assert_eq!(response.responses[0].partitions[0].high_watermark, 11, "v{version}");

@@ -30,13 +30,13 @@ use alluvium::protocol::{
 };
 use bytes::Bytes;
 
-use crate::{
+use super::{
     against_kafka::Asked,
     requests::{batch, begin_slow_sync, create, fresh, hasty_produce, produce_to},
-    support::{
-        broker::{Broker, http_get},
-        wire::Wire,
-    },
+};
+use crate::support::{
+    broker::{Broker, http_get},
+    wire::Wire,
 };
 
 /// A broker whose groups start without delay and may have short sessions, with its coordinators ready.

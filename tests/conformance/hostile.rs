@@ -20,14 +20,14 @@ use bytes::Bytes;
 use log_store::{batch::BatchBuilder, compression::Codec};
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::{now, of_size, with},
     groups::{commit_offset, find_coordinator},
     requests::{batch, create, end_of, fetch_from, fresh, produce, produce_to},
-    support::{
-        broker::{Broker, http_get},
-        wire::Wire,
-    },
+};
+use crate::support::{
+    broker::{Broker, http_get},
+    wire::Wire,
 };
 
 const MIB: u64 = 1 << 20;
@@ -192,7 +192,7 @@ fn connections_cut_anywhere_leave_nothing_behind() {
     let mut wire = Wire::open(&broker.bootstrap);
     let topic = fresh("cut");
     let id = create(&mut wire, &topic, 1, &[]);
-    let request = crate::requests::produce_to(&topic, id, 0, batch(&["whole"]));
+    let request = super::requests::produce_to(&topic, id, 0, batch(&["whole"]));
     let frame = encode_request(&request, 9, 1, &"cut".into());
     let before = broker.peak_resident_bytes();
     for length in 0..frame.len() {

@@ -10,11 +10,11 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{
+use super::{
     batches::{of_producer, values},
     requests::{create, end_of, fetch_all, fresh, produce, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 fn init(wire: &mut Wire, version: i16, id: i64, epoch: i16) -> InitProducerIdResponse {
     let request = InitProducerIdRequest {
@@ -151,7 +151,7 @@ fn duplicates_in_flight_are_answered_alike() {
     let id = fresh_id(&mut wire);
     let mut sent = Vec::new();
     for number in 0..20 {
-        let request = crate::requests::produce_to(&topic, topic_id, 0, of_producer(id, 0, number, 1));
+        let request = super::requests::produce_to(&topic, topic_id, 0, of_producer(id, 0, number, 1));
         sent.push((i64::from(number), wire.send(&request, 9)));
         sent.push((i64::from(number), wire.send(&request, 9)));
     }

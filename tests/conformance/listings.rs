@@ -19,11 +19,11 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{
+use super::{
     batches::{now, of_producer},
     requests::{batch, create, describe, fresh, produce, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 /// One directory with its absolute path, the bytes of each partition that is here, and from version 4 on the disk's own numbers.
 ///

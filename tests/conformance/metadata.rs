@@ -19,11 +19,11 @@ use alluvium::protocol::{
 };
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::of_producer,
     requests::{batch, create, describe, fetch_from, fresh, named, new_topic, produce, produce_to, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 /// Brokers are named as clients reach them, never by a bind address: the answers have the advertised address.
 ///

@@ -16,12 +16,12 @@ use alluvium::protocol::{
 use log_store::{batch::BatchBuilder, compression::Codec};
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches,
     groups::{commit_offset, groups},
     requests::{create, describe, fetch_from, produce_to},
-    support::wire::Wire,
 };
+use crate::support::wire::Wire;
 
 const NAMES: [&str; 4] = ["red", "green", "blue.1", "blue-2"];
 const GROUPS: [&str; 3] = ["readers", "writers", "others"];

@@ -14,14 +14,14 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{
+use super::{
     batches::{headers, now, records},
     groups::{commit_offset, find_coordinator},
     requests::{batch, batch_at, create, describe, end_of, fetch_all, fresh, produce, shared},
-    support::{
-        broker::{Broker, http_get},
-        wire::Wire,
-    },
+};
+use crate::support::{
+    broker::{Broker, http_get},
+    wire::Wire,
 };
 
 fn wanted(timestamp: i64) -> ListOffsetsPartition {
@@ -258,7 +258,7 @@ fn the_log_start_moves_forward_and_stays() {
     let configs = [("segment.bytes", "1048576"), ("retention.bytes", "1048576")];
     let id = create(&mut wire, "trimmed", 1, &configs);
     for _ in 0..6 {
-        assert_eq!(produce(&mut wire, 9, "trimmed", id, 0, crate::batches::of_size(600_000)).error_code, 0);
+        assert_eq!(produce(&mut wire, 9, "trimmed", id, 0, super::batches::of_size(600_000)).error_code, 0);
     }
     let deadline = Instant::now() + Duration::from_secs(60);
     let start = loop {
@@ -270,7 +270,7 @@ fn the_log_start_moves_forward_and_stays() {
         std::thread::sleep(Duration::from_millis(10));
     };
     let at = |wire: &mut Wire, offset: i64| {
-        wire.call(&crate::requests::fetch_from(id, 0, offset, 0), 13).responses.remove(0).partitions.remove(0)
+        wire.call(&super::requests::fetch_from(id, 0, offset, 0), 13).responses.remove(0).partitions.remove(0)
     };
     let below = at(&mut wire, start - 1);
     assert_eq!(below.error_code, ErrorCode::OffsetOutOfRange.number());

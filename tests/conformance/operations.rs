@@ -19,15 +19,15 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{
+use super::{
     groups::{commit_offset, find_coordinator, join, member_id},
     requests::{
         batch, begin_slow_sync, create, fetch_all, fetch_from, named, new_topic, produce, produce_to,
     },
-    support::{
-        broker::{Broker, http_get, try_http_get},
-        wire::Wire,
-    },
+};
+use crate::support::{
+    broker::{Broker, http_get, try_http_get},
+    wire::Wire,
 };
 
 /// The families that dashboards and alerts are built on are there, with the values of the log.
@@ -334,7 +334,7 @@ fn a_stop_answers_what_waits_and_exits_0() {
     assert!(broker.wait().success());
     let mut again = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&again.bootstrap);
-    assert_eq!(crate::batches::values(&fetch_all(&mut wire, id, 0)), ["kept"]);
+    assert_eq!(super::batches::values(&fetch_all(&mut wire, id, 0)), ["kept"]);
     let reads_rounds = |broker: &Broker| {
         broker.wait_for_log(" ready ");
         broker.log().contains("recovery: reading the write-ahead log")
@@ -345,7 +345,7 @@ fn a_stop_answers_what_waits_and_exits_0() {
     let again = Broker::on(data.path(), &[]);
     assert!(reads_rounds(&again), "{}", again.log());
     let mut wire = Wire::open(&again.bootstrap);
-    assert_eq!(crate::batches::values(&fetch_all(&mut wire, id, 0)), ["kept", "kept, too"]);
+    assert_eq!(super::batches::values(&fetch_all(&mut wire, id, 0)), ["kept", "kept, too"]);
 }
 
 /// SIGTERM while the disk takes its time: a produce that waits for the disk is answered as usual, and its record is there. Until then the
@@ -368,9 +368,9 @@ fn a_slow_disk_holds_up_only_writes() {
         let id = create(&mut writer, "slow", 1, &[]);
         begin_slow_sync(&mut writer, "slow", id);
         writer.send(&produce_to("slow", id, 0, batch(&["waits"])), 9);
-        let partition = crate::requests::describe(&mut reader, "slow").partitions.remove(0);
+        let partition = super::requests::describe(&mut reader, "slow").partitions.remove(0);
         assert_eq!((partition.error_code, partition.leader_id), (0, partition.replica_nodes[0]));
-        assert_eq!(crate::requests::fetch_all(&mut reader, id, 0).error_code, 0);
+        assert_eq!(super::requests::fetch_all(&mut reader, id, 0).error_code, 0);
         !writer.has_something()
     };
     assert!((0..10).any(answers_meanwhile), "the sync always ended first");
@@ -406,7 +406,7 @@ fn stopped_in_a_slow_sync() -> bool {
     broker.wait_for_log(" stopped");
     let again = Broker::on(data.path(), &[]);
     let found = fetch_all(&mut Wire::open(&again.bootstrap), id, 0);
-    assert_eq!(crate::batches::values(&found).last().map(String::as_str), Some("last"));
+    assert_eq!(super::batches::values(&found).last().map(String::as_str), Some("last"));
     in_between
 }
 

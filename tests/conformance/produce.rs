@@ -19,11 +19,11 @@ use log_store::{
 };
 use uuid::Uuid;
 
-use crate::{
+use super::{
     batches::{self, headers, in_codec, now, of_size, records, values, with},
     requests::{batch, batch_at, create, end_of, fetch_all, fresh, produce, produce_to, shared},
-    support::{broker::Broker, wire::Wire},
 };
+use crate::support::{broker::Broker, wire::Wire};
 
 fn code(response: &PartitionResponse) -> ErrorCode {
     ErrorCode::from_number(response.error_code).expect("a known code")

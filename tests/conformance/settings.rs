@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use alluvium::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 
-use crate::{
-    requests::{create, fresh, shared},
-    support::{broker::Broker, toolchain, wire::Wire},
-};
+use super::requests::{create, fresh, shared};
+use crate::support::{broker::Broker, toolchain, wire::Wire};
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
@@ -118,8 +116,8 @@ fn a_real_kafka_describes_its_settings_the_same() {
             for bootstrap in [&kafka.bootstrap, &broker.bootstrap] {
                 create(&mut Wire::open(bootstrap), &topic, 1, &[("segment.ms", "5000")]);
                 // Kafka answers before its broker knows the topic
-                crate::cluster::eventually("the topic is known", || {
-                    crate::requests::describe(&mut Wire::open(bootstrap), &topic).error_code == 0
+                super::cluster::eventually("the topic is known", || {
+                    super::requests::describe(&mut Wire::open(bootstrap), &topic).error_code == 0
                 });
             }
         }

@@ -13,7 +13,8 @@ use alluvium::protocol::{
     },
 };
 
-use crate::{requests::shared, support::wire::Wire};
+use super::requests::shared;
+use crate::support::wire::Wire;
 
 fn software(name: &str, version: &str) -> ApiVersionsRequest {
     ApiVersionsRequest { client_software_name: Str::from(name), client_software_version: Str::from(version) }

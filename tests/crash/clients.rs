@@ -22,12 +22,12 @@ use kafka_protocol::{
     records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType},
 };
 
-use crate::{
+use super::{
     history::{History, Outcome, Poll, Value},
     minutes,
     random::Random,
-    support::peer::{self, Connection},
 };
+use crate::support::peer::{self, Connection};
 
 /// The topic of every run.
 const TOPIC: &str = "crashes";

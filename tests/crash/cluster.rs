@@ -14,17 +14,17 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::{
+use super::{
     Disk, clients,
     history::History,
     judge, print_outages,
     random::{Random, seed},
     rounds,
-    support::{
-        broker::program,
-        cluster::{Cluster, Fall},
-        peer,
-    },
+};
+use crate::support::{
+    broker::program,
+    cluster::{Cluster, Fall},
+    peer,
 };
 
 /// Each partition has producers and a reader of its own, which follow its leader.

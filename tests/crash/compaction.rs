@@ -14,15 +14,15 @@ use std::{
 use kafka_protocol::protocol::StrBytes;
 use log_store::{RecordBatch, batch::BatchBuilder, compression::Codec};
 
-use crate::{
+use super::{
     Disk,
     random::{Random, seed},
     rounds,
-    support::{
-        broker::{http_get, program},
-        cluster::{Cluster, Fall, free_addresses},
-        peer,
-    },
+};
+use crate::support::{
+    broker::{http_get, program},
+    cluster::{Cluster, Fall, free_addresses},
+    peer,
 };
 
 const TOPIC: &str = "state";

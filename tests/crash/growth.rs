@@ -9,16 +9,16 @@ use std::{
 
 use kafka_protocol::messages::MetadataRequest;
 
-use crate::{
+use super::{
     Disk,
     cluster::{Load, silence},
     minutes,
     random::{Random, seed},
-    support::{
-        broker::program,
-        cluster::{Cluster, Fall, free_addresses},
-        peer,
-    },
+};
+use crate::support::{
+    broker::program,
+    cluster::{Cluster, Fall, free_addresses},
+    peer,
 };
 
 /// How long a cluster may take to have all replicas where they belong.

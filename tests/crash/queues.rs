@@ -20,14 +20,12 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::{
-    random::{Random, seed},
-    support::{
-        broker::program,
-        cluster::{Cluster, Fall, free_addresses},
-        http::{ask, each, ok, send},
-        wire::Wire,
-    },
+use super::random::{Random, seed};
+use crate::support::{
+    broker::program,
+    cluster::{Cluster, Fall, free_addresses},
+    http::{ask, each, ok, send},
+    wire::Wire,
 };
 
 const LOCK: Duration = Duration::from_millis(1000);

@@ -13,14 +13,11 @@ use std::{
 use kafka_protocol::messages::MetadataRequest;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{
-    connect, eventually, fill,
-    support::{
-        broker::{Broker, http_get, program},
-        cluster::{Cluster, Fall, free_addresses},
-        peer,
-    },
-    values,
+use super::{connect, eventually, fill, values};
+use crate::support::{
+    broker::{Broker, http_get, program},
+    cluster::{Cluster, Fall, free_addresses},
+    peer,
 };
 
 /// What a node says that may not join; it must end by itself.

@@ -16,13 +16,10 @@ use kafka_protocol::{
     records::RecordBatchDecoder,
 };
 
-use crate::{
-    connect, eventually, files, fill, read, stop,
-    support::{
-        broker::{Broker, Refused, http_get},
-        peer::{self, Connection},
-    },
-    values,
+use super::{connect, eventually, files, fill, read, stop, values};
+use crate::support::{
+    broker::{Broker, Refused, http_get},
+    peer::{self, Connection},
 };
 
 /// Small segments, so that a partition has several.

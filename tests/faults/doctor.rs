@@ -11,11 +11,8 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{
-    connect, eventually, files, fill, read, stop,
-    support::{broker::Broker, peer},
-    values,
-};
+use super::{connect, eventually, files, fill, read, stop, values};
+use crate::support::{broker::Broker, peer};
 
 /// Small segments, so that a partition has several, and small files of the write-ahead log.
 const SMALL: [&str; 4] = ["--set", "log.segment.bytes=1048576", "--set", "wal.file.bytes=4194304"];

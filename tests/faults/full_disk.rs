@@ -7,13 +7,10 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 
-use crate::{
-    connect, eventually, read,
-    support::{
-        broker::{Broker, http_get},
-        peer::{self, Connection},
-    },
-    values,
+use super::{connect, eventually, read, values};
+use crate::support::{
+    broker::{Broker, http_get},
+    peer::{self, Connection},
 };
 
 /// An ext4 in a file, mounted for the time of a test.

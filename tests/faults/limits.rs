@@ -4,13 +4,10 @@ use kafka_protocol::messages::{CreateTopicsRequest, TopicName, create_topics_req
 use kafka_protocol::protocol::StrBytes;
 use rustix::process::Signal;
 
-use crate::{
-    connect, eventually, fill, read,
-    support::{
-        broker::Broker,
-        peer::{self, Connection},
-    },
-    values,
+use super::{connect, eventually, fill, read, values};
+use crate::support::{
+    broker::Broker,
+    peer::{self, Connection},
 };
 
 /// Topics of users leave room for the offsets topic, which is made when the first group comes: at the limit that systems have by

@@ -2,13 +2,10 @@
 
 use std::os::unix::process::ExitStatusExt;
 
-use crate::{
-    connect, eventually, read,
-    support::{
-        broker::Broker,
-        peer::{self, Connection},
-    },
-    values,
+use super::{connect, eventually, read, values};
+use crate::support::{
+    broker::Broker,
+    peer::{self, Connection},
 };
 
 /// Produces batches of 10 until the broker has ended; returns how many values were acknowledged.

@@ -2,10 +2,8 @@
 
 use std::{path::Path, time::Duration};
 
-use crate::{
-    connect, eventually, stop,
-    support::{broker::Broker, peer},
-};
+use super::{connect, eventually, stop};
+use crate::support::{broker::Broker, peer};
 
 const MEBIBYTE: u64 = 1 << 20;
 

@@ -7,14 +7,11 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    eventually, run, start,
-    support::{
-        broker::{Broker, http_get, program},
-        http::{ask, each, ok},
-        toolchain::run_well,
-    },
-    well,
+use super::{eventually, run, start, well};
+use crate::support::{
+    broker::{Broker, http_get, program},
+    http::{ask, each, ok},
+    toolchain::run_well,
 };
 
 fn receive(broker: &Broker, group: &str, wait: u32) -> Value {

@@ -4,7 +4,8 @@ use alluvium::protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest as Heartbeat, TopicPartitions,
 };
 
-use crate::{configure, eventually, run, support::wire::Wire, topic, well};
+use super::{configure, eventually, run, topic, well};
+use crate::support::wire::Wire;
 
 fn joining(group: &str, member: &str) -> Heartbeat {
     Heartbeat {

@@ -12,14 +12,11 @@ use proptest::{
 };
 use serde_json::{Value, json};
 
-use crate::{
-    start,
-    support::{
-        broker::Broker,
-        cluster::{Cluster, Fall},
-        http::{ask, each, ok, send},
-    },
-    well,
+use super::{start, well};
+use crate::support::{
+    broker::Broker,
+    cluster::{Cluster, Fall},
+    http::{ask, each, ok, send},
 };
 
 const POST: &str = "POST /v1/topics/t/records";

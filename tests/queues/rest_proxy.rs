@@ -2,10 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    eventually, start,
-    support::http::{ask, each, ok, send},
-};
+use super::{eventually, start};
+use crate::support::http::{ask, each, ok, send};
 
 #[test]
 fn producers_and_consumers_of_rest_proxy_work() {

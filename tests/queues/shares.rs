@@ -8,17 +8,12 @@ use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::{
-    configure,
-    consumers::commit,
-    eventually, run, start,
-    support::{
-        cluster::Cluster,
-        http::{each, ok},
-        peer::{self, Connection},
-        wire::Wire,
-    },
-    topic, well,
+use super::{configure, consumers::commit, eventually, run, start, topic, well};
+use crate::support::{
+    cluster::Cluster,
+    http::{each, ok},
+    peer::{self, Connection},
+    wire::Wire,
 };
 
 /// First offset, last offset, number of the delivery.

@@ -6,12 +6,12 @@ use alluvium::protocol::{
 };
 use replication::access::acl::{Operation::Read, Permission::Allow, ResourceType::Topic};
 
-use crate::{
+use super::{
     Doors, eventually,
     requests::{acl, acls_of},
     start,
-    support::wire::Wire,
 };
+use crate::support::wire::Wire;
 
 fn acls(wire: &mut Wire) {
     let good = acl("ann", Allow, (Topic, Read));

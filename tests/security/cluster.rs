@@ -8,15 +8,11 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    PASSWORD, eventually, fails, run,
-    support::{
-        broker::{Broker, program},
-        cluster::{Cluster, Fall, free_addresses},
-        wire::Wire,
-    },
-    tls::certificates,
-    well,
+use super::{PASSWORD, eventually, fails, run, tls::certificates, well};
+use crate::support::{
+    broker::{Broker, program},
+    cluster::{Cluster, Fall, free_addresses},
+    wire::Wire,
 };
 
 /// Restarts one node after the other with these arguments, while one producer writes the next numbers.

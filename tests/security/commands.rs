@@ -4,11 +4,8 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::{
-    PASSWORD, fails, run, start,
-    support::broker::{Broker, http_get},
-    well,
-};
+use super::{PASSWORD, fails, run, start, well};
+use crate::support::broker::{Broker, http_get};
 
 fn rows(brokers: &str, line: &str) -> Value {
     serde_json::from_str::<Value>(&well(brokers, &format!("{line} -O json"))).expect("JSON")["data"].take()

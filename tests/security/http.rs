@@ -9,14 +9,8 @@ use replication::access::acl::{
 use serde_json::json;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
-use crate::{
-    PASSWORD,
-    requests::acl,
-    start,
-    support::{broker::Broker, http::send, tokens::Issuer, wire::Wire},
-    tls::certificates,
-    well,
-};
+use super::{PASSWORD, requests::acl, start, tls::certificates, well};
+use crate::support::{broker::Broker, http::send, tokens::Issuer, wire::Wire};
 
 #[test]
 fn requests_sign_in_and_need_permissions() {

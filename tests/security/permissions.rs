@@ -24,12 +24,12 @@ use replication::access::acl::{
 };
 use uuid::Uuid;
 
-use crate::{
+use super::{
     Doors, eventually,
     requests::{acl, acls_of, create, fetch, metadata, produce},
     start,
-    support::wire::Wire,
 };
+use crate::support::wire::Wire;
 
 type Right = (ResourceType, Operation);
 

@@ -4,13 +4,12 @@ use std::time::{Duration, Instant};
 
 use log_store::batch::BatchBuilder;
 
-use crate::{
+use super::{
     eventually,
     requests::{create, fetch, metadata, produce},
-    start,
-    support::wire::Wire,
-    well,
+    start, well,
 };
+use crate::support::wire::Wire;
 
 /// Proves: P18, F21, fault M05.
 #[test]

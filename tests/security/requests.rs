@@ -10,7 +10,8 @@ use log_store::batch::BatchBuilder;
 use replication::access::acl::{Operation, Permission, ResourceType};
 use uuid::Uuid;
 
-use crate::{Doors, PASSWORD, support::wire::Wire};
+use super::{Doors, PASSWORD};
+use crate::support::wire::Wire;
 
 pub(crate) fn handshake(wire: &mut Wire, mechanism: &str, version: i16) -> i16 {
     wire.call(&make!(sasl_handshake::SaslHandshakeRequest { mechanism: mechanism.into() }), version)

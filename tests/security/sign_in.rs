@@ -15,14 +15,14 @@ use rustls::{
 };
 use serde_json::json;
 
-use crate::{
+use super::{
     Doors, PASSWORD, eventually, fails,
     requests::{handshake, metadata, say, sign_in},
     start,
-    support::{broker::Broker, tokens::Issuer, wire::Wire},
     tls::certificates,
     well,
 };
+use crate::support::{broker::Broker, tokens::Issuer, wire::Wire};
 
 fn is_served(wire: &mut Wire) -> bool {
     wire.try_call(&make!(metadata::MetadataRequest {}), 12).is_some()
@@ -95,7 +95,7 @@ fn passwords_come_and_go() {
     let (broker, doors) = start(&[]);
     well(&doors.open, "user create ann");
     let mut ann = doors.enter("ann");
-    assert!(crate::run(&doors.open, "user create ann --replace", "\u{feff}new\r\n").success);
+    assert!(super::run(&doors.open, "user create ann --replace", "\u{feff}new\r\n").success);
     let [wrong, unknown] = ["ann", "nobody"].map(|user| {
         let begun = Instant::now();
         let answer = sign_in(&mut Wire::open(&doors.guarded), user, PASSWORD);
@@ -168,7 +168,7 @@ fn tokens_are_checked() {
     // {"alg":"none"}.{"sub":"u0"}.
     fails(&doors.guarded, "user list -X token=eyJhbGciOiJub25lIn0.eyJzdWIiOiJ1MCJ9.", 5, "cannot sign in");
     eventually("the new key is known", || {
-        crate::run(&doors.guarded, &line(&second, "sub", json!("u0")), "").success
+        super::run(&doors.guarded, &line(&second, "sub", json!("u0")), "").success
     });
     server.join().expect("the issuer");
     assert!(!broker.log().contains("eyJ"), "a token is in the log");

@@ -8,13 +8,10 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
-use crate::{
-    eventually, fails, run,
-    support::{
-        broker::{Broker, try_http_get},
-        wire::Wire,
-    },
-    well,
+use super::{eventually, fails, run, well};
+use crate::support::{
+    broker::{Broker, try_http_get},
+    wire::Wire,
 };
 
 /// A folder with what `generate certs` writes, and its name.

@@ -1,5 +1,7 @@
 //! What the tests of the whole share: the broker as a process.
-#![allow(dead_code, reason = "each test binary uses its part")]
+
+#[macro_use]
+mod make;
 
 pub(crate) mod broker;
 pub(crate) mod cluster;

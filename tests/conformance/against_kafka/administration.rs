@@ -14,7 +14,7 @@ use alluvium::protocol::{
 };
 
 use super::Asked;
-use crate::{
+use crate::conformance::{
     batches::of_producer,
     requests::{batch, new_topic, produce},
 };

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Asked;
-use crate::{
+use crate::conformance::{
     batches::{headers, now, of_producer, records},
     cluster::eventually,
     requests::{batch_at, fetch_from, new_topic, produce_to},
@@ -105,7 +105,7 @@ impl Asked {
 
     /// A producer with a new transactional id, at epoch 1 so that there is an epoch before.
     fn producer(&mut self) -> Transactional {
-        let id = self.name(&crate::requests::fresh("producer"));
+        let id = self.name(&crate::conformance::requests::fresh("producer"));
         Transactional::begin(&mut self.wire, &id);
         Transactional::begin(&mut self.wire, &id)
     }

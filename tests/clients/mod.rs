@@ -3,9 +3,6 @@
 //! Set `ALLUVIUM_TEST_BOOTSTRAP=host:port` to run the same tests against another broker, for example a real Kafka: they
 //! pass there too.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod administration;
 mod connect;
 mod deleted_offsets;

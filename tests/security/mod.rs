@@ -1,11 +1,5 @@
 //! TLS, sign-in, ACLs and quotas, against the real binary. Outside clients do the same in `tests/clients/security.rs`.
 
-#[macro_use]
-#[path = "../support/make.rs"]
-mod make;
-#[path = "../support/mod.rs"]
-mod support;
-
 mod administration;
 mod cluster;
 mod commands;
@@ -21,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use support::{
+use crate::support::{
     broker::{Broker, program},
     cluster::free_addresses,
     toolchain::{self, Printed},

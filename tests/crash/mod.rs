@@ -1,9 +1,6 @@
 //! The real process, killed at any moment: nothing acknowledged is lost, nothing appears twice, order holds. `README.md` says
 //! how to run the long forms.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod clients;
 mod cluster;
 mod compaction;
@@ -20,7 +17,8 @@ use std::{
 
 use history::History;
 use random::{Random, seed};
-use support::broker::Broker;
+
+use crate::support::broker::Broker;
 
 const PARTITIONS: i32 = 4;
 const PRODUCERS: u32 = 3;

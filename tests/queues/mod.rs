@@ -1,12 +1,6 @@
 //! Groups of KIP-848, share groups, what queues have beyond them, and HTTP, against the real binary. Outside clients and the browser are
 //! in `tests/clients`.
 
-#[macro_use]
-#[path = "../support/make.rs"]
-mod make;
-#[path = "../support/mod.rs"]
-mod support;
-
 mod beyond;
 mod consumers;
 mod http;
@@ -18,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use support::{
+use crate::support::{
     broker::{Broker, program},
     toolchain::{self, Printed},
     wire::Wire,

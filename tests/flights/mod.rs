@@ -1,9 +1,6 @@
 //! Real input: the flights of 2013 through an outside client, three groups that read them independently, and a broker that
 //! is killed midway. `flights.py` is the client; what it counts must equal what it computes straight from the file.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::{
     collections::{BTreeMap, HashSet},
     io::{BufRead, BufReader, Read},
@@ -13,7 +10,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::{
+
+use crate::support::{
     broker::{Broker, http_get},
     toolchain::{self, run_well},
 };

@@ -3,9 +3,6 @@
 //! `format-N/NAME.tar.gz` is the directory, `format-N/NAME.json` what an outside client read from it when that commit served it:
 //! per partition a CRC-32 of each record, and what groups committed.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::{
     path::Path,
     process::Command,
@@ -24,7 +21,8 @@ use kafka_protocol::{
 };
 use log_store::{Marker, RecordBatch, compression::Inflater, record::Record};
 use serde_json::Value;
-use support::{
+
+use crate::support::{
     broker::Broker,
     cluster::{Cluster, Fall},
     peer::{self, Connection},
@@ -281,9 +279,11 @@ fn format_7_of_a_stopped_node_opens_whole() {
         ("quota", &["ann,*,,producer_byte_rate,1000"]),
     ] {
         let line = format!("{what} list -O csv -X user=ann -X password=secret -B {}", broker.bootstrap);
-        let listed =
-            support::toolchain::run_well(Command::new(support::broker::program()).args(line.split(' ')), "")
-                .stdout;
+        let listed = crate::support::toolchain::run_well(
+            Command::new(crate::support::broker::program()).args(line.split(' ')),
+            "",
+        )
+        .stdout;
         assert!(
             listed.lines().count() == 1 + rows.len() && rows.iter().all(|row| listed.contains(row)),
             "{listed}"
@@ -297,9 +297,9 @@ fn format_8_of_a_stopped_node_opens_whole() {
     opens_whole("format-8", "stopped");
     let (temporary, _) = unpack("format-8", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
-    let ask = |line| support::http::ok(&broker.http, line, Value::Null);
+    let ask = |line| crate::support::http::ok(&broker.http, line, Value::Null);
     let received = ask("POST /v1/queues/workers/receive?topic=jobs&limit=9&wait=20");
-    let each = |field| support::http::each(&received["records"], field).to_string();
+    let each = |field| crate::support::http::each(&received["records"], field).to_string();
     assert_eq!([each("value"), each("delivery_count")], [r#"["release","new"]"#, "[2,1]"]);
     assert_eq!(ask("POST /v1/queues/workers/redrive")["sent"], 1);
     assert_eq!(ask("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));

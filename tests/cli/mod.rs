@@ -1,9 +1,6 @@
 //! The command line as a user has it: every leaf command as a table and as JSON against a running broker, with the same exit code in
 //! both; malformed command lines; what scripts rely on.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod bench;
 mod consume;
 mod demo;
@@ -30,7 +27,8 @@ use std::{
 use json::document;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::broker::{Broker, without_test_variables};
+
+use crate::support::broker::{Broker, without_test_variables};
 
 /// The broker of the tests that only add topics of their own.
 fn shared() -> &'static str {

@@ -1,9 +1,6 @@
 //! What may go wrong with the disk under a real process: it fills up, files are damaged or left over, another process has it.
 //! Each test says what the broker must do then.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod any_file;
 mod cluster;
 mod damage;
@@ -18,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use support::{
+use crate::support::{
     broker::Broker,
     peer::{self, Connection},
 };

@@ -1,9 +1,6 @@
 //! Behaviour on the wire, item by item, against the real binary. Each test names the items that it proves; the letters are those of the
 //! checklist: W framing, V versions, M metadata, P produce, I idempotence, F fetch, L offsets, G groups, O commits, A administration.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod admin;
 mod against_kafka;
 mod alter;
