@@ -82,7 +82,11 @@ pub(crate) struct Port {
 
 impl Port {
     /// Binds `http.listen`. Its default neither keeps a server from starting nor adds a door to one that is guarded.
-    pub(crate) fn bind(config: &Config, entrances: &[Option<Arc<Entrance>>]) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn bind(
+        config: &Config,
+        given: Option<&std::net::TcpListener>,
+        entrances: &[Option<Arc<Entrance>>],
+    ) -> anyhow::Result<Option<Self>> {
         let (address, origin) = &config.values["http.listen"];
         let is_default = *origin == Origin::Default;
         if address.is_empty() || is_default && config.is_guarded() {
@@ -91,7 +95,8 @@ impl Port {
         // The other ports do not listen yet, so the system would not refuse this one.
         let is_ours = config.listeners.iter().any(|it| address.ends_with(&format!(":{}", it.port)));
         let usual = (!is_default || config.listeners[0].port != 0 && !is_ours).then_some(address.as_str());
-        let bound = usual.map(std::net::TcpListener::bind).filter(|bound| bound.is_ok() || !is_default);
+        let bound = usual.map(|address| crate::server::listen(given, address));
+        let bound = bound.filter(|bound| bound.is_ok() || !is_default);
         let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
         let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;
         socket.set_nonblocking(true)?;

@@ -12,6 +12,7 @@
 //! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
 
 mod guards;
+mod sockets;
 
 use std::{
     io::Write as _,
@@ -33,6 +34,8 @@ use tokio::{
 };
 
 use self::guards::{Guards, say_who_gets_in};
+pub use self::sockets::Sockets;
+pub(crate) use self::sockets::listen;
 use crate::{
     api,
     broker::{Broker, Endpoint},
@@ -71,6 +74,8 @@ pub struct ServerOptions {
     pub temporary: PathBuf,
     /// The disk.
     pub disk: Arc<dyn Disk>,
+    /// Sockets that are bound already; without them the server binds its own.
+    pub sockets: Option<Arc<Sockets>>,
 }
 
 /// Where a running server is reached.
@@ -116,7 +121,7 @@ pub fn run_until(
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    let ServerOptions { config, ephemeral, print_ready, temporary, disk } = options;
+    let ServerOptions { config, ephemeral, print_ready, temporary, disk, sockets: given } = options;
     let (config, ephemeral) = match ephemeral {
         true => {
             let (config, ephemeral) = make_ephemeral(config, &temporary)?;
@@ -158,7 +163,7 @@ pub fn run_until(
             });
         }
     }
-    let result = main.block_on(serve(config, disk, stopping, &admin, sign_in.as_ref(), |addresses| {
+    let result = main.block_on(serve(config, disk, given, stopping, &admin, sign_in.as_ref(), |addresses| {
         if print_ready {
             let line = json!({
                 "bootstrap": addresses.bootstrap,
@@ -200,6 +205,7 @@ fn make_ephemeral(config: Config, parent: &Path) -> anyhow::Result<(Config, Ephe
 async fn serve(
     config: Config,
     disk: Arc<dyn Disk>,
+    given: Option<Arc<Sockets>>,
     asked_to_stop: Arc<Stopping>,
     admin_thread: &SideThread,
     sign_in: Option<&SideThread>,
@@ -211,17 +217,20 @@ async fn serve(
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
     let Guards { entrances, peers: sealing, admin: admin_tls } =
         Guards::start(&config, &metrics, admin_thread, sign_in).map_err(anyhow::Error::msg)?;
-    let sockets = bind_listeners(&config)?;
+    let sockets = bind_listeners(&config, given.as_deref())?;
     let cluster = config.peers.as_ref();
     let topics_grow = config.default_replication_factor.is_none();
-    let cluster = cluster.map(|peers| bind_peers(peers, topics_grow, sealing)).transpose()?;
+    let cluster =
+        cluster.map(|peers| bind_peers(peers, given.as_deref(), topics_grow, sealing)).transpose()?;
     let endpoints = endpoints(&config, &sockets)?;
     let admin = Admin::new(clock.clone());
     let admin_address = match &config.admin_listen {
-        Some(address) => Some(admin_thread.serve(address, admin.clone(), admin_tls).await?),
+        Some(address) => Some(admin_thread.serve(address, given.as_deref(), admin.clone(), admin_tls).await?),
         None => None,
     };
-    let http = Port::bind(&config, &entrances)?;
+    let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
+    // Otherwise the ports would stay open while the server stops.
+    drop(given);
     let options = node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let gives_up = async {
@@ -386,11 +395,12 @@ pub(crate) fn node_options(
 /// Binds the address where the other nodes connect.
 fn bind_peers(
     peers: &Peers,
+    given: Option<&Sockets>,
     topics_grow: bool,
     sealing: Option<Arc<dyn Sealing>>,
 ) -> anyhow::Result<ClusterOptions> {
     let what = || format!("could not listen for other nodes on {}", peers.listen);
-    let listener = std::net::TcpListener::bind(&peers.listen).with_context(what)?;
+    let listener = listen(given.map(|given| &given.peer), &peers.listen).with_context(what)?;
     let address = match peers.advertise.strip_suffix(":0") {
         Some(host) => format!("{host}:{}", listener.local_addr()?.port()),
         None => peers.advertise.clone(),
@@ -398,11 +408,21 @@ fn bind_peers(
     Ok(ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing))
 }
 
-fn bind_listeners(config: &Config) -> anyhow::Result<Vec<(TcpSocket, SocketAddr)>> {
+fn bind_listeners(
+    config: &Config,
+    mut given: Option<&Sockets>,
+) -> anyhow::Result<Vec<(TcpSocket, SocketAddr)>> {
     config
         .listeners
         .iter()
         .map(|listener| {
+            if let Some(given) = given.take() {
+                let socket = given.kafka_socket()?;
+                if let Some(bytes) = config.socket_send_buffer_bytes {
+                    socket.set_send_buffer_size(bytes)?;
+                }
+                return Ok((socket, given.kafka.local_addr()?));
+            }
             let what =
                 || format!("could not listen on {}://{}:{}", listener.name, listener.host, listener.port);
             let addresses = listener.addresses().with_context(what)?;
@@ -556,9 +576,15 @@ impl SideThread {
         Ok(Self { runtime, stop, thread })
     }
 
-    async fn serve(&self, address: &str, admin: Admin, tls: Option<Arc<Tls>>) -> anyhow::Result<SocketAddr> {
+    async fn serve(
+        &self,
+        address: &str,
+        given: Option<&Sockets>,
+        admin: Admin,
+        tls: Option<Arc<Tls>>,
+    ) -> anyhow::Result<SocketAddr> {
         let what = format!("could not serve the admin port on {address}");
-        let listener = std::net::TcpListener::bind(address).with_context(|| what.clone())?;
+        let listener = listen(given.map(|given| &given.admin), address).with_context(|| what.clone())?;
         listener.set_nonblocking(true)?;
         let bound = listener.local_addr()?;
         let _guard = self.runtime.enter();
@@ -619,7 +645,7 @@ mod tests {
     async fn connections_have_the_send_buffer_that_is_set() {
         let buffer = async |bytes: &str| {
             let set = [("listeners", "PLAINTEXT://127.0.0.1:0"), ("socket.send.buffer.bytes", bytes)];
-            let (socket, address) = bind_listeners(&Config::with(&set).unwrap()).unwrap().remove(0);
+            let (socket, address) = bind_listeners(&Config::with(&set).unwrap(), None).unwrap().remove(0);
             let listener = socket.listen(8).unwrap();
             let _client = TcpStream::connect(address).await.unwrap();
             let (accepted, _) = listener.accept().await.unwrap();

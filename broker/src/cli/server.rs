@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     config::{Config, ConfigError, Sources, environment_name},
-    server::{self, ServerOptions},
+    server::{self, ServerOptions, Sockets},
 };
 
 /// Flags of `alluvium server`. Each stands for a setting; what has no flag is set by `--set` or in the file.
@@ -74,6 +74,9 @@ pub(super) struct ServerArgs {
     /// For a process that starts it: end in good order when standard input ends
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
+    /// For the demo: receive the listening sockets on standard input, which is a Unix socket
+    #[arg(long, hide = true)]
+    sockets_from_stdin: bool,
     /// For crash tests: a kill of this process acts as a power cut ("seed=7,fail-sync=40,slow-sync=20", all optional)
     #[arg(long, hide = true, value_name = "FAULTS", value_parser = OverlayFaults::parse)]
     simulate_power_cuts: Option<OverlayFaults>,
@@ -134,7 +137,12 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
         config.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         return print_config(&config, terminal);
     }
+    let sockets = arguments.sockets_from_stdin.then(|| Sockets::receive(io::stdin())).transpose();
+    let sockets = sockets.map_err(|error| {
+        Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
+    })?;
     let options = ServerOptions {
+        sockets: sockets.map(Arc::new),
         config,
         ephemeral: arguments.ephemeral,
         print_ready: arguments.print_ready.is_some(),

@@ -3,6 +3,7 @@
 use std::{
     io::{BufRead, BufReader},
     net::TcpListener,
+    os::{fd::OwnedFd, unix::net::UnixStream},
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::Arc,
@@ -10,14 +11,14 @@ use std::{
 };
 
 use serde_json::Value;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, task::JoinSet};
 
-use super::{DemoArgs, Failure};
+use super::{DemoArgs, Failure, ports};
 use crate::{
     cli::failure::Exit,
     config::Config,
     ephemeral::Ephemeral,
-    server::{self, Addresses, ServerOptions},
+    server::{self, Addresses, ServerOptions, Sockets},
 };
 
 /// Bytes of each file of the write-ahead log, where the data is temporary.
@@ -40,14 +41,23 @@ struct Member {
 
 enum Life {
     Thread { stop: oneshot::Sender<()>, thread: JoinHandle<anyhow::Result<()>> },
-    Process(Child),
+    Process(Process),
     Ended,
 }
 
-/// A port that is free at the moment: the wanted one, if it is.
-fn free_port(wanted: u16) -> u16 {
-    let port = |wanted| TcpListener::bind(("127.0.0.1", wanted)).and_then(|listener| listener.local_addr());
-    port(wanted).or_else(|_| port(0)).map_or(0, |address| address.port())
+/// A broker in a child process.
+struct Process {
+    child: Child,
+    /// Kept so that the ports stay reserved while the broker is down.
+    sockets: Arc<Sockets>,
+    /// The child's standard input. It closes when the demo exits, even by SIGKILL, and the child then stops.
+    _stdin: UnixStream,
+    /// Rejects connections once the child has exited. Dropping it aborts the task.
+    _rejecting: JoinSet<std::io::Result<()>>,
+}
+
+fn address(listener: &TcpListener) -> Result<String, Failure> {
+    listener.local_addr().map(|address| address.to_string()).map_err(|error| failed("no address", error))
 }
 
 fn failed(what: &str, error: impl std::fmt::Display) -> Failure {
@@ -71,22 +81,18 @@ impl Brokers {
         };
         // a directory that one broker has kept is served by one broker again
         let count = if folder.join("meta.toml").is_file() { 1 } else { arguments.nodes };
-        let peers: Vec<String> = (0..count).map(|_| format!("127.0.0.1:{}", free_port(0))).collect();
+        let sockets =
+            ports::bind(arguments.port, count).map_err(|error| failed("the broker did not start", error))?;
+        let peers = sockets.iter().map(|sockets| address(&sockets.peer)).collect::<Result<Vec<_>, _>>()?;
         let mut brokers = Self { members: Vec::new(), _temporary: temporary };
         let mut ready = Vec::new();
-        for (place, peer) in (0..count).zip(&peers) {
-            let port = match arguments.port {
-                Some(0) => 0,
-                Some(port) => port + place,
-                None => free_port(9092 + place),
-            };
-            let admin = if place == 0 && arguments.port.is_none() { free_port(9644) } else { 0 };
+        for (place, sockets) in sockets.into_iter().enumerate() {
             let data = if count == 1 { folder.clone() } else { folder.join(format!("broker-{}", place + 1)) };
             let mut set: Set = vec![
                 ("node.id", (place + 1).to_string()),
-                ("listeners", format!("PLAINTEXT://127.0.0.1:{port}")),
-                ("admin.listen", format!("127.0.0.1:{admin}")),
-                ("http.listen", format!("127.0.0.1:{}", free_port(if admin == 0 { 0 } else { 8082 }))),
+                ("listeners", format!("PLAINTEXT://{}", address(&sockets.kafka)?)),
+                ("admin.listen", address(&sockets.admin)?),
+                ("http.listen", address(&sockets.http)?),
                 ("http.allowed.origins", "http://localhost:*,http://127.0.0.1:*".to_owned()),
                 ("log.dir", data.display().to_string()),
                 ("group.initial.rebalance.delay.ms", "0".to_owned()),
@@ -94,12 +100,13 @@ impl Brokers {
                 ("metrics.partition.level", "all".to_owned()),
             ];
             if count > 1 {
-                set.extend([("peer.listen", peer.clone()), ("peer.seeds", peers.join(","))]);
+                set.extend([("peer.listen", peers[place].clone()), ("peer.seeds", peers.join(","))]);
             }
             if arguments.keep.is_none() {
                 set.push(("wal.file.bytes", WAL_FILE_BYTES.to_owned()));
             }
-            let (life, told) = if arguments.chaos { process(&set)? } else { thread(&set)? };
+            let start = if arguments.chaos { process } else { thread };
+            let (life, told) = start(&set, Arc::new(sockets))?;
             ready.push(told);
             brokers.members.push(Member { set, life });
         }
@@ -113,23 +120,20 @@ impl Brokers {
 
     /// Kills a broker, as `kill -9` does.
     pub(super) fn kill(&mut self, place: usize) {
-        if let Life::Process(child) = &mut self.members[place].life {
+        if let Life::Process(Process { child, .. }) = &mut self.members[place].life {
             // it may have ended by itself
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Starts a killed broker again, at the address that it had.
-    pub(super) fn revive(&mut self, place: usize, addresses: &Addresses) -> Result<(), Failure> {
+    /// Restarts a killed broker on the same sockets, and waits until it serves clients.
+    pub(super) async fn restart(&mut self, place: usize) -> Result<(), Failure> {
         let member = &mut self.members[place];
-        for (name, value) in &mut member.set {
-            if *name == "listeners" {
-                *value = format!("PLAINTEXT://{}", addresses.bootstrap);
-            }
-        }
-        (member.life, _) = process(&member.set)?;
-        Ok(())
+        let Life::Process(killed) = &member.life else { return Ok(()) };
+        let (life, ready) = process(&member.set, Arc::clone(&killed.sockets))?;
+        member.life = life;
+        ready.await.map(drop).map_err(|_| failed("a broker did not restart", "it exited before it was ready"))
     }
 
     /// Why a broker did not start.
@@ -175,14 +179,14 @@ impl Life {
                 Err(_) => Err("it panicked".to_owned()),
             },
             // what it has is removed, or can be recovered
-            Self::Process(mut child) => {
+            Self::Process(Process { mut child, .. }) => {
                 child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| error.to_string())
             }
         }
     }
 }
 
-fn thread(set: &Set) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
+fn thread(set: &Set, sockets: Arc<Sockets>) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
     let set: Vec<_> = set.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let options = ServerOptions {
         config: Config::with(&set).map_err(|error| Failure::usage("demo", error.to_string()))?,
@@ -190,6 +194,7 @@ fn thread(set: &Set) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
         print_ready: false,
         temporary: std::env::temp_dir(),
         disk: Arc::new(log_store::disk::RealDisk),
+        sockets: Some(sockets),
     };
     let (stop, stopped) = oneshot::channel();
     let (tell, ready) = oneshot::channel();
@@ -206,28 +211,43 @@ fn thread(set: &Set) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
 }
 
 /// A broker in a process of its own, which ends with this one.
-fn process(set: &Set) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
+fn process(set: &Set, sockets: Arc<Sockets>) -> Result<(Life, oneshot::Receiver<Addresses>), Failure> {
     let program = std::env::current_exe().map_err(|error| failed("this program is not found", error))?;
+    let (stdin, child_stdin) = UnixStream::pair().map_err(|error| failed("no socket pair", error))?;
+    sockets.send(&stdin).map_err(|error| failed("could not pass the sockets", error))?;
     let mut child = Command::new(program)
-        .args(["server", "--until-stdin-ends", "--print-ready", "json"])
+        .args(["server", "--sockets-from-stdin", "--until-stdin-ends", "--print-ready", "json"])
         .args(set.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
-        .stdin(Stdio::piped())
+        .stdin(OwnedFd::from(child_stdin))
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
         .map_err(|error| failed("no process", error))?;
     let (tell, ready) = oneshot::channel();
+    let (alive, exited) = oneshot::channel::<()>();
     if let Some(stdout) = child.stdout.take() {
         std::thread::spawn(move || {
-            let mut line = String::new();
-            // a broker that did not start says nothing, and the receiver learns it
-            let _ = BufReader::new(stdout).read_line(&mut line);
-            let Ok(told) = serde_json::from_str::<Value>(&line) else { return };
-            let text = |name: &str| told[name].as_str().map(str::to_owned);
-            let node_id = told["node_id"].as_i64().and_then(|id| i32::try_from(id).ok()).unwrap_or(0);
-            let bootstrap = text("bootstrap").unwrap_or_default();
-            let _ = tell.send(Addresses { http: text("http"), bootstrap, admin: text("admin"), node_id });
+            let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
+            // A broker that fails to start prints nothing; the receiver then sees `tell` dropped.
+            if let Some(addresses) = lines.next().as_deref().and_then(parse_ready_line) {
+                let _ = tell.send(addresses);
+            }
+            // The pipe closes when the child exits, whoever killed it.
+            lines.for_each(drop);
+            drop(alive);
         });
     }
-    Ok((Life::Process(child), ready))
+    let (mut rejecting, reserved) = (JoinSet::new(), Arc::clone(&sockets));
+    rejecting.spawn(async move {
+        let _ = exited.await;
+        ports::reject_connections(&reserved).await
+    });
+    Ok((Life::Process(Process { child, sockets, _stdin: stdin, _rejecting: rejecting }), ready))
+}
+
+fn parse_ready_line(line: &str) -> Option<Addresses> {
+    let ready: Value = serde_json::from_str(line).ok()?;
+    let text = |name: &str| ready[name].as_str().map(str::to_owned);
+    let node_id = i32::try_from(ready["node_id"].as_i64()?).ok()?;
+    Some(Addresses { http: text("http"), bootstrap: text("bootstrap")?, admin: text("admin"), node_id })
 }

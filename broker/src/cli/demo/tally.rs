@@ -4,7 +4,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use serde_json::Value;
 
-use super::{Client, Counters, Failure, FetchOptions, Fetcher, TOPIC, lock};
+use super::{Client, Counters, Failure, TOPIC, lock};
+use crate::cli::consumer::{FetchOptions, Fetcher};
 
 /// An event's place: partition and offset.
 type Place = (i32, i64);

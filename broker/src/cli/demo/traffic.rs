@@ -1,0 +1,171 @@
+//! The traffic on the topic `orders`: one producer and two consumer groups.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{Counters, TOPIC};
+use crate::{
+    cli::{
+        client::{Client, TopicPartition, lock},
+        consumer::{FetchOptions, Fetcher},
+        failure::Failure,
+        group_member::GroupMember,
+        producer::{Producer, ProducerOptions},
+        settings::Settings,
+    },
+    clock::{Clock, entropy},
+    records::json::ProducedRecord,
+};
+
+/// A believable order.
+fn order(number: u64, now_ms: i64) -> ProducedRecord {
+    const ITEMS: [(&str, u64); 6] = [
+        ("espresso", 250),
+        ("flat white", 420),
+        ("croissant", 310),
+        ("bagel", 480),
+        ("orange juice", 390),
+        ("beans 250 g", 1190),
+    ];
+    const CITIES: [&str; 5] = ["Lisbon", "Kyoto", "Nairobi", "Tallinn", "Valparaiso"];
+    let dice = entropy();
+    let pick = |shift: u32, sides: u64| usize::try_from((dice >> shift) % sides).unwrap_or(0);
+    let (item, price) = ITEMS[pick(0, 6)];
+    let quantity = 1 + (dice >> 8) % 4;
+    let customer = format!("customer-{:03}", (dice >> 16) % 400);
+    let value = json!({
+        "order": number,
+        "customer": customer,
+        "item": item,
+        "quantity": quantity,
+        "cents": price * quantity,
+        "city": CITIES[pick(32, 5)],
+    });
+    ProducedRecord {
+        key: Some(Bytes::from(customer)),
+        value: Some(Bytes::from(value.to_string())),
+        timestamp: Some(now_ms),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counters: Arc<Counters>) {
+    let result = async {
+        let (mut producer, mut deliveries) =
+            Producer::new(client, TOPIC, ProducerOptions::default(), clock.clone()).await?;
+        let began = Instant::now();
+        let mut number = 0_u64;
+        loop {
+            #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+            let due = began + Duration::from_secs_f64(number as f64 / rate as f64);
+            tokio::select! {
+                () = tokio::time::sleep_until(due) => {
+                    producer.send(order(number, clock.now_ms()), number).await?;
+                    number += 1;
+                }
+                Some(delivery) = deliveries.recv() => {
+                    let offset = delivery.result?;
+                    lock(&counters.tally).acknowledged(delivery.token, (delivery.partition, offset));
+                    counters.produced.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// A member of the group that reads the newest records. It is static, so that a demo that keeps its data begins again at once.
+pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member =
+            GroupMember::new(Arc::clone(&client), "dashboard", vec![TOPIC.into()]).known_as(name);
+        loop {
+            let mut positions =
+                member.join().await?.into_iter().map(|partition| (partition, 0)).collect::<BTreeMap<_, _>>();
+            let committed = client.committed("dashboard").await?;
+            for (partition, position) in &mut positions {
+                *position = committed.get(partition).copied().unwrap_or(0);
+            }
+            let mut fetcher = Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+            let mut next_commit = Instant::now() + Duration::from_secs(1);
+            loop {
+                tokio::select! {
+                    Some(fetched) = fetcher.next() => {
+                        let fetched = fetched?;
+                        counters.dashboard.fetch_add(fetched.count, Ordering::Relaxed);
+                        lock(&counters.positions).insert(fetched.partition.clone(), fetched.next_offset);
+                        positions.insert(fetched.partition, fetched.next_offset);
+                    }
+                    disturbed = member.disturbed() => {
+                        disturbed?;
+                        break;
+                    }
+                    () = tokio::time::sleep_until(next_commit) => {
+                        next_commit = Instant::now() + Duration::from_secs(1);
+                        member.commit(&positions).await?;
+                    }
+                }
+            }
+            member.commit(&positions).await?;
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}
+
+/// The group that reads everything from the start to the present end, commits, and begins again.
+pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
+    let result = async {
+        let client = Client::connect(&settings).await?;
+        let mut member =
+            GroupMember::new(Arc::clone(&client), "replay", vec![TOPIC.into()]).known_as("replay-1");
+        loop {
+            let owned = member.join().await?;
+            loop {
+                let watermarks = client.watermarks(&owned).await?;
+                let mut positions: BTreeMap<TopicPartition, i64> =
+                    watermarks.iter().map(|(partition, (start, _))| (partition.clone(), *start)).collect();
+                let behind = |positions: &BTreeMap<TopicPartition, i64>| {
+                    watermarks.iter().any(|(partition, (_, end))| {
+                        positions.get(partition).is_some_and(|position| position < end)
+                    })
+                };
+                let mut fetcher =
+                    Fetcher::start(Arc::clone(&client), positions.clone(), FetchOptions::default());
+                while behind(&positions) {
+                    let Some(fetched) = fetcher.next().await else { break };
+                    let fetched = fetched?;
+                    counters.replayed.fetch_add(fetched.count, Ordering::Relaxed);
+                    positions.insert(fetched.partition, fetched.next_offset);
+                }
+                drop(fetcher);
+                member.commit(&positions).await?;
+                counters.replays.fetch_add(1, Ordering::Relaxed);
+                tokio::select! {
+                    disturbed = member.disturbed() => {
+                        disturbed?;
+                        break;
+                    }
+                    () = tokio::time::sleep(Duration::from_secs(5)) => {}
+                }
+            }
+        }
+    };
+    let result: Result<(), Failure> = result.await;
+    if let Err(failure) = result {
+        lock(&counters.failure).get_or_insert(failure);
+    }
+}

@@ -1,0 +1,73 @@
+//! Listening sockets that a broker is given instead of binding its own, and their transfer to a child process.
+
+use std::{
+    io::{self, IoSlice, IoSliceMut},
+    mem::MaybeUninit,
+    net::{TcpListener, TcpStream},
+    os::fd::{AsFd, OwnedFd},
+};
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+use tokio::net::TcpSocket;
+
+/// The listening sockets of one broker. The settings must name the addresses that they are bound to.
+#[derive(Debug)]
+pub struct Sockets {
+    /// The first of `listeners`.
+    pub(crate) kafka: TcpListener,
+    /// `http.listen`.
+    pub(crate) http: TcpListener,
+    /// `admin.listen`.
+    pub(crate) admin: TcpListener,
+    /// `peer.listen`; unused outside a cluster.
+    pub(crate) peer: TcpListener,
+}
+
+impl Sockets {
+    pub(crate) fn all(&self) -> [&TcpListener; 4] {
+        [&self.kafka, &self.http, &self.admin, &self.peer]
+    }
+
+    /// Sends duplicates over a Unix socket (`SCM_RIGHTS`).
+    pub(crate) fn send(&self, channel: impl AsFd) -> io::Result<()> {
+        let descriptors = self.all().map(AsFd::as_fd);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        let fits = control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        assert!(fits, "the control buffer is sized for four descriptors");
+        // A stream socket carries a control message only with at least one byte of data.
+        sendmsg(channel, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+        Ok(())
+    }
+
+    /// Receives what [`Self::send`] sent.
+    pub(crate) fn receive(channel: impl AsFd) -> io::Result<Self> {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        recvmsg(channel, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
+        let mut listeners = Vec::new();
+        for message in control.drain() {
+            if let RecvAncillaryMessage::ScmRights(descriptors) = message {
+                listeners.extend(descriptors.map(TcpListener::from));
+            }
+        }
+        let [kafka, http, admin, peer] =
+            <[_; 4]>::try_from(listeners).map_err(|_| io::Error::other("expected four sockets"))?;
+        Ok(Self { kafka, http, admin, peer })
+    }
+
+    /// A duplicate of the Kafka listener. Calling `listen` on it again only changes its backlog.
+    pub(super) fn kafka_socket(&self) -> io::Result<TcpSocket> {
+        let listener = self.kafka.try_clone()?;
+        listener.set_nonblocking(true)?;
+        Ok(TcpSocket::from_std_stream(TcpStream::from(OwnedFd::from(listener))))
+    }
+}
+
+/// A duplicate of `given`, or else a new listener on `address`.
+pub(crate) fn listen(given: Option<&TcpListener>, address: &str) -> io::Result<TcpListener> {
+    given.map_or_else(|| TcpListener::bind(address), TcpListener::try_clone)
+}
