@@ -70,7 +70,7 @@ async fn produce(client: Arc<Client>, clock: Clock) -> Result<(), Failure> {
                 producer.send(job(number), number).await?;
                 number += 1;
             }
-            Some(delivery) = deliveries.recv() => _ = delivery.result?,
+            Some(delivery) = deliveries.recv() => delivery.result.map(drop)?,
         }
     }
 }
