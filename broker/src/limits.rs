@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use log_store::segment::MAP_WINDOWS;
+use log_store::{segment::MAP_WINDOWS, sys};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written, segments that are being
@@ -27,18 +27,15 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Raises the soft limit of descriptors to the hard one, and reads what results.
+    /// Raises the soft limit of descriptors as far as the platform allows, and reads what results.
     pub fn raise() -> Self {
         let limit = getrlimit(Resource::Nofile);
-        let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+        let raised = Rlimit { current: sys::descriptor_ceiling(limit), maximum: limit.maximum };
         let current = match setrlimit(Resource::Nofile, raised) {
-            Ok(()) => limit.maximum,
+            Ok(()) => raised.current,
             Err(_) => limit.current,
         };
-        let maps = std::fs::read_to_string("/proc/sys/vm/max_map_count")
-            .ok()
-            .and_then(|text| text.trim().parse().ok())
-            .unwrap_or(65_530);
+        let maps = sys::max_map_count().unwrap_or(65_530);
         Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
     }
 
@@ -197,9 +194,10 @@ mod tests {
     }
 
     #[test]
-    fn raising_reaches_the_hard_limit() {
+    fn raising_reaches_the_ceiling() {
         let limits = Limits::raise();
-        assert_eq!(getrlimit(Resource::Nofile).current, getrlimit(Resource::Nofile).maximum);
+        let limit = getrlimit(Resource::Nofile);
+        assert_eq!(limit.current, sys::descriptor_ceiling(limit));
         assert!(limits.descriptors > 0 && limits.maps > 0);
     }
 }

@@ -105,6 +105,8 @@ impl Metrics {
     /// Two metrics of one name: a mistake in this file.
     pub fn new(apis: &[&'static str], fsync_seconds: Histogram) -> prometheus::Result<Self> {
         let registry = Registry::new();
+        // The prometheus crate has this collector only on Linux.
+        #[cfg(target_os = "linux")]
         registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))?;
         let requests = HistogramVec::new(
             HistogramOpts::new("alluvium_request_seconds", "Time of requests by API and phase")
@@ -357,19 +359,12 @@ fn storage(broker: &Broker, families: &mut Families) {
     }
     let name = "kafka_log_logmanager_offlinelogdirectorycount";
     families.add(name, "gauge", "Data directories that do not answer", &[], u8::from(space.is_err()));
-    if let Some((read, written)) = disk_bytes() {
+    if let Some((read, written)) = log_store::sys::disk_bytes() {
         let name = "kafka_server_kafkaserver_linux_disk_read_bytes";
         families.add(name, "gauge", "Bytes read from disks by this process", &[], read);
         let name = "kafka_server_kafkaserver_linux_disk_write_bytes";
         families.add(name, "gauge", "Bytes written to disks by this process", &[], written);
     }
-}
-
-/// Bytes that this process has read from and written to disks, as the system counts them.
-fn disk_bytes() -> Option<(u64, u64)> {
-    let text = std::fs::read_to_string("/proc/self/io").ok()?;
-    let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    Some((value("read_bytes:")?, value("write_bytes:")?))
 }
 
 /// How idle the thread that reads and handles requests was since the last scrape. Kafka has a pool of threads for each, and a metric

@@ -10,7 +10,7 @@ use std::{
     future::Future,
     io::{self, IoSlice},
     ops::Range,
-    os::fd::OwnedFd,
+    os::fd::{AsFd, OwnedFd},
     pin::Pin,
     sync::{Arc, Weak},
     task::{Context, Poll, ready},
@@ -349,7 +349,7 @@ fn send_file(
             _ = file.advise(offset..asked, Advice::WillNeed);
         }
         let left = usize::try_from(asked - offset).unwrap_or(usize::MAX);
-        match rustix::fs::sendfile(socket, descriptor, Some(&mut offset), left) {
+        match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
             Ok(0) => break,
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(rustix::io::Errno::AGAIN) if takes_more(socket, SOCKET_PATIENCE)? => {}

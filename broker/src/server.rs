@@ -23,7 +23,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use log_store::disk::Disk;
+use log_store::{disk::Disk, sys};
 use prometheus::Histogram;
 use replication::{ClusterOptions, Node, NodeOptions, ReplicationError, Sealing, metadata::BrokerInfo};
 use serde_json::json;
@@ -96,13 +96,13 @@ pub struct Addresses {
 /// # Errors
 /// It could not start.
 pub fn run(options: ServerOptions) -> anyhow::Result<()> {
-    log_store::sys::keep_free_memory();
+    sys::keep_free_memory();
     log_to_stderr(&options.config)?;
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");
     }
     loop {
-        match run_until(options.clone(), None, |_| log_store::sys::release_program_pages()) {
+        match run_until(options.clone(), None, |_| {}) {
             Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
                 tracing::warn!("this node starts again, to rejoin its cluster");
             }
@@ -133,7 +133,7 @@ pub fn run_until(
         .enable_all()
         .max_blocking_threads(16)
         .thread_name("blocking")
-        .on_thread_start(|| yield_to_commits(READER_NICE))
+        .on_thread_start(|| sys::lower_thread_priority(READER_NICE))
         .build()
         .context("could not start the runtime")?;
     let admin = SideThread::start("admin", READER_NICE).context("could not start the admin thread")?;
@@ -330,16 +330,10 @@ async fn serve(
 
 /// How long a start goes on after the signal to stop. A node of a cluster could wait for the others for ever.
 const START_AFTER_STOP: Duration = Duration::from_secs(2);
-/// Niceness of the blocking threads, which read from the disk for consumers and followers.
+/// Niceness of the blocking threads, which read from the disk for consumers and followers. Commits get the CPU first.
 const READER_NICE: i32 = 10;
 /// Niceness of those that check passwords: anybody can keep them busy.
 const PASSWORD_NICE: i32 = 19;
-
-/// Lowers the priority of such a thread, so that commits get the processor first.
-fn yield_to_commits(nice: i32) {
-    // On Linux this sets the niceness of the calling thread alone. If it is refused, producers only see more latency.
-    _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);
-}
 
 /// Deletes old segments and forgets idle producers, at intervals.
 async fn keep_retention(broker: Arc<Broker>) {
@@ -514,13 +508,13 @@ async fn watch_signals(stopping: &Stopping) {
         return;
     };
     // SIGHUP comes when the terminal or session ends. `nohup` starts us with the signal ignored, so that we outlive it.
-    let mut hangup = match is_ignored(SignalKind::hangup()) {
+    let mut hangup = match sys::is_signal_ignored(SignalKind::hangup().as_raw_value()) {
         true => None,
         false => signal(SignalKind::hangup()).ok(),
     };
     // SIGXFSZ (25) is caught so that a write beyond the file size limit fails with EFBIG instead of ending the process.
     let mut file_size = signal(SignalKind::from_raw(25)).ok();
-    log_store::sys::name_file_on_sigbus();
+    sys::name_file_on_sigbus();
     loop {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -534,14 +528,6 @@ async fn watch_signals(stopping: &Stopping) {
         }
         stopping.set();
     }
-}
-
-/// Whether the process was started with this signal ignored.
-fn is_ignored(signal: SignalKind) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    ignored >> (signal.as_raw_value() - 1) & 1 == 1
 }
 
 /// A thread with a small runtime of its own, so that a scrape of the metrics or a sign-in never delays clients.
@@ -558,7 +544,7 @@ impl SideThread {
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             match runtime::Builder::new_current_thread()
                 .enable_all()
-                .on_thread_start(move || yield_to_commits(blocking_nice))
+                .on_thread_start(move || sys::lower_thread_priority(blocking_nice))
                 .build()
             {
                 Ok(runtime) => {

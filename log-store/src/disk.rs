@@ -17,7 +17,7 @@
 //! | bytes by [`DiskFile::write_all_at`], a length by it or by [`DiskFile::set_len`] | [`DiskFile::sync`] of any handle of the file |
 //! | a file's name: created by [`Disk::open`], moved by [`Disk::rename`], removed | [`Disk::sync_dir`] of its directory (of both, when it moved between two) |
 //! | a directory's name: [`Disk::create_dir`], [`Disk::remove_dir`] | [`Disk::sync_dir`] of its parent |
-//! | anything on the file system | [`Disk::sync_file_system`] |
+//! | anything below a directory, on its file system | [`Disk::sync_file_system`] |
 //!
 //! A rename replaces its target atomically: afterwards the name refers to the old file or to the new one, each complete as
 //! far as it was synced. A torn write breaks only at multiples of 512 bytes; the bytes around it do not change. After a
@@ -30,22 +30,18 @@ use std::{
     ffi::OsString,
     fmt::Debug,
     fs::{self, File, OpenOptions},
-    io::{self, IoSlice, IoSliceMut},
-    num::NonZeroU64,
+    io::{self, IoSlice},
     ops::Range,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::fs::{FileExt, OpenOptionsExt},
+        unix::fs::FileExt,
     },
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use bytes::Bytes;
-use rustix::{
-    fs::{FallocateFlags, FlockOperation, OFlags},
-    io::{Errno, ReadWriteFlags, retry_on_intr},
-};
+use rustix::{fs::FlockOperation, io::Errno};
 
 use crate::sys;
 
@@ -61,7 +57,7 @@ pub enum Access {
     /// For reading and writing, made empty.
     Replace,
     /// As `Write`, but bypasses the page cache where the file system allows it: every position, length and buffer must be a
-    /// multiple of [`DIRECT_ALIGNMENT`]. Where the file system refuses (tmpfs), the handle is an ordinary one.
+    /// multiple of [`DIRECT_ALIGNMENT`]. Where the file system refuses (tmpfs), and on macOS, the handle is an ordinary one.
     Direct,
 }
 
@@ -149,7 +145,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Those of the system.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes everything on the file system of `path` durable.
+    /// Makes everything below the directory `path` durable, as far as it is on the same file system.
     ///
     /// # Errors
     /// Those of the system.
@@ -197,7 +193,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Those of the system.
     fn write_all_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<()>;
 
-    /// Makes bytes and length durable (`fdatasync`).
+    /// Makes bytes and length durable (`fdatasync`; `F_FULLFSYNC` on macOS).
     ///
     /// # Errors
     /// Those of the system; final, see the module's documentation.
@@ -347,10 +343,6 @@ fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8], durable: bool) -> 
     disk.rename(&temporary, path)
 }
 
-fn is(error: &io::Error, errno: Errno) -> bool {
-    error.raw_os_error() == Some(errno.raw_os_error())
-}
-
 /// The system's own file systems.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
@@ -365,24 +357,7 @@ impl Disk for RealDisk {
             Access::Write | Access::Direct => _ = options.write(true).create(true).truncate(false),
             Access::Replace => _ = options.write(true).create(true).truncate(true),
         }
-        // Nobody uses the access time, and updating it would add work for the file system's journal.
-        let mut flags = OFlags::NOATIME;
-        if access == Access::Direct {
-            flags |= OFlags::DIRECT;
-        }
-        loop {
-            match options.custom_flags(flags.bits().cast_signed()).open(path) {
-                // tmpfs and some network file systems refuse O_DIRECT
-                Err(error) if is(&error, Errno::INVAL) && flags.contains(OFlags::DIRECT) => {
-                    flags.remove(OFlags::DIRECT);
-                }
-                // only the file's owner may use O_NOATIME
-                Err(error) if is(&error, Errno::PERM) && flags.contains(OFlags::NOATIME) => {
-                    flags.remove(OFlags::NOATIME);
-                }
-                opened => return Ok(Arc::new(RealFile { file: opened? })),
-            }
-        }
+        Ok(Arc::new(RealFile { file: sys::open(options, path, access == Access::Direct)? }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -424,7 +399,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_file_system(&self, path: &Path) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(File::open(path)?)?)
+        sys::sync_file_system(path)
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -459,10 +434,7 @@ impl RealFile {
             // to the system a length of 0 means the whole file
             return Ok(());
         }
-        match sys::write_back(&self.file, range, waits) {
-            Err(error) if is(&error, Errno::NOSYS) || is(&error, Errno::SPIPE) => Ok(()),
-            written => written,
-        }
+        sys::write_back(&self.file, range, waits)
     }
 }
 
@@ -481,16 +453,7 @@ impl DiskFile for RealFile {
     }
 
     fn read_resident_at(&self, buffer: &mut [u8], position: u64) -> io::Result<bool> {
-        let wanted = buffer.len();
-        let read = retry_on_intr(|| {
-            rustix::io::preadv2(&self.file, &mut [IoSliceMut::new(buffer)], position, ReadWriteFlags::NOWAIT)
-        });
-        match read {
-            Ok(read) => Ok(read == wanted),
-            // Not in the page cache, or the file system cannot say: both count as not resident.
-            Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+        sys::read_resident_at(&self.file, buffer, position)
     }
 
     fn write_all_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<()> {
@@ -498,7 +461,7 @@ impl DiskFile for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        Ok(retry_on_intr(|| rustix::fs::fdatasync(&self.file))?)
+        sys::sync_data(&self.file)
     }
 
     fn write_back(&self, range: Range<u64>) -> io::Result<()> {
@@ -514,13 +477,8 @@ impl DiskFile for RealFile {
     }
 
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()> {
-        let reserved = retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len));
-        let is_reserved = match reserved {
-            Ok(()) => true,
-            // without fallocate the zeros below reserve the space
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => false,
-            Err(error) => return Err(error.into()),
-        };
+        // if this is not supported, the zeros below reserve the space
+        let is_reserved = sys::allocate(&self.file, len)?;
         const PIECE: usize = 256 << 10;
         // an aligned part of a larger buffer, because a file opened with O_DIRECT needs one
         let zeros = vec![0_u8; PIECE + DIRECT_ALIGNMENT];
@@ -536,11 +494,7 @@ impl DiskFile for RealFile {
     }
 
     fn reserve(&self, range: Range<u64>) -> io::Result<()> {
-        let len = range.end - range.start;
-        match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, range.start, len) {
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        sys::reserve(&self.file, range)
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -556,18 +510,11 @@ impl DiskFile for RealFile {
     }
 
     fn advise(&self, range: Range<u64>, advice: Advice) -> io::Result<()> {
-        let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else { return Ok(()) };
-        let advice = match advice {
-            Advice::WillNeed => rustix::fs::Advice::WillNeed,
-            Advice::DontNeed => rustix::fs::Advice::DontNeed,
-            Advice::Normal => rustix::fs::Advice::Normal,
-            Advice::Random => rustix::fs::Advice::Random,
-        };
-        Ok(rustix::fs::fadvise(&self.file, range.start, Some(len), advice)?)
+        sys::advise(&self.file, range, advice)
     }
 }
 
-/// Largest number of slices in one call (Linux: `UIO_MAXIOV`).
+/// Largest number of slices in one call (`IOV_MAX` on Linux and macOS).
 const MAX_SLICES: usize = 1024;
 
 /// Calls `write` until it has taken every byte of `slices`, however few it takes at a time.

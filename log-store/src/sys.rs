@@ -1,29 +1,33 @@
-//! Calls of the system that need C: maps of log files, aligned pages, the handler of SIGBUS, write-back. This is the only
-//! `unsafe` code of the project.
+//! System calls that need `unsafe` or differ between platforms. This is the only `unsafe` code of the project.
+//!
+//! This file has what Linux and macOS share. `sys/linux.rs` and `sys/portable.rs` implement the rest with the same signatures.
+//! macOS uses the portable one, and so does Linux with the `portable` feature. Both keep the crate's durability rules.
 //!
 //! A map is handed out as [`Bytes`] that keep it alive: a slice stays readable even after the file's name was removed.
-//! Unlinking a mapped file is safe on Linux; cutting it is not. Hence the rule that makes this module sound: **a byte that
+//! Unlinking a mapped file is safe; cutting it is not. Hence the rule that makes this module sound: **a byte that
 //! was handed out of a map is never cut off its file**. Slices are taken of committed bytes only, and our files are only
 //! ever cut above their committed end.
 
-#![expect(unsafe_code, reason = "calls of the system; all unsafe code of the project is in this file")]
+#![expect(unsafe_code, reason = "calls of the system; all unsafe code of the project is in this module")]
+
+#[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "sys/linux.rs")]
+#[cfg_attr(not(all(target_os = "linux", not(feature = "portable"))), path = "sys/portable.rs")]
+mod platform;
 
 use std::{
     alloc::{Layout, handle_alloc_error},
+    ffi::CStr,
     fs::File,
-    io::{self, Read},
+    io,
     mem::MaybeUninit,
     ops::Range,
-    os::fd::AsRawFd,
     ptr,
 };
 
 use bytes::Bytes;
 use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
-use rustix::{
-    fs::{Mode, OFlags},
-    io::retry_on_intr,
-};
+
+pub use self::platform::*;
 
 /// A map as an owner of bytes.
 struct MappedRange(Mmap);
@@ -55,34 +59,6 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     Ok(Bytes::from_owner(MappedRange(map)))
 }
 
-/// Appends bytes that may be mapped to others. Where a byte is no longer in its file this fails; to read it would end the process.
-///
-/// # Errors
-/// A byte cannot be read.
-pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
-    to.reserve(from.len());
-    let room = libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
-    let bytes = libc::iovec { iov_base: from.as_ptr().cast_mut().cast(), iov_len: from.len() };
-    // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into reserved room that nobody else refers to.
-    let copied = unsafe { libc::process_vm_readv(libc::getpid(), &room, 1, &bytes, 1, 0) };
-    match usize::try_from(copied) {
-        Ok(copied) if copied == from.len() => {
-            // SAFETY: the kernel has written this many bytes behind the old length.
-            unsafe { to.set_len(to.len() + copied) };
-            Ok(())
-        }
-        Ok(_) => Err(rustix::io::Errno::FAULT.into()),
-        Err(_) => match io::Error::last_os_error() {
-            // some sandboxes refuse this call
-            error if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
-                to.extend_from_slice(from);
-                Ok(())
-            }
-            error => Err(error),
-        },
-    }
-}
-
 /// The usual size of a huge page.
 pub(crate) const HUGE_PAGE: usize = 2 << 20;
 
@@ -93,87 +69,34 @@ pub(crate) fn pages(bytes: usize) -> MmapMut {
         handle_alloc_error(Layout::array::<u8>(bytes).unwrap_or(Layout::new::<u8>()));
     };
     if bytes >= HUGE_PAGE {
-        // without huge pages it is only slower
-        let _ = pages.advise(Advice::HugePage);
+        use_huge_pages(&pages);
     }
     pages
 }
 
-/// Has the system write the dirty pages of `range` to the disk; with `waits`, waits until they are written. Makes nothing
-/// durable.
-pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Result<()> {
-    let offset = libc::off64_t::try_from(range.start).map_err(io::Error::other)?;
-    let len = libc::off64_t::try_from(range.end - range.start).map_err(io::Error::other)?;
-    let waiting = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    let flags = libc::SYNC_FILE_RANGE_WRITE | if waits { waiting } else { 0 };
-    // SAFETY: the call takes numbers alone, and the descriptor is open for as long as `file` is borrowed.
-    match unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
+/// The host's name, if it has one.
+pub fn host_name() -> Option<String> {
+    let mut name = [0_u8; 256];
+    // SAFETY: the pointer and the length are those of `name`.
+    if unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) } != 0 {
+        return None;
     }
+    let name = CStr::from_bytes_until_nul(&name).ok()?.to_str().ok()?.trim();
+    (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// Has the heap keep some free memory. Else glibc returns the buffers of one request, and the next request faults them in again.
-pub fn keep_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the calls take numbers alone, and lock the heap.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
-    }
-}
-
-/// Gives the free pages of the heap back to the system. By itself glibc returns only those at the heap's end.
-pub fn return_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the call takes a number alone, and any thread may make it at any time.
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
-
-/// Unmaps the pages of this program's file that it has used so far; those that it uses again come back from the page cache. Most
-/// of them were needed only for the start, or were mapped because they lie near such a page. The system is then free to drop them.
-pub fn release_program_pages() {
-    // The program's maps come first. Thousands of segments may follow, and the system walks the pages of each map that is read.
-    let mut maps = Vec::new();
-    if File::open("/proc/self/smaps").and_then(|file| file.take(16 << 10).read_to_end(&mut maps)).is_err() {
-        return;
-    }
-    for range in unchanged_maps(&String::from_utf8_lossy(&maps), release_program_pages as *const () as usize)
-    {
-        // SAFETY: the range is a read-only map of the program's file, which stays mapped as long as the process lives, and none of
-        // its pages differs from the file. The next access reads the same bytes. If the call fails, nothing changes.
-        unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
-    }
-}
-
-/// The read-only maps, in the text of `/proc/self/smaps`, of the file that is mapped at an address. Leaves out those in which the loader
-/// or a debugger has changed a page.
-fn unchanged_maps(smaps: &str, address: usize) -> Vec<Range<usize>> {
-    // range, permissions, device and inode
-    let (mut map, mut unchanged, mut wanted) = (None, Vec::new(), None);
-    for line in smaps.lines() {
-        match line.split_ascii_whitespace().take(5).collect::<Vec<_>>()[..] {
-            [range, permissions, _, device, inode] if !range.ends_with(':') => {
-                let bound = |text| usize::from_str_radix(text, 16).ok();
-                let range = range.split_once('-').and_then(|(start, end)| Some(bound(start)?..bound(end)?));
-                if inode != "0" && range.as_ref().is_some_and(|range| range.contains(&address)) {
-                    wanted = Some((device, inode));
-                }
-                map = range.filter(|_| !permissions.contains('w')).map(|range| (range, (device, inode)));
-            }
-            ["Anonymous:", kib, _] if kib != "0" => map = None,
-            ["Swap:", "0", _] => unchanged.extend(map.take()),
-            _ => {}
-        }
-    }
-    unchanged.into_iter().filter(|(_, file)| Some(*file) == wanted).map(|(range, _)| range).collect()
+/// Whether the process ignores a signal, as it does SIGHUP under `nohup`.
+pub fn is_signal_ignored(signal: i32) -> bool {
+    // SAFETY: an all-zero `sigaction` is valid.
+    let mut action: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
+    // SAFETY: with a null new action, the call only writes the current one to `action`.
+    let status = unsafe { libc::sigaction(signal, ptr::null(), &mut action) };
+    status == 0 && action.sa_sigaction == libc::SIG_IGN
 }
 
 /// Installs a handler for SIGBUS, which the process gets when it touches a mapped byte that is no longer in its file,
-/// because another program cut the file or the disk cannot read it. The handler prints the file's name to standard error
-/// and ends the process. Without the handler the process ends silently.
+/// because another program cut the file or the disk cannot read it. The handler prints the reason (on Linux, with the file's
+/// name) to standard error and ends the process. Without the handler the process ends silently.
 pub fn name_file_on_sigbus() {
     // SAFETY: an all-zero `sigaction` is a valid one: no flags, no mask, the default action.
     let mut action: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
@@ -193,7 +116,7 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
     let mut line = [0; 512];
     let len = mapping_of(address, &mut line);
     say(b"SIGBUS: a byte of a mapped file cannot be read (the file was cut by somebody else, or the disk fails): ");
-    say(if len == 0 { b"no file is mapped there" } else { &line[..len] });
+    say(if len == 0 { b"the file is unknown" } else { &line[..len] });
     say(b"\naborting; what was acknowledged is on the disk, unless it was in the part that is gone\n");
     std::process::abort();
 }
@@ -204,65 +127,35 @@ fn say(text: &[u8]) {
     let _ = unsafe { libc::write(libc::STDERR_FILENO, text.as_ptr().cast(), text.len()) };
 }
 
-/// Finds the line of `/proc/self/maps` that covers an address; returns its length. Safe to call in a signal handler.
-fn mapping_of(address: usize, line: &mut [u8; 512]) -> usize {
-    let Ok(maps) = rustix::fs::open(c"/proc/self/maps", OFlags::RDONLY, Mode::empty()) else { return 0 };
-    let mut piece = [0_u8; 1024];
-    let mut len = 0;
-    loop {
-        let read = match retry_on_intr(|| rustix::io::read(&maps, &mut piece)) {
-            Ok(0) | Err(_) => return 0,
-            Ok(read) => read,
-        };
-        for byte in &piece[..read] {
-            if *byte == b'\n' {
-                if covers(&line[..len], address) {
-                    return len;
-                }
-                len = 0;
-            } else if len < line.len() {
-                line[len] = *byte;
-                len += 1;
-            }
-        }
-    }
-}
-
-/// Whether a line of `/proc/self/maps` (`start-end ...`, hexadecimal) covers an address.
-fn covers(line: &[u8], address: usize) -> bool {
-    let mut bounds = [0_usize; 2];
-    let mut at = 0;
-    for byte in line {
-        match (byte, char::from(*byte).to_digit(16)) {
-            (b'-', _) => at = 1,
-            (_, Some(digit)) => bounds[at] = bounds[at].wrapping_mul(16).wrapping_add(digit as usize),
-            _ => break,
-        }
-    }
-    (bounds[0]..bounds[1]).contains(&address)
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
         io::Write,
-        os::unix::{fs::FileExt, process::ExitStatusExt},
+        os::{
+            fd::AsFd,
+            unix::{fs::FileExt, net::UnixStream, process::ExitStatusExt},
+        },
         process::Command,
     };
 
     use super::*;
 
     #[test]
-    fn a_byte_that_is_no_longer_in_its_file_is_an_error_to_copy() {
+    fn a_file_range_is_sent_up_to_the_end_of_the_file() {
         let mut file = tempfile::tempfile().unwrap();
-        file.write_all(&[7; 10_000]).unwrap();
-        let bytes = map(&file, 0..10_000).unwrap();
-        let mut copy = vec![1];
-        copy_mapped(&bytes, &mut copy).unwrap();
-        assert_eq!((copy.len(), copy[0], copy[10_000]), (10_001, 1, 7));
-        file.set_len(10).unwrap();
-        let error = copy_mapped(&bytes[5_000..], &mut copy).unwrap_err();
-        assert_eq!((error.raw_os_error(), copy.len()), (Some(libc::EFAULT), 10_001));
+        file.write_all(b"0123456789").unwrap();
+        let (socket, peer) = UnixStream::pair().unwrap();
+        let mut position = 2;
+        let mut send = |len| send_file(socket.as_fd(), file.as_fd(), &mut position, len).unwrap();
+        assert_eq!([send(3), send(100), send(100)], [3, 5, 0]);
+        drop(socket);
+        assert_eq!((position, io::read_to_string(peer).unwrap().as_str()), (10, "23456789"));
+    }
+
+    #[test]
+    fn ignored_signals_are_detected() {
+        // The Rust runtime ignores SIGPIPE.
+        assert!(is_signal_ignored(libc::SIGPIPE) && !is_signal_ignored(libc::SIGKILL));
     }
 
     #[test]
@@ -308,38 +201,8 @@ mod tests {
             .unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{said}");
-        assert!(said.contains("SIGBUS") && said.contains("00000000000000000042.log"), "{said}");
-    }
-
-    #[test]
-    fn only_unchanged_pages_of_the_program_are_released() {
-        let map = |head, own, swapped| {
-            format!("{head}\nAnonymous: {own} kB\nSwap: {swapped} kB\nVmFlags: rd mr mw me\n")
-        };
-        let maps = [
-            map("1000-2000 r--p 0 fe:00 7 /a program", 0, 0),
-            map("2000-3000 r-xp 0 fe:00 7 /a program", 0, 0),
-            map("3000-4000 r--p 0 fe:00 7 /a program", 4, 0),
-            map("4000-5000 r--p 0 fe:00 7 /a program", 0, 4),
-            map("5000-6000 rw-p 0 fe:00 7 /a program", 0, 0),
-            map("6000-7000 r-xp 0 fe:00 8 /a library", 0, 0),
-            map("7000-8000 r-xp 0 00:00 0", 0, 0),
-        ];
-        assert_eq!(unchanged_maps(&maps.concat(), 0x2800), [0x1000..0x2000, 0x2000..0x3000]);
-        assert_eq!(unchanged_maps(&maps.concat(), 0x7800), [], "a program that has unpacked itself");
-        let real = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let code = release_program_pages as *const () as usize;
-        assert!(unchanged_maps(&real, code).iter().any(|range| range.contains(&code)));
-        release_program_pages();
-    }
-
-    #[test]
-    fn lines_of_maps_are_understood() {
-        let line = b"7f00a000-7f00c000 r--s 00000000 fe:00 123 /data/t-0/0.log";
-        assert!(covers(line, 0x7f00_a000) && covers(line, 0x7f00_bfff));
-        assert!(!covers(line, 0x7f00_c000) && !covers(line, 0x7f00_9fff) && !covers(b"", 0));
-        let here = 0_u8;
-        let mut line = [0; 512];
-        assert!(mapping_of(&raw const here as usize, &mut line) > 0);
+        let is_native = cfg!(all(target_os = "linux", not(feature = "portable")));
+        let name = if is_native { "00000000000000000042.log" } else { "the file is unknown" };
+        assert!(said.contains("SIGBUS") && said.contains(name), "{said}");
     }
 }

@@ -114,9 +114,9 @@ fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
 }
 
 fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned();
+    let name = log_store::sys::host_name()?;
     // A name that this host itself cannot resolve would help no client.
-    (!name.is_empty() && (name.as_str(), 0).to_socket_addrs().is_ok()).then_some(name)
+    (name.as_str(), 0).to_socket_addrs().is_ok().then_some(name)
 }
 
 impl Listener {
@@ -126,10 +126,7 @@ impl Listener {
     /// The host does not resolve.
     pub fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
         // As in Kafka, no host means every address. A socket on :: takes IPv4 as well, but a system without IPv6 has no ::.
-        let every = || match std::fs::read("/proc/net/if_inet6") {
-            Ok(addresses) if !addresses.is_empty() => "::",
-            _ => "0.0.0.0",
-        };
+        let every = || if log_store::sys::has_ipv6() { "::" } else { "0.0.0.0" };
         let host = if self.host.is_empty() { every() } else { &self.host };
         Ok((host, self.port).to_socket_addrs()?.collect())
     }

@@ -1,0 +1,10 @@
+//! Rejects unsupported operating systems. A `compile_error!` in the crate would appear only after its dependencies are built, among
+//! the errors about missing system calls.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    let os = std::env::var("CARGO_CFG_TARGET_OS").unwrap_or_default();
+    if !matches!(os.as_str(), "linux" | "macos") {
+        println!("cargo::error=Alluvium supports Linux and macOS, not {os}; use a Linux container or WSL 2");
+    }
+}
