@@ -242,6 +242,12 @@ impl Node {
         if let Some(other) = planned.colliding(&new.name) {
             return Err(MetadataError::NameCollision(new.name, other.name.to_string()));
         }
+        // The two topics would share their partition directories.
+        if log_store::sys::MAY_IGNORE_CASE
+            && let Some(other) = planned.topics.keys().find(|name| name.eq_ignore_ascii_case(&new.name))
+        {
+            return Err(MetadataError::NameCollision(new.name, other.to_string()));
+        }
         self.before_topic(&new.configs)?.into_iter().for_each(|record| planned.apply(record));
         let topic = TopicInfo {
             name: Arc::from(new.name),

@@ -76,7 +76,7 @@ impl Leaving {
             end_cores(std::slice::from_ref(&partition)).await;
             let renamed = leaving.drop_replica(partition, &directory, fate).await;
             match &renamed {
-                Ok(()) => _ = lock(&leaving.ends).remove(&directory),
+                Ok(()) => _ = lock(&leaving.ends).remove(&key(&directory)),
                 Err(error) => {
                     tracing::warn!(%error, "files of a deleted partition stay until the next start")
                 }
@@ -84,7 +84,7 @@ impl Leaving {
             renamed
         };
         let end = end.boxed().shared();
-        lock(&self.ends).insert(name, end.clone());
+        lock(&self.ends).insert(key(&name), end.clone());
         runtime.spawn(end.clone());
         end
     }
@@ -123,13 +123,13 @@ impl Leaving {
     /// The ends of the replicas in these directories, as far as the directories were not renamed yet.
     pub(super) fn of(&self, directories: impl Iterator<Item = String>) -> Vec<End> {
         let ends = lock(&self.ends);
-        directories.filter_map(|directory| ends.get(&directory).cloned()).collect()
+        directories.filter_map(|directory| ends.get(&key(&directory)).cloned()).collect()
     }
 
     /// Frees a directory name for a new replica, which must not use another replica's files: waits until the previous
     /// replica's directory was renamed, and moves aside whatever is still there.
     pub(super) async fn make_way(&self, directory: &str) -> Result<(), ReplicationError> {
-        let before = lock(&self.ends).get(directory).cloned();
+        let before = lock(&self.ends).get(&key(directory)).cloned();
         let fate = if before.is_some() { Fate::Removed } else { Fate::Kept };
         if let Some(end) = before
             && end.await.is_ok()
@@ -140,7 +140,7 @@ impl Leaving {
         if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, fate)? {
             self.trash.add(aside);
         }
-        lock(&self.ends).remove(directory);
+        lock(&self.ends).remove(&key(directory));
         Ok(())
     }
 
@@ -165,6 +165,11 @@ impl Leaving {
             let _ = removing.await;
         }
     }
+}
+
+/// A directory's key in `Leaving::ends`. On a case-insensitive file system, `orders-0` must wait until `Orders-0` is renamed.
+fn key(directory: &str) -> String {
+    if log_store::sys::MAY_IGNORE_CASE { directory.to_ascii_lowercase() } else { directory.to_owned() }
 }
 
 /// Frees the name of a directory, if it exists: renames it to `aside`, or moves it to `<data>/unclaimed`. Returns whether
