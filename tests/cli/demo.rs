@@ -10,7 +10,8 @@ use std::{
 
 use serde_json::Value;
 
-use super::{Running, eventually, rows, run_with};
+use super::{Running, rows, run_with};
+use crate::support::wait::eventually;
 
 /// Spawns a demo with its temporary directories in `folder`, whose `bin` may have the program.
 fn spawn(folder: &Path, arguments: &[&str]) -> Running {
