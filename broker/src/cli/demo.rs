@@ -31,6 +31,7 @@ use std::{
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::json;
+use tokio::sync::Notify;
 
 use super::{
     Context,
@@ -46,6 +47,8 @@ use traffic::{dashboard, produce, replay};
 
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 6;
+/// The demo exits when one of its clients times out, and a failover on a busy machine can outlast the CLI's default.
+const MIN_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Args)]
 pub(super) struct DemoArgs {
@@ -88,6 +91,8 @@ struct Counters {
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
     /// What a reader found of what was acknowledged.
     tally: Mutex<Tally>,
+    /// Notified once the card or the ready line is printed.
+    ready: Notify,
     /// The last thing that happened to a broker.
     event: Mutex<String>,
     failure: Mutex<Option<Failure>>,
@@ -139,6 +144,8 @@ async fn disturb(
     addresses: &[Addresses],
     counters: &Counters,
 ) -> Result<Exit, CommandError> {
+    // On a slow machine the start can outlast the first interval.
+    counters.ready.notified().await;
     for place in (0..brokers.count()).cycle() {
         tokio::time::sleep(KILL - AWAY).await;
         let node = addresses[place].node_id;
@@ -162,6 +169,7 @@ async fn play(
         client_id: "demo".to_owned(),
         tls: None,
         credentials: None,
+        timeout_ms: context.settings.timeout_ms.max(MIN_TIMEOUT_MS),
         ..context.settings.clone()
     };
     let client = Client::connect(&settings).await?;
@@ -215,6 +223,7 @@ async fn play(
         writeln!(io::stdout(), "{}", card::card(context, arguments, addresses))?;
     }
     io::stdout().flush()?;
+    counters.ready.notify_one();
     status::show(&client, counters, arguments).await
 }
 
