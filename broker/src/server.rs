@@ -34,8 +34,7 @@ use tokio::{
 };
 
 use self::guards::{Guards, say_who_gets_in};
-pub use self::sockets::Sockets;
-pub(crate) use self::sockets::listen;
+pub(crate) use self::sockets::{Sockets, listen};
 use crate::{
     api,
     broker::{Broker, Endpoint},
@@ -74,8 +73,6 @@ pub struct ServerOptions {
     pub temporary: PathBuf,
     /// The disk.
     pub disk: Arc<dyn Disk>,
-    /// Sockets that are bound already; without them the server binds its own.
-    pub sockets: Option<Arc<Sockets>>,
 }
 
 /// Where a running server is reached.
@@ -96,13 +93,18 @@ pub struct Addresses {
 /// # Errors
 /// It could not start.
 pub fn run(options: ServerOptions) -> anyhow::Result<()> {
+    run_on(None, options)
+}
+
+/// [`run`] on sockets that are bound already, if any are given.
+pub(crate) fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result<()> {
     sys::keep_free_memory();
     log_to_stderr(&options.config)?;
     for warning in &options.config.warnings {
         tracing::warn!("{warning}");
     }
     loop {
-        match run_until(options.clone(), None, |_| {}) {
+        match run_on_until(given.clone(), options.clone(), None, |_| {}) {
             Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
                 tracing::warn!("this node starts again, to rejoin its cluster");
             }
@@ -121,7 +123,17 @@ pub fn run_until(
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
-    let ServerOptions { config, ephemeral, print_ready, temporary, disk, sockets: given } = options;
+    run_on_until(None, options, stop, ready)
+}
+
+/// [`run_until`] on sockets that are bound already, if any are given.
+pub(crate) fn run_on_until(
+    given: Option<Arc<Sockets>>,
+    options: ServerOptions,
+    stop: Option<tokio::sync::oneshot::Receiver<()>>,
+    ready: impl FnOnce(&Addresses),
+) -> anyhow::Result<()> {
+    let ServerOptions { config, ephemeral, print_ready, temporary, disk } = options;
     let (config, ephemeral) = match ephemeral {
         true => {
             let (config, ephemeral) = make_ephemeral(config, &temporary)?;

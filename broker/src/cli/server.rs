@@ -142,7 +142,6 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
         Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
     })?;
     let options = ServerOptions {
-        sockets: sockets.map(Arc::new),
         config,
         ephemeral: arguments.ephemeral,
         print_ready: arguments.print_ready.is_some(),
@@ -159,7 +158,7 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
             let _ = kill_process(getpid(), Signal::TERM);
         });
     }
-    server::run(options)
+    server::run_on(sockets.map(Arc::new), options)
         .map(|()| Exit::Success)
         .map_err(|error| Failure::local(Exit::Failed, "SERVER", "server", format!("{error:#}")).into())
 }

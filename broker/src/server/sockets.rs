@@ -15,7 +15,7 @@ use tokio::net::TcpSocket;
 
 /// The listening sockets of one broker. The settings must name the addresses that they are bound to.
 #[derive(Debug)]
-pub struct Sockets {
+pub(crate) struct Sockets {
     /// The first of `listeners`.
     pub(crate) kafka: TcpListener,
     /// `http.listen`.

@@ -194,14 +194,13 @@ fn thread(set: &Set, sockets: Arc<Sockets>) -> Result<(Life, oneshot::Receiver<A
         print_ready: false,
         temporary: std::env::temp_dir(),
         disk: Arc::new(log_store::disk::RealDisk),
-        sockets: Some(sockets),
     };
     let (stop, stopped) = oneshot::channel();
     let (tell, ready) = oneshot::channel();
     let thread = std::thread::Builder::new()
         .name("broker".to_owned())
         .spawn(move || {
-            server::run_until(options, Some(stopped), |addresses| {
+            server::run_on_until(Some(sockets), options, Some(stopped), |addresses| {
                 // the receiver is dropped if the demo was interrupted
                 let _ = tell.send(addresses.clone());
             })
