@@ -2,10 +2,10 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked -p alluvium && mkdir /data
+RUN cargo build --profile dist --locked -p alluvium && strip --strip-debug target/dist/alluvium && mkdir /data
 
 FROM gcr.io/distroless/cc-debian12:nonroot
-COPY --from=build /source/target/release/alluvium /usr/bin/alluvium
+COPY --from=build /source/target/dist/alluvium /usr/bin/alluvium
 COPY --from=build --chown=65532:65532 /data /data
 USER 65532
 VOLUME /data
