@@ -201,8 +201,7 @@ mod tests {
             .unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(libc::SIGABRT), "{said}");
-        let is_native = cfg!(all(target_os = "linux", not(feature = "portable")));
-        let name = if is_native { "00000000000000000042.log" } else { "the file is unknown" };
+        let name = if IS_PORTABLE { "the file is unknown" } else { "00000000000000000042.log" };
         assert!(said.contains("SIGBUS") && said.contains(name), "{said}");
     }
 }

@@ -236,7 +236,7 @@ pub enum MetadataError {
     /// The name is taken.
     #[error("topic '{0}' already exists")]
     TopicExists(String),
-    /// The name differs from a topic's only by `.` and `_`.
+    /// The name differs from a topic's only by `.` and `_` or, where file names ignore it, by case.
     #[error("topic '{0}' collides with '{1}'")]
     NameCollision(String, String),
     /// No such topic.

@@ -4,8 +4,8 @@ use alluvium::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 
-use super::{Broker, Running, document, eventually, rows, run, run_with, shared, topic, well};
-use crate::support::wire::Wire;
+use super::{Broker, Running, document, rows, run, run_with, shared, topic, well};
+use crate::support::{wait::eventually, wire::Wire};
 
 /// The value of a line of JSONL.
 fn value(line: &str) -> String {

@@ -1,6 +1,7 @@
 //! `alluvium group`: all groups at a glance, and what they have committed as a file.
 
-use super::{Broker, document, eventually, rows, run, run_with, topic, well};
+use super::{Broker, document, rows, run, run_with, topic, well};
+use crate::support::wait::eventually;
 
 /// `group lag` without names has a row for each group, with the sum of its partitions, and the sum of all; `--max` applies to each group.
 #[test]

@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::{Ran, Running, eventually, records_in, rows, run, run_with, shared, topic, well};
+use super::{Ran, Running, records_in, rows, run, run_with, shared, topic, well};
+use crate::support::wait::eventually;
 
 /// The JSON document of a command, checked against the schema.
 pub(crate) fn document(ran: &Ran) -> Value {

@@ -144,15 +144,6 @@ impl Drop for Running {
     }
 }
 
-/// Waits until `holds`; fails after a time that no working broker needs.
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within a minute: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 fn run(line: &str) -> Ran {
     run_with(shared(), line, "")
 }

@@ -9,7 +9,8 @@ use std::{collections::BTreeMap, sync::OnceLock};
 
 use serde_json::Value;
 
-use super::{Broker, Ran, Running, eventually, rows, run_with};
+use super::{Broker, Ran, Running, rows, run_with};
+use crate::support::wait::eventually;
 
 /// The time of minute 0: 2023-11-14T22:13:20Z.
 const MINUTE_0: i64 = 1_700_000_000_000;

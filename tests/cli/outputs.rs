@@ -4,7 +4,8 @@
 
 use serde_json::{Value, json};
 
-use super::{Broker, Running, eventually, rows, run_with, well};
+use super::{Broker, Running, rows, run_with, well};
+use crate::support::wait::eventually;
 
 /// Replaces `found` by as many `letter`s.
 fn hide(text: &mut String, found: &str, letter: &str) {

@@ -7,8 +7,8 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{Running, document, eventually, records_in, run, run_with, shared, well};
-use crate::support::broker::Broker;
+use super::{Running, document, records_in, run, run_with, shared, well};
+use crate::support::{broker::Broker, wait::eventually};
 
 /// A bad line of JSONL names its number; what stands before it is sent, nothing after it.
 #[test]
@@ -121,7 +121,7 @@ fn a_lost_broker_ends_a_stream() {
     let mut broker = Broker::ephemeral();
     let ran = run_with(&broker.bootstrap, "topic create lost --partitions 1", "");
     assert_eq!(ran.code, 0, "{ran:?}");
-    let mut produce = Running::start(&broker.bootstrap, "produce lost");
+    let mut produce = Running::start(&broker.bootstrap, "produce lost --delivery-timeout 10s");
     let mut input = produce.stdin.take().expect("a pipe");
     input.write_all(b"one\n").expect("writing");
     eventually("the first record", || {
@@ -129,7 +129,7 @@ fn a_lost_broker_ends_a_stream() {
         document(&ran)["data"][0]["log_end"] == 1
     });
     broker.kill();
-    // dozens of batches, each of which would wait for a minute
+    // dozens of batches, whose timeouts in a row would outlast the test
     input.write_all("0123456789\n".repeat(200_000).as_bytes()).expect("writing");
     drop(input);
     let ran = produce.end();

@@ -7,8 +7,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{Broker, Ran, Running, demo, eventually, rows, run_with};
-use crate::support::toolchain;
+use super::{Broker, Ran, Running, demo, rows, run_with};
+use crate::support::{toolchain, wait::eventually};
 
 const README: &str = include_str!("../../README.md");
 
@@ -31,26 +31,25 @@ fn folder() -> tempfile::TempDir {
     folder
 }
 
-/// Whether the program that a line begins with is available, under the name that the line uses.
-fn provided(folder: &Path, line: &str) -> bool {
+/// Makes the program that a line begins with available under the name that the line uses.
+fn provide(folder: &Path, line: &str) {
     let script = |name: &str, command: String| {
         let path = folder.join("bin").join(name);
         write(&path, format!("#!/bin/sh\nexec {command} \"$@\"\n")).expect("writing");
         std::fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("a program");
     };
     match line.split(' ').next().expect("a program") {
-        "alluvium" => true,
-        "kcat" => toolchain::kcat().is_some(),
-        "python3" => {
-            toolchain::python().inspect(|python| script("python3", python.display().to_string())).is_some()
+        "alluvium" | "curl" => {}
+        "kcat" => drop(toolchain::kcat()),
+        "python3" => script("python3", toolchain::python().display().to_string()),
+        "kafka-console-consumer" => {
+            let java = "java -Xmx256m -XX:TieredStopAtLevel=1 -cp";
+            let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";
+            script(
+                "kafka-console-consumer",
+                format!("{java} '{}/*' {class}", toolchain::kafka_jars().display()),
+            );
         }
-        "kafka-console-consumer" => toolchain::kafka_jars()
-            .inspect(|jars| {
-                let java = "java -Xmx256m -XX:TieredStopAtLevel=1 -cp";
-                let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";
-                script("kafka-console-consumer", format!("{java} '{}/*' {class}", jars.display()));
-            })
-            .is_some(),
         other => panic!("{other}: a line of README that nobody can check"),
     }
 }
@@ -83,6 +82,7 @@ fn well(folder: &Path, broker: Option<&str>, line: &str) -> Ran {
 /// Each line that README and the card of the demo have for clients works against the demo: `kcat`, Python, Kafka's console consumer
 /// and `alluvium`.
 #[test]
+#[ignore = ".ci/run interop"]
 fn the_client_lines_work_against_the_demo() {
     let folder = folder();
     let (mut demo, mut card, bootstrap) = demo::start(folder.path(), &[]);
@@ -97,18 +97,14 @@ fn the_client_lines_work_against_the_demo() {
     let of_readme = block(CLIENTS);
     let of_readme =
         of_readme.iter().map(|line| (line.replace("127.0.0.1:9092", &bootstrap), Some(bootstrap.as_str())));
-    let is_program =
-        |line: &str| ["alluvium ", "kcat ", "python3 "].iter().any(|name| line.starts_with(name));
     // The card names the broker by itself.
-    let of_card =
-        card.lines().map(str::trim).filter(|line| is_program(line)).map(|line| (line.to_owned(), None));
+    let of_card = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&card, program));
+    let of_card = of_card.into_iter().flatten().map(|line| (line, None));
     let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_card).collect();
-    assert_eq!(lines.len(), 4 + 5, "{lines:?}");
+    assert_eq!(lines.len(), 4 + 8, "{lines:?}");
 
     for (line, broker) in lines {
-        if !provided(folder.path(), &line) {
-            continue;
-        }
+        provide(folder.path(), &line);
         if line.contains("Consumer(") {
             // It goes on as long as there are events.
             let mut running = start(folder.path(), broker, &format!("exec {line}"));
@@ -125,6 +121,11 @@ fn the_client_lines_work_against_the_demo() {
                 assert_eq!(values.lines().filter(|value| *value == "hello").count(), 1, "{line}");
             }
             ["kcat" | "kafka-console-consumer", _] => assert_eq!(printed.len(), 5, "{line}: {ran:?}"),
+            ["curl", _] => assert!(ran.stdout.contains(r#""topic":"orders""#), "{line}: {ran:?}"),
+            ["alluvium", "queue"] => assert!(ran.stdout.contains("emails"), "{line}: {ran:?}"),
+            ["alluvium", "consume"] if line.contains("emails.dead") => {
+                assert_eq!(printed.len(), 1, "{line}: {ran:?}")
+            }
             ["alluvium", "consume"] => assert_eq!(printed.len(), 1 + 5, "{line}: {ran:?}"),
             ["alluvium", "group"] => assert_eq!(printed.len(), 1 + 6, "{line}: {ran:?}"),
             ["alluvium", "produce"] => {
@@ -141,8 +142,9 @@ fn the_client_lines_work_against_the_demo() {
 
 /// The lines of README for real data do what it says of them, in their order, with a file of flights of the same form.
 #[test]
+#[ignore = ".ci/run interop"]
 fn the_lines_for_real_data_work() {
-    let Some(_) = toolchain::jq() else { return };
+    toolchain::jq();
     let folder = folder();
     // As in the file, the rows are not in time order.
     let row = |n: usize| {

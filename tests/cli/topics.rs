@@ -1,8 +1,16 @@
 //! `alluvium topic`: patterns, and what is changed and removed.
 
+use std::{
+    fs::File,
+    io::{Read, Write},
+    process::Command,
+};
+
+use rustix::pty::{self, OpenptFlags};
 use serde_json::json;
 
 use super::{document, records_in, rows, run, run_with, shared, topic, well};
+use crate::support::broker::program;
 
 /// The names in the first column.
 fn names(line: &str) -> Vec<String> {
@@ -35,6 +43,29 @@ fn a_pattern_means_the_topics_that_match() {
     );
 }
 
+/// Runs a command on a pseudoterminal on which `input` is typed. Returns its exit code and what the terminal shows.
+fn on_terminal(line: &str, input: &str) -> (Option<i32>, String) {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let mut terminal = File::from(pty::openpt(flags).expect("a pseudoterminal"));
+    pty::unlockpt(&terminal).expect("unlocking it");
+    let device = pty::ioctl_tiocgptpeer(&terminal, flags).expect("its device");
+    let stream = || device.try_clone().expect("a descriptor");
+    let mut child = Command::new(program())
+        .args(line.split(' '))
+        .env("ALLUVIUM_BROKERS", shared())
+        .stdin(stream())
+        .stdout(stream())
+        .stderr(stream())
+        .spawn()
+        .expect("starting alluvium");
+    drop(device);
+    terminal.write_all(input.as_bytes()).expect("typing");
+    let mut shown = Vec::new();
+    // The read fails with EIO when the command has exited.
+    drop(terminal.read_to_end(&mut shown));
+    (child.wait().expect("its end").code(), String::from_utf8_lossy(&shown).into_owned())
+}
+
 /// `topic delete` shows each topic that a pattern means before it deletes any, and deletes these.
 #[test]
 fn a_pattern_deletes_what_it_showed() {
@@ -45,21 +76,8 @@ fn a_pattern_deletes_what_it_showed() {
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.stderr.contains("Delete 2 topics with 8 records?"), "{refused:?}");
 
-    // With a terminal, which `script` is, it lists them and asks.
-    let answer = |answer: &str| {
-        let line = format!("{} topic delete gone.*", env!("CARGO_BIN_EXE_alluvium"));
-        let output = std::process::Command::new("script")
-            .args(["-qec", &line, "/dev/null"])
-            .env("ALLUVIUM_BROKERS", shared())
-            .stdin({
-                let (reader, mut writer) = std::io::pipe().expect("a pipe");
-                std::io::Write::write_all(&mut writer, answer.as_bytes()).expect("writing");
-                reader
-            })
-            .output()
-            .expect("script");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
-    };
+    // On a terminal it lists them and asks.
+    let answer = |answer: &str| on_terminal("topic delete gone.*", answer);
     let (code, shown) = answer("n\n");
     assert_eq!(code, Some(1), "{shown}");
     for line in ["gone.a: 4 records", "gone.b: 4 records", "Delete 2 topics with 8 records?"] {

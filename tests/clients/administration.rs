@@ -13,15 +13,15 @@ use crate::support::{
     toolchain::{self, Printed, run, run_well},
 };
 
-/// One of Kafka's tools against the broker; `None` where there is no Java.
-fn ask(target: &Target, class: &str, arguments: &[&str]) -> Option<Printed> {
+/// One of Kafka's tools against the broker.
+fn ask(target: &Target, class: &str, arguments: &[&str]) -> Printed {
     let arguments = [&[class, "--bootstrap-server", &target.bootstrap], arguments].concat();
-    Some(run(&mut java(&arguments)?, ""))
+    run(&mut java(&arguments), "")
 }
 
 /// The same, which must succeed; what it printed.
 fn well(target: &Target, class: &str, arguments: &[&str]) -> String {
-    let printed = ask(target, class, arguments).expect("Kafka's tools");
+    let printed = ask(target, class, arguments);
     assert!(printed.success, "{class} {arguments:?}\n{}\n{}", printed.stdout, printed.stderr);
     printed.stdout
 }
@@ -33,12 +33,11 @@ const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 ///
 /// Proves: A9, A15, A17.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_configs() {
     let target = Target::start();
     let topic = fresh("configs");
-    if ask(&target, TOPICS, &["--create", "--topic", &topic]).is_none() {
-        return;
-    }
+    well(&target, TOPICS, &["--create", "--topic", &topic]);
     let configs = |arguments: &[&str]| well(&target, CONFIGS, arguments);
     let of_topic = ["--entity-type", "topics", "--entity-name", &topic];
     let of_broker = ["--entity-type", "brokers", "--entity-name", "1"];
@@ -69,7 +68,7 @@ fn kafka_configs() {
     assert!(!describe(&of_broker).contains("log.retention.ms"));
 
     let fixed = [&["--alter"], &of_broker[..], &["--add-config", "num.partitions=7"]].concat();
-    let refused = ask(&target, CONFIGS, &fixed).expect("kafka-configs");
+    let refused = ask(&target, CONFIGS, &fixed);
     assert!(!refused.success && refused.stderr.contains("num.partitions"), "{}", refused.stderr);
     for kind in ["topics", "brokers", "users", "clients", "client-metrics", "groups"] {
         describe(&["--entity-type", kind]);
@@ -80,13 +79,12 @@ fn kafka_configs() {
 ///
 /// Proves: A6, A16, M17.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_topics_adds_partitions() {
     let target = Target::start();
     let topic = fresh("more");
     let named = ["--topic", &topic, "--partitions"];
-    if ask(&target, TOPICS, &[&["--create"], &named[..], &["1"]].concat()).is_none() {
-        return;
-    }
+    well(&target, TOPICS, &[&["--create"], &named[..], &["1"]].concat());
     let to = |count: &'static str| [&["--alter"], &named[..], &[count]].concat();
     well(&target, TOPICS, &to("3"));
     let described = well(&target, TOPICS, &["--describe", "--topic", &topic]);
@@ -94,7 +92,7 @@ fn kafka_topics_adds_partitions() {
     let placed = target.placed("Partition: 2\tLeader: 1\tReplicas: 1\tIsr: 1", "Partition: 2\tLeader: ");
     assert!(described.contains(placed), "{described}");
     for count in ["3", "2"] {
-        let refused = ask(&target, TOPICS, &to(count)).expect("kafka-topics");
+        let refused = ask(&target, TOPICS, &to(count));
         assert!(!refused.success && refused.stdout.contains("3 partition"), "{}", refused.stdout);
     }
 }
@@ -103,14 +101,12 @@ fn kafka_topics_adds_partitions() {
 ///
 /// Proves: A10, D16, L10.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_delete_records_and_log_dirs() {
     let target = Target::start();
     let topic = fresh("deleted");
     let producer = "org.apache.kafka.tools.ConsoleProducer";
-    let Some(mut produce) = java(&[producer, "--bootstrap-server", &target.bootstrap, "--topic", &topic])
-    else {
-        return;
-    };
+    let mut produce = java(&[producer, "--bootstrap-server", &target.bootstrap, "--topic", &topic]);
     run_well(&mut produce, "1\n2\n3\n4\n5\n");
     let file = tempfile::NamedTempFile::new().expect("a file");
     let wanted = format!(r#"{{"version":1,"partitions":[{{"topic":"{topic}","partition":0,"offset":3}}]}}"#);
@@ -134,11 +130,10 @@ fn kafka_delete_records_and_log_dirs() {
 ///
 /// Proves: A6, A9, A15, D16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn confluent_kafka() {
     let target = Target::start();
-    let Some(printed) = script(&target, toolchain::python(), "alter.py", &[&fresh("confluent")]) else {
-        return;
-    };
+    let printed = script(&target, toolchain::python(), "alter.py", &[&fresh("confluent")]);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -146,10 +141,11 @@ fn confluent_kafka() {
 ///
 /// Proves: A6, A9, A10, A12 (the list), A16, A17, D16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_python() {
     let target = Target::start();
     let python = toolchain::kafka_python();
-    let Some(printed) = script(&target, python, "kafka_python.py", &[&fresh("kafka-python")]) else { return };
+    let printed = script(&target, python, "kafka_python.py", &[&fresh("kafka-python")]);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -157,9 +153,10 @@ fn kafka_python() {
 ///
 /// Proves: A6, A9, D16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafkajs() {
     let target = Target::start();
-    let Some(folder) = toolchain::kafkajs() else { return };
+    let folder = toolchain::kafkajs();
     let mut command = Command::new("node");
     command
         .arg(toolchain::sources().join("js/admin.cjs"))
@@ -174,9 +171,10 @@ fn kafkajs() {
 ///
 /// Proves: A6, A9, A10, A12 (the list), A15, D16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn franz_go() {
     let target = Target::start();
-    let Some(program) = toolchain::franz_go() else { return };
+    let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz-admin")]);
     let printed = run_well(&mut command, "").stdout;
@@ -187,26 +185,24 @@ fn franz_go() {
 ///
 /// Proves: A12, A13.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafkas_tools_move_replicas() {
     let cluster = Cluster::start(&mut Vec::new);
     let server = ["--bootstrap-server", &cluster.brokers()].map(str::to_owned);
     let server = [server[0].as_str(), server[1].as_str()];
     let run = |class: &str, arguments: &[&str]| {
-        let mut command = tool(class, &[&server, arguments].concat())?;
-        Some(run_well(&mut command, "").stdout)
+        let mut command = tool(class, &[&server, arguments].concat());
+        run_well(&mut command, "").stdout
     };
     let placed = ["--create", "--topic", "moved", "--replica-assignment", "1:2,2:3"];
-    if run("TopicCommand", &placed).is_none() {
-        return;
-    }
+    run("TopicCommand", &placed);
     let folder = tempfile::tempdir().expect("a folder");
     let plan = folder.path().join("plan.json");
     let partitions = r#"{"topic":"moved","partition":0,"replicas":[3,1]},{"topic":"moved","partition":1,"replicas":[1,2]}"#;
     std::fs::write(&plan, format!(r#"{{"version":1,"partitions":[{partitions}]}}"#)).expect("the plan");
     let plan = ["--reassignment-json-file", plan.to_str().expect("a path")];
-    let reassign = |arguments: &[&str]| {
-        run("reassign.ReassignPartitionsCommand", &[&plan, arguments].concat()).expect("the tool")
-    };
+    let reassign =
+        |arguments: &[&str]| run("reassign.ReassignPartitionsCommand", &[&plan, arguments].concat());
     let begun = reassign(&["--execute", "--throttle", "50000000"]);
     assert!(begun.contains("Successfully started partition reassignments"), "{begun}");
     let mut verified = String::new();
@@ -217,10 +213,9 @@ fn kafkas_tools_move_replicas() {
         }
     }
     assert_eq!(verified.matches("is completed").count(), 2, "{verified}");
-    let described = run("TopicCommand", &["--describe", "--topic", "moved"]).expect("the tool");
+    let described = run("TopicCommand", &["--describe", "--topic", "moved"]);
     assert!(described.contains("Replicas: 3,1") && described.contains("Replicas: 1,2"), "{described}");
-    let elected = run("LeaderElectionCommand", &["--election-type", "preferred", "--all-topic-partitions"]);
-    assert!(elected.is_some());
-    let quorum = run("MetadataQuorumCommand", &["describe", "--status"]).expect("the tool");
+    run("LeaderElectionCommand", &["--election-type", "preferred", "--all-topic-partitions"]);
+    let quorum = run("MetadataQuorumCommand", &["describe", "--status"]);
     assert!(quorum.contains("CurrentVoters") && quorum.contains("LeaderId"), "{quorum}");
 }

@@ -13,12 +13,9 @@ use serde_json::json;
 use super::{
     java::{java, tool},
     target::{Target, fresh},
-    working::{Working, eventually},
+    working::Working,
 };
-use crate::support::{
-    cluster::free_addresses,
-    toolchain::{self, run},
-};
+use crate::support::{ports::free_addresses, toolchain::run, wait::eventually};
 
 /// Asks a worker's HTTP side, and returns its answer, head and all.
 fn ask(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String> {
@@ -33,7 +30,7 @@ fn ask(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String>
 /// Starts a worker, and waits until it takes connectors.
 fn start(address: &str, settings: &Path) -> Working {
     let settings = settings.to_str().expect("a name in UTF-8");
-    let command = java(&["org.apache.kafka.connect.cli.ConnectDistributed", settings]).expect("Java");
+    let command = java(&["org.apache.kafka.connect.cli.ConnectDistributed", settings]);
     let worker = Working::spawn("the worker", command);
     eventually("the worker takes connectors", || {
         ask(address, "GET", "/connectors", "").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
@@ -46,10 +43,8 @@ fn start(address: &str, settings: &Path) -> Working {
 ///
 /// Proves: T15, fault T06, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn lines_are_carried_over_a_kill() {
-    if toolchain::kafka_jars().is_none() {
-        return;
-    }
     let (target, name) = (Target::start(), fresh("connect"));
     let folder = tempfile::tempdir().expect("a folder");
     let [settings, source, sink] =
@@ -115,8 +110,7 @@ fn lines_are_carried_over_a_kill() {
             &["--isolation-level", "read_committed", "--timeout-ms", "3000"],
         ]
         .concat(),
-    )
-    .expect("the console consumer");
+    );
     // It ends by its time-out, which it counts as a failure.
     let carried = run(&mut consume, "").stdout;
     assert!(carried == wanted, "{} lines are in the topic", carried.lines().count());

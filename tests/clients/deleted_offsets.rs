@@ -26,19 +26,18 @@ impl Drop for Consumer {
 ///
 /// Proves: O10, G15.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_consumer_groups_deletes_offsets() {
     let target = Target::start();
     let (read, other, group) = (fresh("read"), fresh("other"), fresh("deletes"));
     let server = ["--bootstrap-server", target.bootstrap.as_str()];
     for topic in [&read, &other] {
-        let Some(mut produce) = tool("ConsoleProducer", &[&server[..], &["--topic", topic]].concat()) else {
-            return;
-        };
+        let mut produce = tool("ConsoleProducer", &[&server[..], &["--topic", topic]].concat());
         run_well(&mut produce, "one\ntwo\nthree\n");
     }
     let groups = |arguments: &[&str]| -> Printed {
         let arguments = [&server[..], &["--group", &group], arguments].concat();
-        run(&mut tool("consumer.group.ConsumerGroupCommand", &arguments).expect("the tool"), "")
+        run(&mut tool("consumer.group.ConsumerGroupCommand", &arguments), "")
     };
     let delete = |topic: &str| {
         let printed = groups(&["--delete-offsets", "--topic", topic]);
@@ -61,7 +60,7 @@ fn kafka_consumer_groups_deletes_offsets() {
     assert_eq!(committed(), [Some(3), Some(3)]);
 
     let arguments = [&server[..], &["--topic", &read, "--group", &group]].concat();
-    let mut consumer = tool("consumer.ConsoleConsumer", &arguments).expect("the console consumer");
+    let mut consumer = tool("consumer.ConsoleConsumer", &arguments);
     let consumer = Consumer(consumer.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"));
     let deadline = Instant::now() + Duration::from_secs(60);
     while !groups(&["--describe", "--state"]).stdout.contains("Stable") {

@@ -10,9 +10,10 @@ use crate::support::toolchain::{self, run_well};
 ///
 /// Proves: I1, G14, O6.
 #[test]
+#[ignore = ".ci/run interop"]
 fn round_trip() {
     let target = Target::start();
-    let Some(program) = toolchain::franz_go() else { return };
+    let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz"), &fresh("franz-group")]);
     let printed = run_well(&mut command, "").stdout;
@@ -24,9 +25,10 @@ fn round_trip() {
 ///
 /// Proves: T8, U3, U6, U9, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn records_are_copied_in_transactions() {
     let target = Target::start();
-    let Some(program) = toolchain::franz_go() else { return };
+    let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz-in"), &fresh("franz-out"), &fresh("franz-copies")]);
     let printed = run_well(&mut command, "").stdout;

@@ -9,8 +9,8 @@ use crate::{
 };
 
 /// Java with Kafka's jars.
-pub(crate) fn java(arguments: &[&str]) -> Option<Command> {
-    let jars = toolchain::kafka_jars()?;
+pub(crate) fn java(arguments: &[&str]) -> Command {
+    let jars = toolchain::kafka_jars();
     let mut command = Command::new("java");
     command.args([
         "-Xmx256m",
@@ -19,17 +19,17 @@ pub(crate) fn java(arguments: &[&str]) -> Option<Command> {
         "-cp",
     ]);
     command.arg(format!("{}/*", jars.display())).args(arguments);
-    Some(command)
+    command
 }
 
 /// A program of ours, compiled as it is started.
-pub(crate) fn program(name: &str, arguments: &[&str]) -> Option<Command> {
+pub(crate) fn program(name: &str, arguments: &[&str]) -> Command {
     let source = toolchain::sources().join("java").join(name);
-    java(&[&[source.to_str()?], arguments].concat())
+    java(&[&[source.to_str().expect("a path in UTF-8")], arguments].concat())
 }
 
 /// One of Kafka's tools.
-pub(crate) fn tool(class: &str, arguments: &[&str]) -> Option<Command> {
+pub(crate) fn tool(class: &str, arguments: &[&str]) -> Command {
     java(&[&[format!("org.apache.kafka.tools.{class}").as_str()], arguments].concat())
 }
 
@@ -43,8 +43,7 @@ pub(crate) fn formatted(target: &Target, topic: &str, formatter: &str) -> String
             &["--formatter", &formatter, "--timeout-ms", "8000"],
         ]
         .concat(),
-    )
-    .expect("the console consumer");
+    );
     // It ends by its time-out, which it counts as a failure.
     run(&mut command, "").stdout
 }
@@ -54,13 +53,10 @@ pub(crate) fn formatted(target: &Target, topic: &str, formatter: &str) -> String
 ///
 /// Proves: I1, G1, G14, O6, L2.
 #[test]
+#[ignore = ".ci/run interop"]
 fn producer_and_consumer() {
     let target = Target::start();
-    let Some(mut command) =
-        program("RoundTrip.java", &[&target.bootstrap, &fresh("java"), &fresh("java-group")])
-    else {
-        return;
-    };
+    let mut command = program("RoundTrip.java", &[&target.bootstrap, &fresh("java"), &fresh("java-group")]);
     let printed = run_well(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
@@ -70,11 +66,10 @@ fn producer_and_consumer() {
 ///
 /// Proves: P17, F8, T1, T8, U1, U3, U6, U9, U12, fault T05, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn transactions() {
     let target = Target::start();
-    let Some(mut command) = program("Transactions.java", &[&target.bootstrap, &fresh("transactions")]) else {
-        return;
-    };
+    let mut command = program("Transactions.java", &[&target.bootstrap, &fresh("transactions")]);
     let printed = run_well(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
@@ -83,19 +78,17 @@ fn transactions() {
 ///
 /// Proves: A1, A5, M3.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_topics() {
     let target = Target::start();
     let topic = fresh("topics");
     let topics = |arguments: &[&str]| {
         tool("TopicCommand", &[&["--bootstrap-server", &target.bootstrap], arguments].concat())
     };
-    let Some(mut create) =
-        topics(&["--create", "--topic", &topic, "--partitions", "3", "--config", "retention.ms=3600000"])
-    else {
-        return;
-    };
+    let mut create =
+        topics(&["--create", "--topic", &topic, "--partitions", "3", "--config", "retention.ms=3600000"]);
     assert!(run_well(&mut create, "").stdout.contains(&format!("Created topic {topic}.")));
-    let run_topics = |arguments: &[&str]| run(&mut topics(arguments).expect("kafka-topics"), "");
+    let run_topics = |arguments: &[&str]| run(&mut topics(arguments), "");
     assert!(run_topics(&["--list"]).stdout.lines().any(|line| line == topic));
     let described = run_topics(&["--describe", "--topic", &topic]);
     assert!(described.success, "{}", described.stderr);
@@ -113,12 +106,13 @@ fn kafka_topics() {
 ///
 /// Proves: L1.
 #[test]
+#[ignore = ".ci/run interop"]
 fn console_tools_and_get_offsets() {
     let target = Target::start();
     let topic = fresh("console");
     let broker = ["--bootstrap-server", &target.bootstrap, "--topic", &topic];
     let sent: String = (0..100).map(|number| format!("line {number}\n")).collect();
-    let Some(mut produce) = tool("ConsoleProducer", &broker) else { return };
+    let mut produce = tool("ConsoleProducer", &broker);
     run_well(&mut produce, &sent);
     let mut consume = java(
         &[
@@ -127,10 +121,9 @@ fn console_tools_and_get_offsets() {
             &["--from-beginning", "--max-messages", "100", "--timeout-ms", "60000"],
         ]
         .concat(),
-    )
-    .expect("the console consumer");
+    );
     assert_eq!(run_well(&mut consume, "").stdout, sent);
-    let mut offsets = tool("GetOffsetShell", &broker).expect("kafka-get-offsets");
+    let mut offsets = tool("GetOffsetShell", &broker);
     assert_eq!(run_well(&mut offsets, "").stdout, format!("{topic}:0:100\n"));
 }
 
@@ -138,20 +131,16 @@ fn console_tools_and_get_offsets() {
 ///
 /// Proves: G18, G19, O2, O7.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_consumer_groups() {
     let target = Target::start();
     let (topic, group) = (fresh("groups"), fresh("reset"));
     let sent: String = (0..40).map(|number| format!("{number}\n")).collect();
-    let Some(mut produce) =
-        tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic])
-    else {
-        return;
-    };
+    let mut produce = tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic]);
     run_well(&mut produce, &sent);
     let groups = |arguments: &[&str]| -> Printed {
         let base = ["--bootstrap-server", &target.bootstrap];
-        let mut command =
-            tool("consumer.group.ConsumerGroupCommand", &[&base, arguments].concat()).expect("the tool");
+        let mut command = tool("consumer.group.ConsumerGroupCommand", &[&base, arguments].concat());
         run_well(&mut command, "")
     };
     let reset =
@@ -167,11 +156,12 @@ fn kafka_consumer_groups() {
 
 /// The performance tools run to their end and report every record.
 #[test]
+#[ignore = ".ci/run interop"]
 fn performance_tools() {
     let target = Target::start();
     let topic = fresh("perf");
     let properties = ["acks=all", "linger.ms=5"];
-    let Some(mut produce) = tool(
+    let mut produce = tool(
         "ProducerPerformance",
         &[
             &["--topic", &topic, "--num-records", "50000", "--record-size", "100", "--throughput", "-1"],
@@ -179,15 +169,12 @@ fn performance_tools() {
             &properties[..],
         ]
         .concat(),
-    ) else {
-        return;
-    };
+    );
     let printed = run_well(&mut produce, "").stdout;
     assert!(printed.lines().last().is_some_and(|line| line.starts_with("50000 records sent")), "{printed}");
     let arguments = ["--topic", &topic, "--num-records", "50000", "--bootstrap-server", &target.bootstrap];
     let mut consume =
-        tool("ConsumerPerformance", &[&arguments[..], &["--hide-header", "--timeout", "60000"]].concat())
-            .expect("it");
+        tool("ConsumerPerformance", &[&arguments[..], &["--hide-header", "--timeout", "60000"]].concat());
     let printed = run_well(&mut consume, "").stdout;
     let read: u64 = printed
         .lines()
@@ -203,8 +190,7 @@ fn performance_tools() {
             &["--producer-acks", "all", "--record-size", "100"],
         ]
         .concat(),
-    )
-    .expect("it");
+    );
     let printed = run_well(&mut latency, "").stdout;
     assert!(printed.contains("Percentiles: 50th"), "{printed}");
 }
@@ -213,10 +199,11 @@ fn performance_tools() {
 ///
 /// Proves: L6, L8.
 #[test]
+#[ignore = ".ci/run interop"]
 fn dump_log_segments_reads_our_files() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &["--set", "log.segment.bytes=1048576"]);
-    let Some(mut produce) = tool(
+    let mut produce = tool(
         "ProducerPerformance",
         &[
             "--topic",
@@ -230,9 +217,7 @@ fn dump_log_segments_reads_our_files() {
             "--bootstrap-server",
             &broker.bootstrap,
         ],
-    ) else {
-        return;
-    };
+    );
     run_well(&mut produce, "");
     broker.terminate();
     assert!(broker.wait().success());
@@ -248,8 +233,7 @@ fn dump_log_segments_reads_our_files() {
     let list = files.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(",");
     assert!(files.len() > 9, "several segments with their indexes: {list}");
     let run_dump = |arguments: &[&str]| {
-        let mut dump =
-            tool("DumpLogSegments", &[&["--files", list.as_str()], arguments].concat()).expect("the tool");
+        let mut dump = tool("DumpLogSegments", &[&["--files", list.as_str()], arguments].concat());
         let printed = run_well(&mut dump, "");
         let text = printed.stdout + &printed.stderr;
         // "-1 is followed by" is what the tool says of every segment that does not begin at 0, of Kafka's own, too.
@@ -274,14 +258,11 @@ fn dump_log_segments_reads_our_files() {
 ///
 /// Proves: O6.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_formatters_read_the_offsets_topic() {
     let target = Target::start();
     let (topic, group) = (fresh("formatted"), fresh("formatters"));
-    let Some(mut produce) =
-        tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic])
-    else {
-        return;
-    };
+    let mut produce = tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic]);
     run_well(&mut produce, "one\ntwo\n");
     let mut consume = tool(
         "consumer.ConsoleConsumer",
@@ -290,8 +271,7 @@ fn kafka_formatters_read_the_offsets_topic() {
             &["--max-messages", "2", "--timeout-ms", "60000", "--group", &group],
         ]
         .concat(),
-    )
-    .expect("the console consumer");
+    );
     assert_eq!(run_well(&mut consume, "").stdout, "one\ntwo\n");
     let offsets = formatted(&target, "__consumer_offsets", "OffsetsMessageFormatter");
     let row =

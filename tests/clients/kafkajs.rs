@@ -9,9 +9,10 @@ use crate::support::toolchain::{self, run_well};
 ///
 /// Proves: G1, O6, L2.
 #[test]
+#[ignore = ".ci/run interop"]
 fn round_trip() {
     let target = Target::start();
-    let Some(folder) = toolchain::kafkajs() else { return };
+    let folder = toolchain::kafkajs();
     let mut command = Command::new("node");
     command
         .arg(toolchain::sources().join("js/round_trip.cjs"))

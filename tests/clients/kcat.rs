@@ -6,10 +6,10 @@ use super::target::{Target, fresh};
 use crate::support::toolchain::{self, run_well};
 
 /// kcat with the broker's address, or `None` where it is absent.
-fn kcat(target: &Target, arguments: &[&str]) -> Option<Command> {
-    let mut command = Command::new(toolchain::kcat()?);
+fn kcat(target: &Target, arguments: &[&str]) -> Command {
+    let mut command = Command::new(toolchain::kcat());
     command.args(["-b", &target.bootstrap]).args(arguments);
-    Some(command)
+    command
 }
 
 fn lines(count: usize) -> String {
@@ -22,18 +22,15 @@ fn lines(count: usize) -> String {
 ///
 /// Proves: P11, P19.
 #[test]
+#[ignore = ".ci/run interop"]
 fn produces_and_consumes_with_every_codec() {
     let target = Target::start();
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         let topic = fresh(codec);
         let sent = lines(1000);
-        let Some(mut produce) = kcat(&target, &["-P", "-t", &topic, "-z", codec, "-K", "|"]) else { return };
+        let mut produce = kcat(&target, &["-P", "-t", &topic, "-z", codec, "-K", "|"]);
         run_well(&mut produce, &sent);
-        let Some(mut consume) =
-            kcat(&target, &["-C", "-t", &topic, "-o", "beginning", "-e", "-q", "-K", "|"])
-        else {
-            return;
-        };
+        let mut consume = kcat(&target, &["-C", "-t", &topic, "-o", "beginning", "-e", "-q", "-K", "|"]);
         assert_eq!(run_well(&mut consume, "").stdout, sent, "codec {codec}");
     }
 }
@@ -42,15 +39,14 @@ fn produces_and_consumes_with_every_codec() {
 ///
 /// Proves: P19.
 #[test]
+#[ignore = ".ci/run interop"]
 fn headers_survive() {
     let target = Target::start();
     let topic = fresh("headers");
     let produce = ["-P", "-t", &topic, "-H", "a=1", "-H", "a=2", "-H", "empty=", "-H", "null"];
-    let Some(mut produce) = kcat(&target, &produce) else { return };
+    let mut produce = kcat(&target, &produce);
     run_well(&mut produce, "value\n");
-    let Some(mut consume) = kcat(&target, &["-C", "-t", &topic, "-e", "-q", "-f", "%h %s\\n"]) else {
-        return;
-    };
+    let mut consume = kcat(&target, &["-C", "-t", &topic, "-e", "-q", "-f", "%h %s\\n"]);
     assert_eq!(run_well(&mut consume, "").stdout, "a=1,a=2,empty=,null=NULL value\n");
 }
 
@@ -58,12 +54,13 @@ fn headers_survive() {
 ///
 /// Proves: M1.
 #[test]
+#[ignore = ".ci/run interop"]
 fn lists_metadata() {
     let target = Target::start();
     let topic = fresh("list");
-    let Some(mut produce) = kcat(&target, &["-P", "-t", &topic]) else { return };
+    let mut produce = kcat(&target, &["-P", "-t", &topic]);
     run_well(&mut produce, "value\n");
-    let Some(mut list) = kcat(&target, &["-L"]) else { return };
+    let mut list = kcat(&target, &["-L"]);
     let printed = run_well(&mut list, "").stdout;
     assert!(printed.contains(&format!("at {}", target.bootstrap)), "{printed}");
     assert!(printed.contains(&format!("topic \"{topic}\" with 1 partitions")), "{printed}");
@@ -75,13 +72,14 @@ fn lists_metadata() {
 ///
 /// Proves: L1, L2.
 #[test]
+#[ignore = ".ci/run interop"]
 fn queries_offsets() {
     let target = Target::start();
     let topic = fresh("query");
-    let Some(mut produce) = kcat(&target, &["-P", "-t", &topic]) else { return };
+    let mut produce = kcat(&target, &["-P", "-t", &topic]);
     run_well(&mut produce, "a\nb\nc\n");
     for (query, expected) in [("-1", "offset 3"), ("-2", "offset 0"), ("1000", "offset 0")] {
-        let Some(mut ask) = kcat(&target, &["-Q", "-t", &format!("{topic}:0:{query}")]) else { return };
+        let mut ask = kcat(&target, &["-Q", "-t", &format!("{topic}:0:{query}")]);
         let printed = run_well(&mut ask, "").stdout;
         assert!(printed.trim().ends_with(expected), "{query}: {printed}");
     }
@@ -91,20 +89,21 @@ fn queries_offsets() {
 ///
 /// Proves: G1, O6.
 #[test]
+#[ignore = ".ci/run interop"]
 fn consumes_in_a_group() {
     let target = Target::start();
     let (topic, group) = (fresh("grouped"), fresh("group"));
     let sent = lines(200);
-    let Some(mut produce) = kcat(&target, &["-P", "-t", &topic, "-K", "|"]) else { return };
+    let mut produce = kcat(&target, &["-P", "-t", &topic, "-K", "|"]);
     run_well(&mut produce, &sent);
     let read = |until: &[&str]| {
         let settings = ["-X", "auto.offset.reset=earliest", "-X", "session.timeout.ms=6000"];
         let arguments = [&["-G", &group, "-q", "-K", "|"][..], until, &settings, &[&topic]].concat();
-        kcat(&target, &arguments).map(|mut command| run_well(&mut command, "").stdout)
+        run_well(&mut kcat(&target, &arguments), "").stdout
     };
-    let Some(first) = read(&["-c", "150"]) else { return };
-    let Some(rest) = read(&["-e"]) else { return };
+    let first = read(&["-c", "150"]);
+    let rest = read(&["-e"]);
     assert_eq!(first.lines().count(), 150);
     assert_eq!(first + &rest, sent);
-    assert_eq!(read(&["-e"]).as_deref(), Some(""));
+    assert_eq!(read(&["-e"]), "");
 }

@@ -2,14 +2,11 @@
 
 use std::{fs, process::Command};
 
-use super::{
-    java::java,
-    target::Target,
-    working::{Working, eventually},
-};
+use super::{java::java, target::Target, working::Working};
 use crate::support::{
     broker::program,
     toolchain::{self, run, run_well},
+    wait::eventually,
 };
 
 /// What our command line prints when it asks this broker.
@@ -22,8 +19,9 @@ fn ask(bootstrap: &str, arguments: &[&str], input: &str) -> String {
 ///
 /// Proves: A1, A5, O2, L1, P19.
 #[test]
+#[ignore = ".ci/run interop"]
 fn topics_and_groups_are_mirrored_both_ways() {
-    let Some(other) = toolchain::kafka() else { return };
+    let other = toolchain::kafka();
     let target = Target::start();
     let clusters = [("east", target.bootstrap.as_str()), ("west", other.bootstrap.as_str())];
     let folder = tempfile::tempdir().expect("a folder");
@@ -61,7 +59,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
         ask(bootstrap, &create, "");
     }
     let settings = settings.to_str().expect("a name in UTF-8");
-    let command = java(&["org.apache.kafka.connect.mirror.MirrorMaker", settings]).expect("Java");
+    let command = java(&["org.apache.kafka.connect.mirror.MirrorMaker", settings]);
     let _mirror = Working::spawn("MirrorMaker", command);
 
     let read = |bootstrap: &str, topic: &str, more: &[&str]| {

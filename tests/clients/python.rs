@@ -6,15 +6,10 @@ use super::target::{Target, fresh};
 use crate::support::toolchain::{self, run_well};
 
 /// Runs one of the scripts; `None` where its Python is not here.
-pub(crate) fn script(
-    target: &Target,
-    python: Option<PathBuf>,
-    name: &str,
-    arguments: &[&str],
-) -> Option<String> {
-    let mut command = Command::new(python?);
+pub(crate) fn script(target: &Target, python: PathBuf, name: &str, arguments: &[&str]) -> String {
+    let mut command = Command::new(python);
     command.arg(toolchain::sources().join("python").join(name)).arg(&target.bootstrap).args(arguments);
-    Some(run_well(&mut command, "").stdout)
+    run_well(&mut command, "").stdout
 }
 
 /// An idempotent producer's 20,000 records with five requests in flight come back once each and in order, read by two
@@ -22,13 +17,11 @@ pub(crate) fn script(
 ///
 /// Proves: I1, G4, O6.
 #[test]
+#[ignore = ".ci/run interop"]
 fn idempotent_producer_and_group() {
     let target = Target::start();
-    let Some(printed) =
-        script(&target, toolchain::python(), "group.py", &[&fresh("python"), &fresh("python-group")])
-    else {
-        return;
-    };
+    let printed =
+        script(&target, toolchain::python(), "group.py", &[&fresh("python"), &fresh("python-group")]);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -36,10 +29,11 @@ fn idempotent_producer_and_group() {
 ///
 /// Proves: fault T10.
 #[test]
+#[ignore = ".ci/run interop"]
 fn a_storm_of_rebalances_moves_no_offset_back() {
     let target = Target::start();
     let arguments = [&*fresh("python-storm"), &*fresh("python-storm-group")];
-    let Some(printed) = script(&target, toolchain::python(), "storm.py", &arguments) else { return };
+    let printed = script(&target, toolchain::python(), "storm.py", &arguments);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -47,12 +41,10 @@ fn a_storm_of_rebalances_moves_no_offset_back() {
 ///
 /// Proves: L2.
 #[test]
+#[ignore = ".ci/run interop"]
 fn seeks_by_time() {
     let target = Target::start();
-    let Some(printed) = script(&target, toolchain::python(), "seek_by_time.py", &[&fresh("python-time")])
-    else {
-        return;
-    };
+    let printed = script(&target, toolchain::python(), "seek_by_time.py", &[&fresh("python-time")]);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -60,16 +52,15 @@ fn seeks_by_time() {
 ///
 /// Proves: A2, A5, A7, G19.
 #[test]
+#[ignore = ".ci/run interop"]
 fn administers() {
     let target = Target::start();
-    let Some(printed) = script(
+    let printed = script(
         &target,
         toolchain::python(),
         "admin.py",
         &[&fresh("python-admin"), &fresh("python-admin-group")],
-    ) else {
-        return;
-    };
+    );
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -77,9 +68,10 @@ fn administers() {
 ///
 /// Proves: P17, F8, T1, T3, T5, T8, T18, fault T05, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn transactions() {
     let target = Target::start();
     let name = fresh("transactions");
-    let Some(printed) = script(&target, toolchain::python(), "transactions.py", &[&name]) else { return };
+    let printed = script(&target, toolchain::python(), "transactions.py", &[&name]);
     assert!(printed.ends_with("ok\n"), "{printed}");
 }

@@ -8,25 +8,28 @@ use super::{
 };
 use crate::support::toolchain::{self, run_well};
 
-fn java(mode: &str) -> Option<String> {
+fn java(mode: &str) -> String {
     let target = Target::start();
-    Some(run_well(&mut program("NewGroups.java", &[mode, &target.bootstrap, &fresh(mode)])?, "").stdout)
+    run_well(&mut program("NewGroups.java", &[mode, &target.bootstrap, &fresh(mode)]), "").stdout
 }
 
 /// A group changes to the new protocol and back, one member at a time. Each record is read once, and no partition has two readers.
 ///
 /// Proves: N7.
 #[test]
+#[ignore = ".ci/run interop"]
 fn java_changes_its_protocol_while_it_reads() {
-    assert!(java("migrate").is_none_or(|printed| printed.ends_with("ok\n")));
+    let printed = java("migrate");
+    assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
 /// Two `KafkaShareConsumer`s accept, release, reject and renew; `kafka-share-groups` describes, moves and deletes their group.
 ///
 /// Proves: S9, S15, S29.
 #[test]
+#[ignore = ".ci/run interop"]
 fn java_shares_a_partition() {
-    let Some(printed) = java("share") else { return };
+    let printed = java("share");
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for part in
         ["START-OFFSET LAG", " 0 300 0 ", "Empty", "NEW-OFFSET", " 0 0 300 ", "Successful", "was successful"]
@@ -36,9 +39,10 @@ fn java_shares_a_partition() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn franz_go_shares_a_partition() {
     let target = Target::start();
-    let Some(program) = toolchain::franz_go() else { return };
+    let program = toolchain::franz_go();
     assert_eq!(
         run_well(Command::new(program).args([&target.bootstrap, "share", &fresh("franz")]), "").stdout,
         "ok\n"
@@ -46,9 +50,10 @@ fn franz_go_shares_a_partition() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn librdkafka_reads_by_the_new_protocol() {
     let target = Target::start();
-    let Some(python) = toolchain::python() else { return };
+    let python = toolchain::python();
     let script = toolchain::sources().join("python/new_protocol.py");
     assert_eq!(
         run_well(Command::new(python).arg(script).args([&target.bootstrap, &fresh("new")]), "").stdout,

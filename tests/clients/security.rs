@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::java::tool;
 use crate::support::{
     broker::{Broker, program},
-    cluster::free_addresses,
+    ports::free_addresses,
     tokens::Issuer,
     toolchain::{self, run, run_well},
 };
@@ -61,15 +61,13 @@ impl Secured {
 ///
 /// Proves: Q5, Q6.
 #[test]
+#[ignore = ".ci/run interop"]
 fn java() {
-    if toolchain::kafka_jars().is_none() {
-        return;
-    }
     let Secured { broker, address, folder, .. } = &Secured::start(2_000);
     let admin = |class: &str, line: &str| {
         let arguments: Vec<&str> =
             [class, "--bootstrap-server", &broker.bootstrap].into_iter().chain(line.split(' ')).collect();
-        run_well(&mut super::java::java(&arguments).expect("Java"), "").stdout
+        run_well(&mut super::java::java(&arguments), "").stdout
     };
     let (configs, acls) = ("kafka.admin.ConfigCommand", "org.apache.kafka.tools.AclCommand");
     admin(configs, "--alter --user bob --add-config SCRAM-SHA-512=[iterations=8192,password=his]");
@@ -94,7 +92,7 @@ fn java() {
     let line = format!(
         "--bootstrap-server {address} --command-config {folder}/bob --topic bobs --num-records 800 --record-size 10 --throughput 100"
     );
-    run_well(&mut tool("ProducerPerformance", &line.split(' ').collect::<Vec<_>>()).expect("Java"), "");
+    run_well(&mut tool("ProducerPerformance", &line.split(' ').collect::<Vec<_>>()), "");
     let read = run_well(
         Command::new(program()).args([
             "consume",
@@ -123,10 +121,10 @@ fn java() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn confluent_kafka_and_kafka_python() {
     let Secured { address, folder, .. } = &Secured::start(0);
     for (python, client) in [(toolchain::python(), "confluent"), (toolchain::kafka_python(), "kafka")] {
-        let Some(python) = python else { continue };
         let script = toolchain::sources().join("python/sign_in.py");
         assert_eq!(
             run_well(Command::new(python).arg(script).args([client, address, folder]), "").stdout,
@@ -136,8 +134,9 @@ fn confluent_kafka_and_kafka_python() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn kcat() {
-    let Some(kcat) = toolchain::kcat() else { return };
+    let kcat = toolchain::kcat();
     let Secured { address, folder, .. } = &Secured::start(0);
     let line = format!(
         "-b {address} -X security.protocol=SASL_SSL -X sasl.mechanism=SCRAM-SHA-256 -X sasl.username=ann
@@ -153,16 +152,13 @@ fn kcat() {
 
 /// The round trips of both, whose programs sign in where `CERTIFICATES` names a folder.
 #[test]
+#[ignore = ".ci/run interop"]
 fn franz_go_and_kafkajs() {
     let Secured { address, folder, .. } = &Secured::start(0);
-    let node = toolchain::kafkajs().map(|modules| {
-        let mut node = Command::new("node");
-        node.arg(toolchain::sources().join("js/round_trip.cjs"))
-            .env("NODE_PATH", modules.join("node_modules"));
-        node
-    });
-    for (command, name) in [(toolchain::franz_go().map(Command::new), "ann-go"), (node, "ann-js")] {
-        let Some(mut command) = command else { continue };
+    let mut node = Command::new("node");
+    node.arg(toolchain::sources().join("js/round_trip.cjs"))
+        .env("NODE_PATH", toolchain::kafkajs().join("node_modules"));
+    for (mut command, name) in [(Command::new(toolchain::franz_go()), "ann-go"), (node, "ann-js")] {
         let printed = run_well(command.args([address, name, name]).env("CERTIFICATES", folder), "").stdout;
         assert!(printed.ends_with("ok\n"), "{printed}");
     }

@@ -7,19 +7,17 @@ use super::{
     target::{Target, fresh},
     working::Working,
 };
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::run_well;
 
 /// Words are counted in a store and in one with windows. The program loses its directory, restores both stores from their changelogs, and
 /// counts on.
 #[test]
+#[ignore = ".ci/run interop"]
 fn words_are_counted_on_after_the_directory_is_lost() {
     let target = Target::start();
     let state = tempfile::tempdir().expect("a directory");
     let state = state.path().to_str().expect("its name");
-    let Some(mut command) = program("Streams.java", &["count", &target.bootstrap, &fresh("words"), state])
-    else {
-        return;
-    };
+    let mut command = program("Streams.java", &["count", &target.bootstrap, &fresh("words"), state]);
     assert_eq!(run_well(&mut command, "").stdout, "ok 52\n");
 }
 
@@ -28,17 +26,15 @@ fn words_are_counted_on_after_the_directory_is_lost() {
 ///
 /// Proves: T15, fault T06, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn each_number_is_counted_once_over_a_kill() {
-    if toolchain::kafka_jars().is_none() {
-        return;
-    }
     let (target, name) = (Target::start(), fresh("sums"));
     let state = tempfile::tempdir().expect("a directory");
     let state = state.path().to_str().expect("its name");
-    let feed = program("Streams.java", &["feed", &target.bootstrap, &name]).expect("Java");
+    let feed = program("Streams.java", &["feed", &target.bootstrap, &name]);
     let feed = Working::start("the source", feed);
     let start = || {
-        let sum = program("Streams.java", &["sum", &target.bootstrap, &name, state]).expect("Java");
+        let sum = program("Streams.java", &["sum", &target.bootstrap, &name, state]);
         let sum = Working::start("the sums", sum);
         thread::sleep(Duration::from_secs(2));
         sum

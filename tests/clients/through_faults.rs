@@ -43,22 +43,20 @@ fn give_trouble(cluster: &mut Cluster, topics: &[&str]) {
 ///
 /// Proves: T15, fault T04, fault T06, fault T07.
 #[test]
+#[ignore = ".ci/run interop"]
 fn each_record_is_copied_once_through_faults() {
-    if toolchain::kafka_jars().is_none() {
-        return;
-    }
     let mut seed = 0;
     let mut power_cuts = || {
         seed += 1;
         vec!["--simulate-power-cuts".to_owned(), format!("seed={seed}")]
     };
     let mut cluster = Cluster::behind_gates(&mut power_cuts);
-    let copies = program("ExactlyOnce.java", &[&cluster.brokers(), "copy"]).expect("Java");
+    let copies = program("ExactlyOnce.java", &[&cluster.brokers(), "copy"]);
     let copies = Working::start("copies", copies);
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     for _ in 0..rounds {
         // it is killed at the end of the round
-        let worker = program("ExactlyOnce.java", &[&cluster.brokers(), "copy", "victim"]).expect("Java");
+        let worker = program("ExactlyOnce.java", &[&cluster.brokers(), "copy", "victim"]);
         let _worker = Working::spawn("a worker", worker);
         give_trouble(&mut cluster, &["__transaction_state", "copy-out", "__consumer_offsets"]);
     }
@@ -72,8 +70,9 @@ fn each_record_is_copied_once_through_faults() {
 ///
 /// Proves: fault T01, fault T11.
 #[test]
+#[ignore = ".ci/run interop"]
 fn programs_go_on_through_faults() {
-    let (Some(python), Some(_)) = (toolchain::python(), toolchain::kafka_jars()) else { return };
+    let python = toolchain::python();
     let mut seed = 0;
     let mut power_cuts = || {
         seed += 1;
@@ -89,10 +88,7 @@ fn programs_go_on_through_faults() {
     ]);
     let programs = [
         Working::start("librdkafka", script),
-        Working::start(
-            "Java",
-            program("ThroughFaults.java", &[&brokers, "java", "java-readers"]).expect("Java"),
-        ),
+        Working::start("Java", program("ThroughFaults.java", &[&brokers, "java", "java-readers"])),
     ];
     give_trouble(&mut cluster, &["librdkafka", "java"]);
     for program in programs {

@@ -13,18 +13,17 @@ use crate::support::{broker::Broker, toolchain::run_well};
 ///
 /// Proves: T14, U16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafka_transactions() {
     // A broker of its own, because other tests need `__transaction_state`.
     let broker = Broker::ephemeral();
     let server = ["--bootstrap-server", &broker.bootstrap];
-    let Some(mut open) = program("OpenTransaction.java", &[&broker.bootstrap, "written", "writer"]) else {
-        return;
-    };
+    let mut open = program("OpenTransaction.java", &[&broker.bootstrap, "written", "writer"]);
     run_well(&mut open, "");
     // The rows that the tool prints below its headings, each as a list of columns.
     let transactions = |arguments: &str| -> Vec<Vec<String>> {
         let arguments: Vec<&str> = server.into_iter().chain(arguments.split(' ')).collect();
-        let mut command = tool("TransactionsCommand", &arguments).expect("Java");
+        let mut command = tool("TransactionsCommand", &arguments);
         let rows = run_well(&mut command, "").stdout;
         rows.lines().skip(1).map(|row| row.split_whitespace().map(str::to_owned).collect()).collect()
     };
@@ -43,7 +42,7 @@ fn kafka_transactions() {
     assert!(hanging().is_empty());
 
     let delete = [&server[..], &["--delete", "--topic", "__transaction_state"]].concat();
-    run_well(&mut tool("TopicCommand", &delete).expect("Java"), "");
+    run_well(&mut tool("TopicCommand", &delete), "");
     assert_eq!(hanging()[0][..6], ["written", "0", producer, "0", "-1", "0"]);
     transactions("abort --topic written --partition 0 --start-offset 0");
     assert!(hanging().is_empty());
@@ -54,10 +53,11 @@ fn kafka_transactions() {
 ///
 /// Proves: U6, U16.
 #[test]
+#[ignore = ".ci/run interop"]
 fn kafkas_formatter_reads_the_states_of_transactions() {
     let target = Target::start();
     let name = fresh("formatted");
-    let Some(mut produce) = tool(
+    let mut produce = tool(
         "ProducerPerformance",
         &[
             &["--bootstrap-server", &target.bootstrap, "--topic", &name, "--num-records", "10"][..],
@@ -65,9 +65,7 @@ fn kafkas_formatter_reads_the_states_of_transactions() {
             &["--transactional-id", &name, "--transaction-duration-ms", "60000"],
         ]
         .concat(),
-    ) else {
-        return;
-    };
+    );
     run_well(&mut produce, "");
     let printed = formatted(&target, "__transaction_state", "TransactionLogMessageFormatter");
     let records = Deserializer::from_str(&printed).into_iter().map(|record| record.expect("JSON"));

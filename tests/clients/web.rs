@@ -22,6 +22,7 @@ impl Drop for Demo {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn scripts_and_browsers_work_against_the_demo() {
     let mut command = Command::new(program());
     command
@@ -38,14 +39,13 @@ fn scripts_and_browsers_work_against_the_demo() {
     let example = |language: &str| {
         manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
     };
-    if let Some(python) = toolchain::requests() {
-        assert_eq!(example("python").lines().count(), 5);
-        assert_eq!(
-            run_well(Command::new(python).env("no_proxy", "*"), example("python")).stdout,
-            "resize cat.png True\n"
-        );
-    }
-    let Some(mut node) = toolchain::browser() else { return };
+    let python = toolchain::requests();
+    assert_eq!(example("python").lines().count(), 5);
+    assert_eq!(
+        run_well(Command::new(python).env("no_proxy", "*"), example("python")).stdout,
+        "resize cat.png True\n"
+    );
+    let mut node = toolchain::browser();
     node.arg(toolchain::sources().join("js/console.cjs"))
         .args([&base, concat!(env!("CARGO_TARGET_TMPDIR"), "/console")]);
     assert_eq!(run_well(&mut node, example("html")).stdout, "ok\n");

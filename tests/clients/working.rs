@@ -5,17 +5,7 @@ use std::{
     io::{BufRead, BufReader, Read, Seek},
     process::{Child, ChildStdout, Command, Stdio},
     thread,
-    time::{Duration, Instant},
 };
-
-/// Waits until something holds; panics where it does not within a minute.
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < end, "still not: {what}");
-        thread::sleep(Duration::from_millis(100));
-    }
-}
 
 /// A program that works until its standard input ends. It is killed when this is dropped.
 pub(crate) struct Working {

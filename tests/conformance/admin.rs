@@ -21,8 +21,8 @@ use log_store::disk::overlay::SLOW_SYNC;
 use uuid::Uuid;
 
 use super::requests::{
-    LONG_POLL_MS, batch, create, describe, ended_at_once, fetch_from, fresh, named, new_topic, produce_to,
-    shared,
+    LONG_POLL_MS, batch, create, describe, ended_at_once, fetch_from, fresh, named, new_topic, produce,
+    produce_to, shared,
 };
 use crate::support::{broker::Broker, wire::Wire};
 
@@ -254,6 +254,7 @@ fn delete_topics_by_name_and_id() {
 ///
 /// Proves: A5.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_deletion_outlives_its_request() {
     const TOPICS: usize = 200;
     let data = tempfile::tempdir().expect("a data directory");
@@ -279,6 +280,27 @@ fn a_deletion_outlives_its_request() {
         assert_eq!(code, 0);
     }
     panic!("no sync was slow");
+}
+
+/// As in Kafka, names that differ in case are different topics. Where their directories could be the same, the second is rejected with
+/// INVALID_TOPIC_EXCEPTION until the first is deleted.
+#[test]
+fn names_that_differ_in_case_share_no_records() {
+    let mut wire = Wire::open(shared());
+    let upper = fresh("Cased");
+    let lower = upper.to_lowercase();
+    let id = create(&mut wire, &upper, 1, &[]);
+    assert_eq!(produce(&mut wire, 9, &upper, id, 0, batch(&["x"])).error_code, 0);
+    if log_store::sys::MAY_IGNORE_CASE {
+        let rejected = wire.call(&creating(vec![new_topic(&lower, 1, &[])], false), 7);
+        assert_eq!(rejected.topics[0].error_code, 17);
+        let topic_names = vec![Str::from(upper.as_str())];
+        let request =
+            DeleteTopicsRequest { topic_names, timeout_ms: 30_000, ..DeleteTopicsRequest::default() };
+        assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
+    }
+    let id = create(&mut wire, &lower, 1, &[]);
+    assert_eq!(produce(&mut wire, 9, &lower, id, 0, batch(&["y"])).base_offset, 0);
 }
 
 /// If there is no room for more partitions, a topic that exists is still answered as existing: clients that create missing

@@ -1,7 +1,7 @@
 //! The same requests to a real Kafka and to this broker: codes and values must be the same, but for what [`ON_PURPOSE`] names.
 //!
-//! Needs Kafka's jars (`tests/peers/kafka-install` fetches them); skipped with a line on stderr without them, or failing where
-//! `ALLUVIUM_REQUIRE_CLIENTS=1`. `ALLUVIUM_PEER=host:port` takes a Kafka that runs already, started by `tests/peers/kafka-start`.
+//! Needs Kafka's jars (`tests/peers/kafka-install` fetches them).
+//! `ALLUVIUM_PEER=host:port` takes a Kafka that runs already, started by `tests/peers/kafka-start`.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -1237,8 +1237,9 @@ fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
 /// Proves: A6, A9, A10, A12, A15, A16, A17, D16, D23, L1, L2, L4, L12, G2, G7, G9, G16, G17, G18, G19, O1, O3, O4, O5, O7, O10.
 /// Proves: F9, T2, T3, T5, T6, T9, T12, T17, T21, U5, U8, U10, U11, U13.
 #[test]
+#[ignore = ".ci/run interop"]
 fn a_real_kafka_answers_the_same() {
-    let Some(kafka) = toolchain::kafka() else { return };
+    let kafka = toolchain::kafka();
     let broker = Broker::ephemeral_with(&["--set", "group.initial.rebalance.delay.ms=0"]);
     let prefix = format!("diff{}", std::process::id());
     let theirs = question(&kafka.bootstrap, &prefix);

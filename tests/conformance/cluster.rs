@@ -1,10 +1,6 @@
 //! What clients see of three brokers that are one cluster.
 
-use std::{
-    process::Command,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{process::Command, thread, time::Duration};
 
 use alluvium::protocol::{
     ErrorCode, Str,
@@ -25,8 +21,10 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get, program},
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     peer::{self, Connection},
+    ports::free_addresses,
+    wait::eventually,
     wire::Wire,
 };
 
@@ -35,14 +33,6 @@ fn start() -> Cluster {
     let mut racks = ["a", "b", "c"].into_iter().cycle();
     let mut next = || vec!["--set".to_owned(), format!("broker.rack={}", racks.next().expect("a rack"))];
     Cluster::start(&mut next)
-}
-
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !holds() {
-        assert!(Instant::now() < end, "not within half a minute: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn all_topics(broker: &str) -> MetadataResponse {
@@ -67,6 +57,7 @@ fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> 
 ///
 /// Proves: M8, M11, I2, A4.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn every_broker_speaks_for_the_cluster() {
     let cluster = start();
     let brokers = &cluster.bootstrap;
@@ -127,6 +118,7 @@ fn every_broker_speaks_for_the_cluster() {
 ///
 /// Proves: M14, F19, R5, R6.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn replicas_in_sync_count_and_serve() {
     let mut cluster = start();
     let brokers = cluster.bootstrap.clone();
@@ -174,6 +166,7 @@ fn replicas_in_sync_count_and_serve() {
 ///
 /// Proves: G15, O6, fault T11.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn commits_outlive_their_coordinator() {
     let mut cluster = start();
     let brokers = cluster.bootstrap.clone();
@@ -220,6 +213,7 @@ fn commits_outlive_their_coordinator() {
 ///
 /// Proves: A12.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_broker_is_replaced() {
     let mut cluster = start();
     assert_eq!(create(&cluster.bootstrap[0], "orders", 3, &[]), 0);

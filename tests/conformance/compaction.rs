@@ -18,7 +18,6 @@ use uuid::Uuid;
 use super::{
     alter::{BROKER, SET, TOPIC, alter},
     batches::batches,
-    cluster::eventually,
     failover::{coordinator, create_on, one_coordinator},
     requests::{create, end_of, fetch_all, fetch_from, produce},
     transactions::Transactional,
@@ -26,6 +25,7 @@ use super::{
 use crate::support::{
     broker::{Broker, http_get},
     cluster::{Cluster, Fall},
+    wait::eventually,
     wire::Wire,
 };
 
@@ -284,6 +284,7 @@ fn aborted_records_are_never_seen() {
 ///
 /// Proves: D26, fault T07.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn followers_compact_as_their_leader_does() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     cluster.set_for_all("log.cleaner.backoff.ms", "100");

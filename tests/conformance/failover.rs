@@ -23,16 +23,17 @@ use uuid::Uuid;
 
 use super::{
     batches::{of_producer, values},
-    cluster::eventually,
     compaction::read_committed,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
     transactions::{Transactional, commit_offset, patiently, settled},
 };
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     gate::Gate,
     peer::{self, Connection},
+    ports::free_addresses,
+    wait::eventually,
     wire::Wire,
 };
 
@@ -69,6 +70,7 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
 ///
 /// Proves: R3, L3.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_deposed_leader_sends_its_clients_away() {
     let cluster = Cluster::start(&mut Vec::new);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
@@ -97,6 +99,7 @@ fn a_deposed_leader_sends_its_clients_away() {
 ///
 /// Proves: R7.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_leader_that_stops_names_its_successor() {
     let cluster = Cluster::start(&mut Vec::new);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
@@ -124,6 +127,7 @@ fn a_leader_that_stops_names_its_successor() {
 ///
 /// Proves: R7.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_controller_that_stops_names_its_successor() {
     let cluster = Cluster::start(&mut Vec::new);
     let named = |wire: &mut Wire| wire.call(&DescribeClusterRequest::default(), 0).controller_id;
@@ -148,6 +152,7 @@ fn a_controller_that_stops_names_its_successor() {
 ///
 /// Proves: fault N07.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn followers_steer_clients_that_do_not_reach_the_leader() {
     let advertised = free_addresses(3);
     let mut next = advertised.iter();
@@ -201,6 +206,7 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
 ///
 /// Proves: T12, T16, U11, U13.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_transaction_waits_for_a_leader_that_is_down() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     let at = coordinator(&cluster, 1);
@@ -240,6 +246,7 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
 ///
 /// Proves: T15, fault T04.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_coordinator_is_killed_in_each_state() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     let at = coordinator(&cluster, 1);
@@ -273,6 +280,7 @@ fn a_coordinator_is_killed_in_each_state() {
 ///
 /// Proves: T20.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn coordinators_without_a_majority_answer_as_coordinators() {
     let cluster = Cluster::behind_gates(&mut one_coordinator);
     create_on(&cluster, "orders", &[0, 1, 2]);
@@ -304,6 +312,7 @@ fn coordinators_without_a_majority_answer_as_coordinators() {
 ///
 /// Proves: fault R06.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_coordinator_serves_again_when_its_partition_comes_back() {
     let cluster = Cluster::start(&mut || vec!["--set=offsets.topic.num.partitions=1".to_owned()]);
     create_on(&cluster, "orders", &[0]);
@@ -335,6 +344,7 @@ fn a_coordinator_serves_again_when_its_partition_comes_back() {
 
 /// Kafka's own requests: a preferred replica is elected, and a broker is taken out.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn leaders_are_elected_and_brokers_unregistered() {
     let mut cluster = Cluster::start(&mut Vec::new);
     cluster.ignore_disk_use();
@@ -369,6 +379,7 @@ fn leaders_are_elected_and_brokers_unregistered() {
 
 /// The leader of the metadata leaves the cluster, and so does the next one. No change that is asked for meanwhile is refused.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn changes_wait_for_the_next_leader_of_the_metadata() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let mut staying = vec![0, 1, 2];
@@ -409,6 +420,7 @@ fn changes_wait_for_the_next_leader_of_the_metadata() {
 ///
 /// Proves: M17.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_a_first_one_that_was_refused() {
     let mut cluster = Cluster::start(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
@@ -429,6 +441,7 @@ fn no_batch_overtakes_a_first_one_that_was_refused() {
 ///
 /// Proves: M17.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn no_batch_overtakes_one_that_waits_for_its_coordinator() {
     let mut cluster = Cluster::start(&mut one_coordinator);
     let at = coordinator(&cluster, 1);

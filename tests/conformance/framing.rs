@@ -310,6 +310,7 @@ fn frames_may_come_in_pieces() {
 ///
 /// Proves: fault I06.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_large_frame_may_come_in_pieces() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);

@@ -36,6 +36,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get},
+    wait::eventually,
     wire::Wire,
 };
 
@@ -274,9 +275,9 @@ fn a_full_group_takes_no_more() {
     let group = "full";
     let mut wire = Wire::open(&broker.bootstrap);
     let find = FindCoordinatorRequest { key: group.into(), ..FindCoordinatorRequest::default() };
-    until(|| wire.call(&find, 3).error_code == 0);
+    eventually("a coordinator is found", || wire.call(&find, 3).error_code == 0);
     let describe = DescribeGroupsRequest { groups: vec![group.into()], ..DescribeGroupsRequest::default() };
-    until(|| wire.call(&describe, 5).groups[0].error_code == 0);
+    eventually("the coordinator has loaded", || wire.call(&describe, 5).groups[0].error_code == 0);
     let instance = |name: &str| JoinGroupRequest {
         group_instance_id: Some(name.into()),
         ..join(group, &Str::default(), &["p1"])
@@ -563,7 +564,7 @@ impl Asked {
         let (group, foreign) = (name("deletes"), name("deletes-foreign"));
         let wire = &mut self.wire;
         create(wire, &other, 1, &[]);
-        until(|| commit_offset(wire, &group, &other, 4) == 0);
+        eventually("a commit succeeds", || commit_offset(wire, &group, &other, 4) == 0);
         let (id, generation_id) = reading(wire, &group, &read);
         let both: &[(&str, &[i32])] = &[(&read, &[0, 999]), (&other, &[0, 0]), ("no-such-topic", &[0, 1])];
         let mut ask = |wire: &mut Wire, what: &str, request: OffsetDeleteRequest| {
@@ -738,7 +739,7 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     let mut wire = Wire::open(&broker.bootstrap);
     create(&mut wire, "many", PARTITIONS, &[]);
     let find = FindCoordinatorRequest { key: "g".into(), ..FindCoordinatorRequest::default() };
-    until(|| wire.call(&find, 3).error_code == 0);
+    eventually("a coordinator is found", || wire.call(&find, 3).error_code == 0);
     let partitions = |round: i64| {
         (0..PARTITIONS)
             .map(|partition_index| OffsetCommitRequestPartition {
@@ -757,7 +758,7 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     let committed = |response: OffsetCommitResponse| {
         response.topics[0].partitions.iter().all(|partition| partition.error_code == 0)
     };
-    until(|| committed(wire.call(&commit(0), 8)));
+    eventually("a commit succeeds", || committed(wire.call(&commit(0), 8)));
     let rounds = 80;
     for round in 1..=rounds {
         assert!(committed(wire.call(&commit(round), 8)), "round {round}");
@@ -773,14 +774,14 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
         ..ListOffsetsRequest::default()
     };
     let written = i64::from(PARTITIONS) * (rounds + 1);
-    until(|| wire.call(&offsets, 7).topics[0].partitions[0].offset > written / 2);
+    eventually("the log is trimmed", || wire.call(&offsets, 7).topics[0].partitions[0].offset > written / 2);
 
     broker.kill();
     broker = Broker::on(data.path(), &arguments);
     let mut wire = Wire::open(&broker.bootstrap);
     let fetch = OffsetFetchRequest { group_id: "g".into(), topics: None, ..OffsetFetchRequest::default() };
     let mut response = wire.call(&fetch, 5);
-    until(|| {
+    eventually("the coordinator has loaded", || {
         response = wire.call(&fetch, 5);
         response.error_code == 0
     });
@@ -794,9 +795,9 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
 /// Asks until the coordinator of this group is there and loaded.
 pub(crate) fn find_coordinator(wire: &mut Wire, group: &str) {
     let find = FindCoordinatorRequest { key: group.into(), ..FindCoordinatorRequest::default() };
-    until(|| wire.call(&find, 3).error_code == 0);
+    eventually("a coordinator is found", || wire.call(&find, 3).error_code == 0);
     let describe = DescribeGroupsRequest { groups: vec![group.into()], ..DescribeGroupsRequest::default() };
-    until(|| wire.call(&describe, 5).groups[0].error_code == 0);
+    eventually("the coordinator has loaded", || wire.call(&describe, 5).groups[0].error_code == 0);
 }
 
 /// Commits an offset of partition 0 for a group without members; the code.
@@ -995,7 +996,7 @@ fn coordinators_end_with_their_topic() {
     let mut waiting = Wire::open(&broker.bootstrap);
     let waits = waiting.send(&join("held", &second, &["p"]), 9);
     let describe = DescribeGroupsRequest { groups: vec!["held".into()], ..DescribeGroupsRequest::default() };
-    until(|| wire.call(&describe, 5).groups[0].members.len() == 2);
+    eventually("the group has two members", || wire.call(&describe, 5).groups[0].members.len() == 2);
     let since = Instant::now();
     delete_topic(&mut wire, "__consumer_offsets");
     assert_eq!(waiting.receive::<JoinGroupRequest>(9, waits).error_code, 16);
@@ -1005,13 +1006,4 @@ fn coordinators_end_with_their_topic() {
     assert_eq!(committed_offset(&mut wire, "g", "read"), -1);
     assert_eq!(commit_offset(&mut wire, "g", "read", 6), 0);
     assert_eq!(committed_offset(&mut wire, "g", "read"), 6);
-}
-
-/// Repeats until it holds; fails after a time that no working broker needs.
-fn until(mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within a minute");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

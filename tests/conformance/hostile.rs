@@ -302,11 +302,24 @@ fn longest_produce(broker: &Broker) -> Duration {
     produces.max().unwrap_or_default()
 }
 
-/// Consumers of old records that take them a few bytes at a time cost the broker no memory, and delay no other client.
+/// Consumers of old records that take them a few bytes at a time cost the broker no memory.
 ///
 /// Proves: fault M01.
 #[test]
-fn slow_consumers_cost_little_memory_and_hold_up_nobody() {
+fn slow_consumers_cost_little_memory() {
+    beside_slow_consumers();
+}
+
+/// Proves: fault M01.
+#[test]
+#[ignore = ".ci/run timing"]
+fn slow_consumers_hold_up_nobody() {
+    let longest = beside_slow_consumers();
+    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
+}
+
+/// Returns the longest produce of another client.
+fn beside_slow_consumers() -> Duration {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "old", 1, &[]);
@@ -326,17 +339,30 @@ fn slow_consumers_cost_little_memory_and_hold_up_nobody() {
         }
         longest = longest.max(longest_produce(&broker));
     }
-    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
     let grown = broker.peak_resident_bytes() - before;
     // 200 answers are 4.8 GB.
     assert!(grown < 64 * MIB, "{} MiB for {} slow consumers", grown / MIB, slow.len());
+    longest
 }
 
 /// Idle connections, connections that send a byte now and then, and connections that come and go.
 ///
 /// Proves: fault M03.
 #[test]
-fn idle_and_slow_connections_cost_little_and_hold_up_nobody() {
+fn idle_and_slow_connections_cost_little() {
+    beside_idle_and_slow_connections();
+}
+
+/// Proves: fault M03.
+#[test]
+#[ignore = ".ci/run timing"]
+fn idle_and_slow_connections_hold_up_nobody() {
+    let longest = beside_idle_and_slow_connections();
+    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
+}
+
+/// Returns the longest produce of another client.
+fn beside_idle_and_slow_connections() -> Duration {
     let broker = Broker::ephemeral();
     unharmed(&broker);
     let before = broker.peak_resident_bytes();
@@ -349,17 +375,30 @@ fn idle_and_slow_connections_cost_little_and_hold_up_nobody() {
         (0..50).for_each(|_| drop(Wire::open(&broker.bootstrap)));
         longest = longest.max(longest_produce(&broker));
     }
-    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
     await_open_connections(&broker, (idle.len() + slow.len()) as u64);
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 32 * MIB, "{} MiB for {} connections", grown / MIB, idle.len() + slow.len());
+    longest
 }
 
-/// Endless records, each of them valid, in a few kilobytes: refused at the bound, in little memory, and without delay for other clients.
+/// Endless records, each of them valid, in a few kilobytes: rejected at the bound, in little memory.
 ///
 /// Proves: fault I03.
 #[test]
+fn a_bomb_of_good_records_is_rejected() {
+    beside_bombs_of_good_records();
+}
+
+/// Proves: fault I03.
+#[test]
+#[ignore = ".ci/run timing"]
 fn a_bomb_of_good_records_holds_up_nobody() {
+    let longest = beside_bombs_of_good_records();
+    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
+}
+
+/// Returns the longest produce of another client.
+fn beside_bombs_of_good_records() -> Duration {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "bombs", 1, &[]);
@@ -381,7 +420,6 @@ fn a_bomb_of_good_records_holds_up_nobody() {
     let sent: Vec<i32> =
         attackers.iter_mut().map(|wire| wire.send(&produce_to("bombs", id, 0, bomb.clone()), 9)).collect();
     let longest = longest_produce(&broker);
-    assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
     for (wire, correlation) in attackers.iter_mut().zip(sent) {
         let answer = wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
         assert_eq!(answer.error_code, 87, "{answer:?}");
@@ -389,6 +427,7 @@ fn a_bomb_of_good_records_holds_up_nobody() {
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for bombs", grown / MIB);
     assert_eq!(end_of(&mut wire, "bombs", 0), 0);
+    longest
 }
 
 /// Joins that wait for minutes in a rebalance do not keep other requests from being read, however large they are.

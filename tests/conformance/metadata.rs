@@ -485,6 +485,7 @@ fn all_topics_are_told_as_they_are_now() {
 ///
 /// Proves: fault M04 (the part of Metadata).
 #[test]
+#[ignore = ".ci/run timing"]
 fn refreshing_all_at_once_holds_up_nobody() {
     const PARTITIONS: i32 = 2_000;
     let broker = Broker::ephemeral();
@@ -511,6 +512,7 @@ fn refreshing_all_at_once_holds_up_nobody() {
 
 /// One topic more and one less cost the same beside none and beside thousands.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_topic_costs_the_same_beside_thousands() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);

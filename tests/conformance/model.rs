@@ -60,8 +60,7 @@ impl Dice {
 #[test]
 fn random_valid_requests_agree_with_a_model() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = number("ALLUVIUM_SEED").unwrap_or_else(|| batches::now().unsigned_abs());
-    println!("ALLUVIUM_SEED={seed}");
+    let seed = crate::support::seed::seed();
     let mut wires: Vec<Wire> = (0..3).map(|_| Wire::open(groups())).collect();
     let (mut dice, mut model) = (Dice(seed), Model::default());
     for step in 0..number("ALLUVIUM_CASES").unwrap_or(1_500) {

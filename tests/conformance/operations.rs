@@ -86,10 +86,11 @@ fn metrics_tell_what_the_log_holds() {
         "alluvium_append_bytes_total",
         "alluvium_storage_free_bytes",
         "kafka_server_raftmetrics_commit_latency_avg",
-        "kafka_server_kafkaserver_linux_disk_write_bytes",
     ] {
         assert!(text.contains(name), "{name}");
     }
+    let disk_bytes = text.contains("kafka_server_kafkaserver_linux_disk_write_bytes");
+    assert_eq!(disk_bytes, !log_store::sys::IS_PORTABLE);
 }
 
 /// Every request is counted once in each phase, under its API, and its time in the phase that took it: a fetch waits in its handler, a

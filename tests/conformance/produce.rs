@@ -596,6 +596,7 @@ fn decompression_bombs_are_refused_within_bounds() {
 ///
 /// Proves: fault I03.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_bomb_costs_no_more_than_honest_records() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
@@ -626,6 +627,7 @@ fn a_bomb_costs_no_more_than_honest_records() {
 ///
 /// Proves: fault I03.
 #[test]
+#[ignore = ".ci/run timing"]
 fn nested_bombs_are_not_inflated() {
     const ROUNDS: usize = 20;
     let broker = Broker::ephemeral();
@@ -732,6 +734,7 @@ fn compressed_batch(codec: Codec, compressed: &[u8]) -> Bytes {
 ///
 /// Proves: P13.
 #[test]
+#[ignore = ".ci/run timing"]
 fn a_timeout_behind_a_longer_wait_costs_no_processor() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);

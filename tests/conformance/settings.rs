@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use alluvium::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 
 use super::requests::{create, fresh, shared};
-use crate::support::{broker::Broker, toolchain, wire::Wire};
+use crate::support::{broker::Broker, toolchain, wait::eventually, wire::Wire};
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
@@ -95,8 +95,9 @@ const ON_PURPOSE: &[(&str, &str)] = &[
 ///
 /// Proves: A7.
 #[test]
+#[ignore = ".ci/run interop"]
 fn a_real_kafka_describes_its_settings_the_same() {
-    let Some(kafka) = toolchain::kafka() else { return };
+    let kafka = toolchain::kafka();
     // What tests/peers/kafka-start sets.
     let set = [
         "node.id=1",
@@ -116,7 +117,7 @@ fn a_real_kafka_describes_its_settings_the_same() {
             for bootstrap in [&kafka.bootstrap, &broker.bootstrap] {
                 create(&mut Wire::open(bootstrap), &topic, 1, &[("segment.ms", "5000")]);
                 // Kafka answers before its broker knows the topic
-                super::cluster::eventually("the topic is known", || {
+                eventually("the topic is known", || {
                     super::requests::describe(&mut Wire::open(bootstrap), &topic).error_code == 0
                 });
             }

@@ -32,10 +32,9 @@ use uuid::Uuid;
 
 use super::{
     batches::{now, values},
-    cluster::eventually,
     requests::{begin_slow_sync, create, fetch_from, fresh, produce_to, shared},
 };
-use crate::support::{broker::Broker, wire::Wire};
+use crate::support::{broker::Broker, wait::eventually, wire::Wire};
 
 /// Repeats a call while it says that the coordinator is loading, or that the last transaction is still being ended.
 pub(crate) fn patiently<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {

@@ -14,17 +14,12 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{
-    Disk, clients,
-    history::History,
-    judge, print_outages,
-    random::{Random, seed},
-    rounds,
-};
+use super::{Disk, clients, history::History, judge, print_outages, random::Random, rounds};
 use crate::support::{
     broker::program,
     cluster::{Cluster, Fall},
     peer,
+    seed::seed,
 };
 
 /// Each partition has producers and a reader of its own, which follow its leader.
@@ -45,10 +40,16 @@ enum Trouble {
     Leaders,
 }
 
-/// A program of an earlier commit, as `tests/upgrade/earlier` builds it.
-fn earlier() -> Option<PathBuf> {
-    std::env::var_os("ALLUVIUM_EARLIER_PROGRAM").map(PathBuf::from)
+/// Builds the last landed version, or that of the given commit.
+fn earlier(commit: Option<&str>) -> PathBuf {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
+    let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
 }
+
+/// The last commit that knows no feature levels.
+const BEFORE_LEVELS: &str = "3cb94c7";
 
 /// Lets a node fall, and now and then all.
 fn fall(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
@@ -152,14 +153,14 @@ impl Load {
 }
 
 /// Gives nodes trouble under producers and readers. Then reads everything and judges the history.
-fn cluster_run(test: &str, disk: Disk, trouble: Trouble) {
-    let seed = seed(test);
+fn cluster_run(disk: Disk, trouble: Trouble) {
+    let seed = seed();
     let mut random = Random::new(seed);
     let mut more = || disk.arguments(&mut random);
     let mut cluster = match trouble {
         Trouble::Silence => Cluster::behind_gates(&mut more),
         Trouble::Falls | Trouble::Stops | Trouble::Leaders => Cluster::start(&mut more),
-        Trouble::Upgrades => Cluster::start_as(earlier().expect("an earlier program")),
+        Trouble::Upgrades => Cluster::start_as(earlier(None)),
     };
     let brokers = cluster.brokers();
     // a long run has to fit the disk
@@ -189,7 +190,7 @@ fn cluster_run(test: &str, disk: Disk, trouble: Trouble) {
             Trouble::Upgrades => {
                 cluster.end((round % 3) as usize, Fall::Stopped);
                 let is_newer = round % 6 < 3;
-                cluster.program = if is_newer { program() } else { earlier().expect("an earlier program") };
+                cluster.program = if is_newer { program() } else { earlier(None) };
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
@@ -211,59 +212,56 @@ fn cluster_run(test: &str, disk: Disk, trouble: Trouble) {
 
 /// Proves: fault K01, fault K03, fault T01.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_cluster_survives_the_end_of_any_node() {
-    cluster_run("a_cluster_survives_the_end_of_any_node", Disk::Real, Trouble::Falls);
+    cluster_run(Disk::Real, Trouble::Falls);
 }
 
 /// Proves: R4, fault P01, fault P02.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_cluster_survives_power_cuts() {
-    cluster_run("a_cluster_survives_power_cuts", Disk::PowerCuts, Trouble::Falls);
+    cluster_run(Disk::PowerCuts, Trouble::Falls);
 }
 
 /// Proves: fault K05, fault K06, fault N01, fault N04.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_cluster_survives_silent_nodes() {
-    cluster_run("a_cluster_survives_silent_nodes", Disk::Real, Trouble::Silence);
+    cluster_run(Disk::Real, Trouble::Silence);
 }
 
 /// The leader of a partition is killed, and another one takes records soon: the run prints how soon.
 #[test]
 fn another_leader_is_there_soon() {
-    cluster_run("another_leader_is_there_soon", Disk::Real, Trouble::Leaders);
+    cluster_run(Disk::Real, Trouble::Leaders);
 }
 
 /// Each node in turn hands its leaders over and stops, and gets them back.
 ///
 /// Proves: fault O01, fault R12.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn leaders_move_in_good_order() {
-    cluster_run("leaders_move_in_good_order", Disk::Real, Trouble::Stops);
+    cluster_run(Disk::Real, Trouble::Stops);
 }
 
 /// A cluster of the last version becomes one of this version, node by node, and one of the last version again.
 ///
 /// Proves: fault O02.
 #[test]
+#[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
-    if earlier().is_none() {
-        println!("SKIPPED nodes_of_two_versions_work_together: ALLUVIUM_EARLIER_PROGRAM names no program");
-        return;
-    }
-    cluster_run("nodes_of_two_versions_work_together", Disk::Real, Trouble::Upgrades);
+    cluster_run(Disk::Real, Trouble::Upgrades);
 }
 
 /// A feature's level rises once all nodes know it. From then on a node that does not is refused; until then it can come back.
 ///
 /// Proves: A18, V12.
 #[test]
+#[ignore = ".ci/run system"]
 fn nodes_of_two_versions_until_a_level_is_raised() {
-    let Some(earlier) = std::env::var_os("ALLUVIUM_PROGRAM_BEFORE_LEVELS").map(PathBuf::from) else {
-        println!(
-            "SKIPPED nodes_of_two_versions_until_a_level_is_raised: ALLUVIUM_PROGRAM_BEFORE_LEVELS names no program"
-        );
-        return;
-    };
+    let earlier = earlier(Some(BEFORE_LEVELS));
     let mut cluster = Cluster::start_as(earlier.clone());
     let brokers = cluster.brokers();
     let raise = || {

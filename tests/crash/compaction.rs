@@ -14,15 +14,13 @@ use std::{
 use kafka_protocol::protocol::StrBytes;
 use log_store::{RecordBatch, batch::BatchBuilder, compression::Codec};
 
-use super::{
-    Disk,
-    random::{Random, seed},
-    rounds,
-};
+use super::{Disk, random::Random, rounds};
 use crate::support::{
     broker::{http_get, program},
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     peer,
+    ports::free_addresses,
+    seed::seed,
 };
 
 const TOPIC: &str = "state";
@@ -105,8 +103,8 @@ fn read(broker: &str) -> std::io::Result<(Newest, usize)> {
     }
 }
 
-fn run(test: &str, disk: Disk) {
-    let seed = seed(test);
+fn run(disk: Disk) {
+    let seed = seed();
     let mut random = Random::new(seed);
     let mut disks = Random::new(random.next());
     let mut more = || disk.arguments(&mut disks);
@@ -182,12 +180,14 @@ fn run(test: &str, disk: Disk) {
 
 /// Proves: D1, D26.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn compacted_topics_survive_kills_and_moves() {
-    run("compacted_topics_survive_kills_and_moves", Disk::Real);
+    run(Disk::Real);
 }
 
 /// Proves: D1, D26.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn compacted_topics_survive_power_cuts() {
-    run("compacted_topics_survive_power_cuts", Disk::PowerCuts);
+    run(Disk::PowerCuts);
 }

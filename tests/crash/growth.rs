@@ -13,12 +13,14 @@ use super::{
     Disk,
     cluster::{Load, silence},
     minutes,
-    random::{Random, seed},
+    random::Random,
 };
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     peer,
+    ports::free_addresses,
+    seed::seed,
 };
 
 /// How long a cluster may take to have all replicas where they belong.
@@ -77,8 +79,9 @@ fn settles(cluster: &Cluster, what: &str) {
 
 /// Proves: fault R04, fault R07.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_cluster_grows_and_shrinks() {
-    let seed = seed("a_cluster_grows_and_shrinks");
+    let seed = seed();
     let mut random = Random::new(seed);
     let disk = if random.below(2) == 0 { Disk::Real } else { Disk::PowerCuts };
     let mut disks = Random::new(random.next());

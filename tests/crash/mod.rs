@@ -16,9 +16,9 @@ use std::{
 };
 
 use history::History;
-use random::{Random, seed};
+use random::Random;
 
-use crate::support::broker::Broker;
+use crate::support::{broker::Broker, seed::seed};
 
 const PARTITIONS: i32 = 4;
 const PRODUCERS: u32 = 3;
@@ -100,8 +100,8 @@ fn print_outages(mut acks: Vec<Instant>, restarts: &[(Instant, Instant)]) {
 
 /// Runs producers and a reader while the broker is killed and started again `rounds()` times; in every third round
 /// it is killed while it recovers, too, up to ten times in a row. Then reads everything and judges the history.
-fn crash_run(test: &str, disk: Disk) {
-    let seed = seed(test);
+fn crash_run(disk: Disk) {
+    let seed = seed();
     let mut random = Random::new(seed);
     let data = tempfile::tempdir().expect("a data directory");
     fn borrowed(arguments: &[String]) -> Vec<&str> {
@@ -168,7 +168,7 @@ fn crash_run(test: &str, disk: Disk) {
 /// Proves: I5, I7, R1, fault K02, fault K03, fault K04, fault K08 (the kernel that ends a process for its memory sends the same signal), fault T01.
 #[test]
 fn kill_loses_and_repeats_nothing() {
-    crash_run("kill_loses_and_repeats_nothing", Disk::Real);
+    crash_run(Disk::Real);
 }
 
 /// Power cuts: the broker runs on an overlay that forgets what was not synced when the process is killed, apart from
@@ -177,5 +177,5 @@ fn kill_loses_and_repeats_nothing() {
 /// Proves: I5, I7, R1, fault P01, fault P02, fault K04.
 #[test]
 fn power_cuts_lose_and_repeat_nothing() {
-    crash_run("power_cuts_lose_and_repeat_nothing", Disk::PowerCuts);
+    crash_run(Disk::PowerCuts);
 }

@@ -20,11 +20,13 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::random::{Random, seed};
+use super::random::Random;
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     http::{ask, each, ok, send},
+    ports::free_addresses,
+    seed::seed,
     wire::Wire,
 };
 
@@ -281,8 +283,9 @@ impl Drop for Ending<'_> {
 
 /// Proves: S16, S31.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_queue_loses_nothing() {
-    let mut random = Random::new(seed("a_queue_loses_nothing"));
+    let mut random = Random::new(seed());
     let addresses = free_addresses(3);
     let arguments = |at: usize| {
         let settings = [

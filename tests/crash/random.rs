@@ -21,14 +21,3 @@ impl Random {
         self.next() % limit
     }
 }
-
-/// The seed of a run: `ALLUVIUM_SEED`, or a new one; printed, so that the run can be repeated.
-pub(crate) fn seed(test: &str) -> u64 {
-    let seed = std::env::var("ALLUVIUM_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or_else(|| {
-        let now =
-            std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock after 1970");
-        now.as_nanos() as u64
-    });
-    println!("seed {seed}; repeat: ALLUVIUM_SEED={seed} cargo test -p alluvium --test crash {test}");
-    seed
-}

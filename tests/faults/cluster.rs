@@ -13,11 +13,13 @@ use std::{
 use kafka_protocol::messages::MetadataRequest;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{connect, eventually, fill, values};
+use super::{connect, fill, values};
 use crate::support::{
     broker::{Broker, http_get, program},
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
     peer,
+    ports::free_addresses,
+    wait::eventually,
 };
 
 /// What a node says that may not join; it must end by itself.
@@ -43,6 +45,7 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
 ///
 /// Proves: fault D17, fault D18.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_node_on_the_wrong_directory_is_refused() {
     let mut cluster = Cluster::start(&mut Vec::new);
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
@@ -86,6 +89,7 @@ fn a_node_on_the_wrong_directory_is_refused() {
 
 /// Clients could not tell the first one from a node that is there, and would not find the second one.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_node_that_would_mislead_clients_is_refused() {
     let cluster = Cluster::start(&mut Vec::new);
     let taken = format!("--advertise=PLAINTEXT://{}", cluster.bootstrap[0]);
@@ -105,6 +109,7 @@ fn a_node_that_would_mislead_clients_is_refused() {
 
 /// A new node names one other as its seed, which need not be the leader of the metadata.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn any_node_lets_others_in() {
     let cluster = Cluster::start(&mut Vec::new);
     let addresses = free_addresses(3);
@@ -146,6 +151,7 @@ fn settled_leader(brokers: &str) -> String {
 ///
 /// Proves: fault N06.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_slow_link_holds_up_nobody() {
     let cluster = Cluster::behind_gates(&mut Vec::new);
     let brokers = cluster.brokers();
@@ -176,6 +182,7 @@ fn a_slow_link_holds_up_nobody() {
 ///
 /// Proves: R3, fault R10.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_leader_without_followers_promises_nothing() {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
@@ -243,6 +250,7 @@ fn rot(cluster: &Cluster, node: usize) -> PathBuf {
 ///
 /// Proves: fault D09, fault D10, fault D16, fault D28.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn damaged_replicas_are_replaced() {
     let small = || ["--set", "log.segment.bytes=1048576"].map(str::to_owned).to_vec();
     let mut cluster = Cluster::start(&mut small.clone());
@@ -306,6 +314,7 @@ fn damaged_replicas_are_replaced() {
 
 /// A node that waits for a majority ends at the first SIGTERM.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_node_that_waits_for_the_others_can_be_stopped() {
     let (folder, addresses) = (tempfile::tempdir().expect("a folder"), free_addresses(3));
     let mut node = Command::new(program())
@@ -378,6 +387,7 @@ fn assert_rejoined(cluster: &mut Cluster) {
 ///
 /// Proves: fault D13, fault D19.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_node_on_an_old_copy_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = outdate_a_copy(&mut cluster);
@@ -394,6 +404,7 @@ fn a_node_on_an_old_copy_rejoins() {
 ///
 /// Proves: fault D19.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_node_that_hears_late_of_its_loss_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = outdate_a_copy(&mut cluster);
@@ -420,6 +431,7 @@ fn a_node_that_hears_late_of_its_loss_rejoins() {
 ///
 /// Proves: fault D11.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_byte_that_rots_on_most_nodes_is_said() {
     let small = || ["--set", "log.segment.bytes=1048576"].map(str::to_owned).to_vec();
     let cluster = Cluster::start(&mut small.clone());
@@ -464,6 +476,7 @@ fn a_byte_that_rots_on_most_nodes_is_said() {
 ///
 /// Proves: fault M02.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn producers_without_a_quorum_cost_little() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let brokers = cluster.brokers();

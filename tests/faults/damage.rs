@@ -16,10 +16,11 @@ use kafka_protocol::{
     records::RecordBatchDecoder,
 };
 
-use super::{connect, eventually, files, fill, read, stop, values};
+use super::{connect, files, fill, read, stop, values};
 use crate::support::{
     broker::{Broker, Refused, http_get},
     peer::{self, Connection},
+    wait::eventually,
 };
 
 /// Small segments, so that a partition has several.

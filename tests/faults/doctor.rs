@@ -11,8 +11,8 @@ use std::{
 
 use serde_json::Value;
 
-use super::{connect, eventually, files, fill, read, stop, values};
-use crate::support::{broker::Broker, peer};
+use super::{connect, files, fill, read, stop, values};
+use crate::support::{broker::Broker, peer, wait::eventually};
 
 /// Small segments, so that a partition has several, and small files of the write-ahead log.
 const SMALL: [&str; 4] = ["--set", "log.segment.bytes=1048576", "--set", "wal.file.bytes=4194304"];
@@ -267,10 +267,9 @@ fn what_recovery_kept_of_a_cut_partition_is_served() {
 
 /// Root repairs what another user's broker has to open.
 #[test]
+#[ignore = ".ci/run system"]
 fn a_repaired_directory_stays_its_owners() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL);
     fill(&broker, "kept", 100, 10);

@@ -7,10 +7,11 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 
-use super::{connect, eventually, read, values};
+use super::{connect, read, values};
 use crate::support::{
     broker::{Broker, http_get},
     peer::{self, Connection},
+    wait::eventually,
 };
 
 /// An ext4 in a file, mounted for the time of a test.
@@ -18,27 +19,17 @@ struct SmallDisk {
     folder: tempfile::TempDir,
 }
 
-/// Reports that a test is skipped, or fails it if no test may be skipped.
-fn skip(reason: &str) {
-    assert!(std::env::var("ALLUVIUM_REQUIRE_CLIENTS").as_deref() != Ok("1"), "{reason}");
-    drop(writeln!(std::io::stderr(), "SKIPPED {reason}"));
-}
-
 impl SmallDisk {
-    /// `None`, with a line on stderr, where this machine does not let us mount; that fails the test where `ALLUVIUM_REQUIRE_CLIENTS=1`, as
-    /// any other tool that is missing does.
-    fn mount(mebibytes: u64) -> Option<Self> {
+    fn mount(mebibytes: u64) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let image = folder.path().join("image");
         std::fs::File::create(&image).and_then(|file| file.set_len(mebibytes << 20)).expect("an image");
         std::fs::create_dir(folder.path().join("mounted")).expect("a mount point");
         let disk = Self { folder };
         let made = Command::new("mkfs.ext4").arg("-q").arg(&image).output();
-        if made.is_ok_and(|output| output.status.success()) && disk.mount_again() {
-            return Some(disk);
-        }
-        skip("full disk: mounting a file system needs root, mkfs.ext4 and loop devices");
-        None
+        let mounted = made.is_ok_and(|output| output.status.success()) && disk.mount_again();
+        assert!(mounted, "mounting a file system needs root, mkfs.ext4 and loop devices");
+        disk
     }
 
     /// Mounts the image; whether that worked. An error of the file system makes it read-only.
@@ -102,8 +93,9 @@ fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize
 ///
 /// Proves: R8, fault D04, fault D05, fault O04.
 #[test]
+#[ignore = ".ci/run system"]
 fn a_full_disk_refuses_produce_and_recovers_by_itself() {
-    let Some(disk) = SmallDisk::mount(160) else { return };
+    let disk = SmallDisk::mount(160);
     let arguments = ["--set", "wal.file.bytes=4194304", "--set", "offsets.topic.num.partitions=1"];
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
@@ -164,8 +156,9 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
 ///
 /// Proves: fault D21 (no acknowledgement, and the recovery).
 #[test]
+#[ignore = ".ci/run system"]
 fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
-    let Some(disk) = SmallDisk::mount(160) else { return };
+    let disk = SmallDisk::mount(160);
     let arguments = ["--set", "wal.file.bytes=4194304"];
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
@@ -175,9 +168,7 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
         peer::produce(connection, TOPIC, 0, peer::batch(&values(TOPIC, 0..1000)))
     };
     assert_eq!(produce(&mut connection).expect("an answer"), (0, 0));
-    if !disk.turn_read_only() {
-        return skip("read-only disk: this kernel cannot make ext4 meet an error");
-    }
+    assert!(disk.turn_read_only(), "this kernel cannot inject an error into ext4");
     for _ in 0..3 {
         // a broker that can make nothing durable may end
         let Ok(mut connection) = Connection::open(&broker.bootstrap) else { break };
@@ -195,8 +186,9 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
 /// On a disk that another program has filled to the last byte topics can be deleted and old records expire, which makes room: records are
 /// accepted again without a restart.
 #[test]
+#[ignore = ".ci/run system"]
 fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
-    let Some(disk) = SmallDisk::mount(256) else { return };
+    let disk = SmallDisk::mount(256);
     let settings = [
         "wal.file.bytes=2097152",
         "offsets.topic.num.partitions=1",
@@ -252,8 +244,9 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
 ///
 /// Proves: fault D05, fault D06.
 #[test]
+#[ignore = ".ci/run system"]
 fn recovery_works_on_a_full_disk() {
-    let Some(disk) = SmallDisk::mount(160) else { return };
+    let disk = SmallDisk::mount(160);
     let arguments = ["--set", "wal.file.bytes=4194304"];
     let data = disk.path().join("data");
     let mut broker = Broker::on(&data, &arguments);
@@ -274,8 +267,9 @@ fn recovery_works_on_a_full_disk() {
 ///
 /// Proves: T20.
 #[test]
+#[ignore = ".ci/run system"]
 fn coordinators_on_a_full_disk_answer_as_coordinators() {
-    let Some(disk) = SmallDisk::mount(160) else { return };
+    let disk = SmallDisk::mount(160);
     let arguments = [
         "--set=wal.file.bytes=4194304",
         "--set=offsets.topic.num.partitions=1",

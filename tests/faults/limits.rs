@@ -4,10 +4,11 @@ use kafka_protocol::messages::{CreateTopicsRequest, TopicName, create_topics_req
 use kafka_protocol::protocol::StrBytes;
 use rustix::process::Signal;
 
-use super::{connect, eventually, fill, read, values};
+use super::{connect, fill, read, values};
 use crate::support::{
     broker::Broker,
     peer::{self, Connection},
+    wait::eventually,
 };
 
 /// Topics of users leave room for the offsets topic, which is made when the first group comes: at the limit that systems have by

@@ -10,10 +10,7 @@ mod limits;
 mod process;
 mod room;
 
-use std::{
-    path::{Path, PathBuf},
-    time::{Duration, Instant},
-};
+use std::path::{Path, PathBuf};
 
 use crate::support::{
     broker::Broker,
@@ -54,15 +51,6 @@ fn files(data: &Path, partition: &str, extension: &str) -> Vec<PathBuf> {
         .collect();
     files.sort();
     files
-}
-
-/// Waits until `holds`; fails after a time that no working broker needs.
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within a minute: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Stops a broker as an operator does, and checks that it left with 0.

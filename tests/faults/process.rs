@@ -2,10 +2,11 @@
 
 use std::os::unix::process::ExitStatusExt;
 
-use super::{connect, eventually, read, values};
+use super::{connect, read, values};
 use crate::support::{
     broker::Broker,
     peer::{self, Connection},
+    wait::eventually,
 };
 
 /// Produces batches of 10 until the broker has ended; returns how many values were acknowledged.

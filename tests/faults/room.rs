@@ -2,8 +2,8 @@
 
 use std::{path::Path, time::Duration};
 
-use super::{connect, eventually, stop};
-use crate::support::{broker::Broker, peer};
+use super::{connect, stop};
+use crate::support::{broker::Broker, peer, wait::eventually};
 
 const MEBIBYTE: u64 = 1 << 20;
 

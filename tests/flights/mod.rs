@@ -24,9 +24,9 @@ struct Flights {
 }
 
 impl Flights {
-    fn fetch() -> Option<Self> {
+    fn fetch() -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/flights/flights.py");
-        Some(Self { python: toolchain::python()?, script, csv: toolchain::flights()? })
+        Self { python: toolchain::python(), script, csv: toolchain::flights() }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -76,8 +76,9 @@ fn create(broker: &Broker) {
 ///
 /// Proves: I5, I7, L2, O6, O7, P12.
 #[test]
+#[ignore = ".ci/run interop"]
 fn three_groups_and_a_kill() {
-    let Some(flights) = Flights::fetch() else { return };
+    let flights = Flights::fetch();
     let totals = flights.json(&["totals", flights.csv()]);
     let records = totals["records"].to_string();
     let data = tempfile::tempdir().expect("a data directory");
@@ -167,8 +168,9 @@ fn follow(mut group: Child, records: usize) -> ByTail {
 ///
 /// Proves: O6, P12.
 #[test]
+#[ignore = ".ci/run interop"]
 fn from_the_command_line() {
-    let Some(flights) = Flights::fetch() else { return };
+    let flights = Flights::fetch();
     let totals = flights.json(&["totals", flights.csv()]);
     let folder = tempfile::tempdir().expect("a folder");
     let jsonl = folder.path().join("flights.jsonl");

@@ -7,11 +7,12 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{eventually, run, start, well};
+use super::{run, start, well};
 use crate::support::{
     broker::{Broker, http_get, program},
     http::{ask, each, ok},
     toolchain::run_well,
+    wait::wait_for,
 };
 
 fn receive(broker: &Broker, group: &str, wait: u32) -> Value {
@@ -81,7 +82,7 @@ fn dead_letters_are_kept_and_sent_back() {
     assert_eq!(handle(&broker, "a", 9, "reject"), json!(["rejected", "released"]));
     broker.wait_for_log("dead letters wait in their queue");
     well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
-    eventually(|| (ok(&broker.http, "POST /v1/queues/a/redrive", Value::Null)["sent"] == 2).then_some(()));
+    wait_for(|| (ok(&broker.http, "POST /v1/queues/a/redrive", Value::Null)["sent"] == 2).then_some(()));
     assert_eq!(each(&receive(&broker, "a", 9), "delivery_count"), json!([1, 1]));
 }
 

@@ -4,8 +4,8 @@ use alluvium::protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest as Heartbeat, TopicPartitions,
 };
 
-use super::{configure, eventually, run, topic, well};
-use crate::support::wire::Wire;
+use super::{configure, run, topic, well};
+use crate::support::{wait::wait_for, wire::Wire};
 
 fn joining(group: &str, member: &str) -> Heartbeat {
     Heartbeat {
@@ -37,9 +37,7 @@ fn beat(wire: &mut Wire, member: &mut Heartbeat) -> Result<Vec<i32>, i16> {
 
 #[track_caller]
 fn gets(wire: &mut Wire, member: &mut Heartbeat, count: usize) -> Vec<i32> {
-    eventually(|| {
-        Some(beat(wire, member).expect("a heartbeat")).filter(|partitions| partitions.len() == count)
-    })
+    wait_for(|| Some(beat(wire, member).expect("a heartbeat")).filter(|partitions| partitions.len() == count))
 }
 
 pub(crate) fn commit(
@@ -115,7 +113,7 @@ pub(crate) fn partitions_change_hands(at: &str) {
     assert_eq!(well(at, "group describe hands -O csv", "").matches("hands,Stable,hands,").count(), 2);
 
     configure(at, "hands", "consumer.heartbeat.interval.ms=7000");
-    eventually(|| (wire.call(a, 1).heartbeat_interval_ms == 7000).then_some(()));
+    wait_for(|| (wire.call(a, 1).heartbeat_interval_ms == 7000).then_some(()));
     assert_eq!(wire.call(&Heartbeat { member_epoch: -1, ..b.clone() }, 1).member_epoch, -1);
     well(at, "topic add-partitions hands --partitions 4", "");
     a.rebalance_timeout_ms = 300;

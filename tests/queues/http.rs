@@ -194,6 +194,7 @@ fn wrong_requests_say_why_and_change_nothing() {
 
 /// A repeated request is stored once, and a stream goes on where it was, also at another node after the first has died.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn any_node_goes_on_for_one_that_died() {
     let mut cluster = Cluster::start(&mut || {
         vec!["--set=num.partitions=3".to_owned(), "--set=http.listen=127.0.0.1:0".to_owned()]

@@ -7,14 +7,12 @@ mod http;
 mod rest_proxy;
 mod shares;
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::process::Command;
 
 use crate::support::{
     broker::{Broker, program},
     toolchain::{self, Printed},
+    wait::wait_for,
     wire::Wire,
 };
 use uuid::Uuid;
@@ -49,31 +47,19 @@ fn well(at: &str, line: &str, input: &str) -> String {
     ran.stdout
 }
 
-#[track_caller]
-fn eventually<T>(mut find: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(40);
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < end, "it never came");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Creates a topic, and waits for it and for the coordinator of the group of the same name.
 fn topic(at: &str, name: &str, partitions: i32) -> Uuid {
     well(at, &format!("topic create {name} --partitions {partitions}"), "");
-    eventually(|| (run(at, &format!("group describe {name}"), "").code == Some(3)).then_some(()));
+    wait_for(|| (run(at, &format!("group describe {name}"), "").code == Some(3)).then_some(()));
     let topics = Some(vec![make!(metadata::MetadataRequestTopic { name: Some(name.into()) })]);
     let request = make!(metadata::MetadataRequest { topics });
-    eventually(|| Some(Wire::open(at).call(&request, 12).topics[0].topic_id).filter(|id| !id.is_nil()))
+    wait_for(|| Some(Wire::open(at).call(&request, 12).topics[0].topic_id).filter(|id| !id.is_nil()))
 }
 
 /// Sets something on a group, and waits until it counts.
 fn configure(at: &str, group: &str, setting: &str) {
     let shown = setting.replace('=', ",");
-    eventually(|| {
+    wait_for(|| {
         well(at, &format!("group config {group} {setting} -O csv"), "").contains(&shown).then_some(())
     });
 }
@@ -104,13 +90,10 @@ fn groups_behave_on_the_wire() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
 fn a_real_kafka_passes_the_same_checks() {
     let state = ["num.partitions", "replication.factor", "min.isr"]
         .map(|name| format!("share.coordinator.state.topic.{name}=1"));
-    let Some(kafka) =
-        toolchain::kafka_with(|_| SETTINGS.map(str::to_owned).into_iter().chain(state).collect())
-    else {
-        return;
-    };
+    let kafka = toolchain::kafka_with(|_| SETTINGS.map(str::to_owned).into_iter().chain(state).collect());
     check_all(&kafka.bootstrap);
 }

@@ -2,8 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::{eventually, start};
-use crate::support::http::{ask, each, ok, send};
+use super::start;
+use crate::support::{
+    http::{ask, each, ok, send},
+    wait::wait_for,
+};
 
 #[test]
 fn producers_and_consumers_of_rest_proxy_work() {
@@ -51,7 +54,7 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!(each(&get(&a, "/records?timeout=9000"), "value"), json!([{"a": 1}, 7]));
     assert_eq!(get(&a, "/records?timeout=0"), json!([]), "this commits them");
     ok(&b, "POST /subscription", json!({"topic_pattern": "t.*"}));
-    eventually(|| (get(&b, "/assignments")["partitions"] != json!([])).then_some(()));
+    wait_for(|| (get(&b, "/assignments")["partitions"] != json!([])).then_some(()));
     ok(&a, "DELETE ", Value::Null);
     assert_eq!(ask(&a, "GET /records", Value::Null).1["error_code"], 40403);
     let second = json!({"partitions": [{"topic": "t", "partition": 1}]});
@@ -77,7 +80,7 @@ fn records_of_a_client_that_died_come_again() {
         let instance = new["base_uri"].as_str().expect("a URI");
         ok(instance, "POST /subscription", json!({"topics": ["t"]}));
         let polled =
-            eventually(|| Some(ok(instance, "GET /records", Value::Null)).filter(|it| *it != json!([])));
+            wait_for(|| Some(ok(instance, "GET /records", Value::Null)).filter(|it| *it != json!([])));
         assert_eq!(polled.as_array().map(Vec::len), Some(count));
     }
 }

@@ -8,11 +8,12 @@ use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{configure, consumers::commit, eventually, run, start, topic, well};
+use super::{configure, consumers::commit, run, start, topic, well};
 use crate::support::{
     cluster::Cluster,
     http::{each, ok},
     peer::{self, Connection},
+    wait::wait_for,
     wire::Wire,
 };
 
@@ -42,7 +43,7 @@ fn joining(group: &str) -> ShareGroupHeartbeatRequest {
 /// Appends a batch of so many records.
 fn append(at: &str, name: &str, count: usize) {
     let batch = peer::batch(&vec!["x".to_owned(); count]);
-    eventually(|| {
+    wait_for(|| {
         peer::produce(&mut Connection::open(at).ok()?, name, 0, batch.clone())
             .ok()
             .filter(|(code, _)| *code == 0)
@@ -66,7 +67,7 @@ fn acquired(answer: &ShareFetchResponse) -> Acquired {
 impl Member {
     fn join(at: &str, group: &str) -> Self {
         let (mut wire, mut heartbeat) = (Wire::open(at), joining(group));
-        let topic_id = eventually(|| {
+        let topic_id = wait_for(|| {
             let answer = wire.call(&heartbeat, 1);
             assert_eq!((answer.error_code, answer.heartbeat_interval_ms), (0, 5000));
             heartbeat.member_epoch = answer.member_epoch;
@@ -116,7 +117,7 @@ impl Member {
 
     #[track_caller]
     fn take(&mut self, max_records: i32, mode: i8) -> Acquired {
-        eventually(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
+        wait_for(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
     }
 
     fn say(&mut self, said: Said<'_>, is_renew_ack: bool) -> i16 {
@@ -223,7 +224,7 @@ pub(crate) fn acknowledgements(at: &str) {
     assert_eq!([a.say(&[(0, 0, &[1])], false), a.say(&[(4, 4, &[1])], false)], [0, 121]);
     assert_eq!(b.take(1, 1), [(2, 2, 2)]);
     configure(at, "acks", "share.renew.acknowledge.enable=false");
-    eventually(|| (b.say(&[(2, 2, &[4])], true) == 121).then_some(()));
+    wait_for(|| (b.say(&[(2, 2, &[4])], true) == 121).then_some(()));
     let renewing = ShareFetchRequest { is_renew_ack: true, ..b.next(1, &[]) };
     assert_eq!(b.wire.call(&renewing, 2).error_code, 42);
 }
@@ -244,11 +245,11 @@ pub(crate) fn places(at: &str) {
     topic(at, "places", 1);
     let mut a = Member::join(at, "places");
     append(at, "places", 2);
-    eventually(|| {
+    wait_for(|| {
         (a.fetch(9, 0).is_empty() && run(at, "queue describe places -O csv", "").stdout.contains("places,0,"))
             .then_some(())
     });
-    let first = eventually(|| {
+    let first = wait_for(|| {
         append(at, "places", 1);
         a.fetch(1, 1).first().copied()
     });
@@ -269,7 +270,7 @@ pub(crate) fn places(at: &str) {
 pub(crate) fn administration(at: &str) {
     let (mut a, wire) = (begin(at, "admin", &[4, 4]), &mut Wire::open(at));
     let stands = |row: &str| {
-        eventually(|| run(at, "queue describe admin -O csv", "").stdout.contains(row).then_some(()))
+        wait_for(|| run(at, "queue describe admin -O csv", "").stdout.contains(row).then_some(()))
     };
     assert_eq!((a.take(4, 0), a.say(&[(0, 3, &[2, 1, 1, 1])], false)), (vec![(0, 3, 1)], 0));
     stands("admin,0,0,5");
@@ -357,7 +358,7 @@ fn aborted_records_are_never_delivered() {
         transactional_id: Some("x".into()),
         transaction_timeout_ms: 60_000
     });
-    let producer_id = eventually(|| Some(wire.call(&init, 5).producer_id).filter(|id| *id >= 0));
+    let producer_id = wait_for(|| Some(wire.call(&init, 5).producer_id).filter(|id| *id >= 0));
     let mut batch = BatchBuilder::default().producer(producer_id, 0, 0).attributes(TRANSACTIONAL_BIT);
     batch.append(1, None, Some(b"aborted"), &[]);
     let partitions = vec![make!(produce::PartitionData { records: Some(batch.build().to_bytes()) })];
@@ -383,6 +384,7 @@ fn aborted_records_are_never_delivered() {
 
 /// Proves: S21.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn other_nodes_name_the_leader() {
     let cluster = Cluster::start(&mut || vec!["--set=offsets.topic.num.partitions=1".to_owned()]);
     let topic_id = topic(&cluster.bootstrap[0], "led", 1);
@@ -391,7 +393,7 @@ fn other_nodes_name_the_leader() {
         let mut member = Member { wire: Wire::open(at), heartbeat: joining("led"), topic_id, epoch: 0 };
         let request = member.next(1, &[]);
         let answer =
-            eventually(|| Some(member.wire.call(&request, 1)).filter(|it| !it.node_endpoints.is_empty()));
+            wait_for(|| Some(member.wire.call(&request, 1)).filter(|it| !it.node_endpoints.is_empty()));
         let (partition, named) = (&answer.responses[0].partitions[0], &answer.node_endpoints[0]);
         assert_eq!((partition.error_code, partition.current_leader.leader_id), (6, named.node_id));
         assert_eq!(format!("{}:{}", named.host, named.port), leader);

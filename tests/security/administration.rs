@@ -7,11 +7,11 @@ use alluvium::protocol::{
 use replication::access::acl::{Operation::Read, Permission::Allow, ResourceType::Topic};
 
 use super::{
-    Doors, eventually,
+    Doors,
     requests::{acl, acls_of},
     start,
 };
-use crate::support::wire::Wire;
+use crate::support::{wait::eventually, wire::Wire};
 
 fn acls(wire: &mut Wire) {
     let good = acl("ann", Allow, (Topic, Read));

@@ -8,10 +8,12 @@ use std::{
     time::Duration,
 };
 
-use super::{PASSWORD, eventually, fails, run, tls::certificates, well};
+use super::{PASSWORD, fails, run, tls::certificates, well};
 use crate::support::{
     broker::{Broker, program},
-    cluster::{Cluster, Fall, free_addresses},
+    cluster::{Cluster, Fall},
+    ports::free_addresses,
+    wait::eventually,
     wire::Wire,
 };
 
@@ -49,6 +51,7 @@ fn roll(
 
 /// Proves: fault A07.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn a_running_cluster_is_closed() {
     let (_folder, certs) = certificates();
     let mut cluster = Cluster::start(&mut Vec::new);
@@ -118,6 +121,7 @@ fn a_running_cluster_is_closed() {
 
 /// A node that allows more than the one that decides, as with outdated ACLs, gets no change through.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn the_deciding_node_checks_again() {
     let mut lenient = ["ANONYMOUS", "other", "other"].into_iter().cycle();
     let mut arguments = || {

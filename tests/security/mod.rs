@@ -10,14 +10,11 @@ mod requests;
 mod sign_in;
 mod tls;
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::process::Command;
 
 use crate::support::{
     broker::{Broker, program},
-    cluster::free_addresses,
+    ports::free_addresses,
     toolchain::{self, Printed},
 };
 
@@ -79,16 +76,9 @@ fn fails(brokers: &str, line: &str, code: i32, words: &str) {
     );
 }
 
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(90);
-    while !holds() {
-        assert!(Instant::now() < end, "still not: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// A real Kafka passes the checks that the other tests make of this broker, and names the same authorized operations.
 #[test]
+#[ignore = ".ci/run interop"]
 fn a_real_kafka_does_the_same() {
     let guarded = free_addresses(1).remove(0);
     let kafka = toolchain::kafka_with(|port| {
@@ -101,7 +91,6 @@ fn a_real_kafka_does_the_same() {
         ];
         [own, settings()].concat()
     });
-    let Some(kafka) = kafka else { return };
     let theirs = Doors { open: kafka.bootstrap.clone(), guarded };
     let (_broker, ours) = start(&[]);
     assert_eq!(permissions::check(&ours), permissions::check(&theirs));

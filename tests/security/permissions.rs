@@ -25,11 +25,11 @@ use replication::access::acl::{
 use uuid::Uuid;
 
 use super::{
-    Doors, eventually,
+    Doors,
     requests::{acl, acls_of, create, fetch, metadata, produce},
     start,
 };
-use crate::support::wire::Wire;
+use crate::support::{wait::eventually, wire::Wire};
 
 type Right = (ResourceType, Operation);
 

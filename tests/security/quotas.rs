@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 use log_store::batch::BatchBuilder;
 
 use super::{
-    eventually,
     requests::{create, fetch, metadata, produce},
     start, well,
 };
-use crate::support::wire::Wire;
+use crate::support::{wait::eventually, wire::Wire};
 
 /// Proves: P18, F21, fault M05.
 #[test]

@@ -16,13 +16,13 @@ use rustls::{
 use serde_json::json;
 
 use super::{
-    Doors, PASSWORD, eventually, fails,
+    Doors, PASSWORD, fails,
     requests::{handshake, metadata, say, sign_in},
     start,
     tls::certificates,
     well,
 };
-use crate::support::{broker::Broker, tokens::Issuer, wire::Wire};
+use crate::support::{broker::Broker, tokens::Issuer, wait::eventually, wire::Wire};
 
 fn is_served(wire: &mut Wire) -> bool {
     wire.try_call(&make!(metadata::MetadataRequest {}), 12).is_some()

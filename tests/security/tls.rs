@@ -8,9 +8,10 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
-use super::{eventually, fails, run, well};
+use super::{fails, run, well};
 use crate::support::{
     broker::{Broker, try_http_get},
+    wait::eventually,
     wire::Wire,
 };
 

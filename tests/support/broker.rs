@@ -3,7 +3,7 @@
 use std::{
     fs::Permissions,
     io::{BufRead, BufReader},
-    os::unix::fs::PermissionsExt,
+    os::unix::{fs::PermissionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
@@ -17,8 +17,10 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long a broker may take until it says that it is ready; far above what it needs, so that a busy machine passes.
-const START_LIMIT: Duration = Duration::from_secs(60);
+use super::{
+    ports,
+    wait::{DEADLINE, poll},
+};
 
 /// The program under test. `ALLUVIUM_TEST_PROGRAM` names another build of it, for long runs beside other work.
 pub(crate) fn program() -> PathBuf {
@@ -63,7 +65,7 @@ impl Broker {
 
     /// [`Broker::ephemeral`] with more arguments.
     pub(crate) fn ephemeral_with(arguments: &[&str]) -> Self {
-        Self::start(&[&["--ephemeral"], arguments].concat())
+        Self::ready(Self::try_start(&[&["--ephemeral"], arguments].concat()))
     }
 
     /// [`Broker::ephemeral_with`] for a static that is never dropped: it ends with the process of the tests, however that ends.
@@ -97,10 +99,11 @@ impl Broker {
         Self::ready(Self::spawn(command, "0", &["--ephemeral"]))
     }
 
-    /// A broker on `data`, which outlives it.
+    /// A broker on `data`, which outlives it. Its port stays reserved for [`Broker::again`].
     pub(crate) fn on(data: &Path, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
-        Self::start(&[&["--data-dir", data], arguments].concat())
+        let port = ports::reserve(1).start.to_string();
+        Self::ready(Self::spawn(Command::new(program()), &port, &[&["--data-dir", data], arguments].concat()))
     }
 
     /// A broker on `data` that runs as the user nobody, so that permissions bind it.
@@ -109,13 +112,11 @@ impl Broker {
         let folder =
             tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("a folder");
         let copy = folder.path().join("alluvium");
-        std::fs::copy(program(), &copy).expect("copying the binary");
-        let mut command = Command::new("setpriv");
+        // In a process of its own: a child of another test could inherit the open file, and `exec` would fail with ETXTBSY.
+        assert!(Command::new("cp").arg(program()).arg(&copy).status().expect("cp").success());
+        let mut command = Command::new(copy);
         // Give it a home of its own, because it could not read the caller's settings.
-        command
-            .args(["--reuid=65534", "--regid=65534", "--clear-groups"])
-            .arg(&copy)
-            .env("HOME", folder.path());
+        command.uid(65534).gid(65534).env("HOME", folder.path());
         let data = data.to_str().expect("a data directory in UTF-8");
         Self::ready(Self::spawn(command, "0", &["--data-dir", data]))
     }
@@ -148,10 +149,6 @@ impl Broker {
         thread::sleep(after);
         drop(child.kill());
         drop(child.wait());
-    }
-
-    fn start(arguments: &[&str]) -> Self {
-        Self::ready(Self::try_start(arguments))
     }
 
     fn ready(started: Result<Self, Refused>) -> Self {
@@ -209,7 +206,7 @@ impl Broker {
             // The receiver was dropped if the broker took too long; the test has failed by then.
             drop(sender.send(read.map(|_| line)));
         });
-        let line = receiver.recv_timeout(START_LIMIT).ok().and_then(Result::ok);
+        let line = receiver.recv_timeout(DEADLINE).ok().and_then(Result::ok);
         let Ok(ready) = serde_json::from_str::<serde_json::Value>(line.as_deref().unwrap_or_default()) else {
             // Where its output ended without a line, it ends by itself.
             if line.as_deref() != Some("") {
@@ -241,13 +238,16 @@ impl Broker {
         self.log.lock().expect("the log").clone()
     }
 
-    /// Waits until it has written `text` to stderr; panics where it does not within a minute.
+    /// Waits until it has written `text` to stderr; fails the test if it does not.
+    #[track_caller]
     pub(crate) fn wait_for_log(&self, text: &str) {
-        let end = std::time::Instant::now() + START_LIMIT;
-        while !self.log().contains(text) {
-            assert!(std::time::Instant::now() < end, "'{text}' is not in its log:\n{}", self.log());
-            thread::yield_now();
-        }
+        let found = poll(|| self.log.lock().expect("the log").contains(text).then_some(()));
+        assert!(
+            found.is_some(),
+            "'{text}' is not in its log:
+{}",
+            self.log()
+        );
     }
 
     /// Kills it as `kill -9` does and waits for its end.

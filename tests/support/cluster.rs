@@ -1,9 +1,7 @@
 //! Three brokers as processes that make a cluster.
 
 use std::{
-    net::TcpListener,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU16, Ordering},
     thread,
 };
 
@@ -11,6 +9,7 @@ use super::{
     broker::{Broker, program},
     gate::Gate,
     peer,
+    ports::free_addresses,
 };
 
 /// Three nodes; each keeps its ports and its directory.
@@ -40,16 +39,6 @@ pub(crate) enum Fall {
     Killed,
     /// SIGTERM.
     Stopped,
-}
-
-/// Addresses that nobody uses, each given out once. Their ports are below those that the system gives to connections, so that none of
-/// these takes one while its node is down.
-pub(crate) fn free_addresses(count: usize) -> Vec<String> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = 10_000 + (std::process::id() % 20) as u16 * 1000;
-    let ports = std::iter::from_fn(|| Some(first + NEXT.fetch_add(1, Ordering::Relaxed) % 1000));
-    let addresses = ports.map(|port| format!("127.0.0.1:{port}"));
-    addresses.filter(|address| TcpListener::bind(address).is_ok()).take(count).collect()
 }
 
 impl Cluster {

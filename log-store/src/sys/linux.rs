@@ -21,6 +21,9 @@ use rustix::{
 
 use crate::disk::Advice;
 
+/// Whether the portable fallbacks are in use.
+pub const IS_PORTABLE: bool = false;
+
 /// Whether file names that differ only in case may name the same file.
 pub const MAY_IGNORE_CASE: bool = false;
 

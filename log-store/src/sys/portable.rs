@@ -22,6 +22,9 @@ use rustix::{
 
 use crate::disk::Advice;
 
+/// The portable fallbacks are in use.
+pub const IS_PORTABLE: bool = true;
+
 /// APFS is case-insensitive by default.
 pub const MAY_IGNORE_CASE: bool = true;
 

@@ -936,6 +936,7 @@ fn every_crash_state_recovers_legally() {
 ///
 /// Proves: fault C02 (at the disk).
 #[test]
+#[ignore = ".ci/run cluster"]
 fn every_planted_bug_of_the_node_is_found() {
     let bugs = [
         Bug::AckBeforeSync,
@@ -969,6 +970,7 @@ fn every_planted_bug_of_the_node_is_found() {
 ///
 /// Proves: fault C02 (in recovery).
 #[test]
+#[ignore = ".ci/run cluster"]
 fn every_planted_bug_of_recovery_is_found() {
     let bugs = [
         Mutation::EqualBytesSkipped,

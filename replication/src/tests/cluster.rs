@@ -705,16 +705,22 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 /// fault T01, fault T02.
 #[test]
 fn a_cluster_loses_nothing() {
-    // the last ones found: a hand-over that nobody took up, producers forgotten after a power cut, replicas without a vote that stood for
-    // election, a follower that never heard what was committed, a late report that ended another move
-    let found = [200_075, 200_279, 201_523, 208_297, 509_211]
-        .into_iter()
-        .filter(|_| std::env::var_os("ALLUVIUM_SEEDS").is_none());
-    for seed in seeds(0..200).chain(found) {
+    for seed in seeds(0..40) {
         let trace = on_virtual_time(simulate(seed, Mutation::None));
         if std::env::var_os("ALLUVIUM_SEEDS").is_some() {
             println!("{trace}");
         }
+    }
+}
+
+/// The same with more seeds.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn more_seeds_lose_nothing() {
+    // The last ones found: a leader transfer that nobody took up, producers forgotten after a power cut, learners that stood for
+    // election, a follower that never learned the commit index, a late report that ended another move.
+    for seed in (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]) {
+        on_virtual_time(simulate(seed, Mutation::None));
     }
 }
 
@@ -741,6 +747,7 @@ fn on_virtual_time<T>(run: impl Future<Output = T>) -> T {
 
 /// The simulation finds each of these bugs. `tests/durability.rs` shows that the flusher's own are found.
 #[test]
+#[ignore = ".ci/run cluster"]
 fn planted_bugs_are_found() {
     let bugs = [
         (Mutation::AnswerBeforeSync, None),

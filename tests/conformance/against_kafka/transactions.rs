@@ -21,7 +21,6 @@ use uuid::Uuid;
 use super::Asked;
 use crate::conformance::{
     batches::{headers, now, of_producer, records},
-    cluster::eventually,
     requests::{batch_at, fetch_from, new_topic, produce_to},
     transactions::{Transactional, add_offsets, commit_offset, patiently, stored_offset},
 };
@@ -42,6 +41,7 @@ enum Step {
     Abort(i16),
 }
 
+use crate::support::wait::eventually;
 use Step::{Abort, AddOffsets, AddPartition, Commit, CommitOffset, Init, Produce, Verify};
 
 /// Each request in the versions between which its answers change.

@@ -1,7 +1,6 @@
-//! Compares our tables with Kafka's own: the JSON schemas inside the published `kafka-clients` jar, if that is on this machine.
+//! Compares our tables with Kafka's own: the JSON schemas inside the published `kafka-clients` jar.
 
 use std::{
-    io::Write,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -227,47 +226,30 @@ fn compare_shape(
     }
 }
 
-fn required() -> bool {
-    std::env::var("ALLUVIUM_REQUIRE_CLIENTS").as_deref() == Ok("1")
-}
-
-/// Says that the test is skipped, or fails it where `ALLUVIUM_REQUIRE_CLIENTS=1`.
-fn skip(reason: &str) {
-    assert!(!required(), "{reason}");
-    // Straight to the stream: libtest would swallow what a passing test prints.
-    drop(writeln!(std::io::stderr(), "SKIPPED Kafka's schemas: {reason}"));
-}
-
-/// The jar of Kafka's Java client, as `tests/peers/kafka-install` or the tests of the clients have installed it. If it is not here and the
-/// test must not be skipped, it is fetched.
+/// The jar of Kafka's Java client, which `tests/peers/kafka-install` fetches if it is not here yet.
 fn jar() -> Result<PathBuf, String> {
-    let versions = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/clients/versions.toml");
-    let table: toml::Table = std::fs::read_to_string(versions)
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests");
+    let table: toml::Table = std::fs::read_to_string(tests.join("clients/versions.toml"))
         .map_err(|error| error.to_string())?
         .parse()
         .map_err(|error: toml::de::Error| error.to_string())?;
-    let version = table["kafka"].as_str().ok_or("versions.toml names no kafka")?.to_owned();
-    let mut homes: Vec<PathBuf> = std::env::var_os("PEERS_HOME").into_iter().map(PathBuf::from).collect();
-    homes.extend(std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache/alluvium-peers")));
-    if let Ok(own) = std::env::current_exe() {
-        homes.extend(own.ancestors().nth(3).map(|target| target.join("tmp/clients")));
-    }
-    let jar = |home: &PathBuf| home.join(format!("kafka-{version}/libs/kafka-clients-{version}.jar"));
-    if let Some(jar) = homes.iter().map(jar).find(|jar| jar.exists()) {
-        return Ok(jar);
-    }
-    let Some(home) = homes.last().filter(|_| required()) else {
-        return Err(format!("kafka-clients-{version}.jar is not here; tests/peers/kafka-install fetches it"));
-    };
-    let install = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/peers/kafka-install");
-    let output = Command::new(install).arg(&version).env("PEERS_HOME", home).output();
-    let output = output.map_err(|error| format!("tests/peers/kafka-install: {error}"))?;
-    match output.status.success() {
-        true => Ok(jar(home)),
-        false => {
-            Err(format!("tests/peers/kafka-install: {}", String::from_utf8_lossy(&output.stderr).trim()))
+    let version = table["kafka"].as_str().ok_or("versions.toml names no kafka")?;
+    // Where the tests of the clients keep it: the executable is TARGET/PROFILE/deps/NAME.
+    let own = std::env::current_exe().map_err(|error| error.to_string())?;
+    let home = own.ancestors().nth(3).ok_or("no target directory")?.join("tmp/clients");
+    let jar = home.join(format!("kafka-{version}/libs/kafka-clients-{version}.jar"));
+    if !jar.exists() {
+        let output =
+            Command::new(tests.join("peers/kafka-install")).arg(version).env("PEERS_HOME", home).output();
+        let output = output.map_err(|error| format!("tests/peers/kafka-install: {error}"))?;
+        if !output.status.success() {
+            return Err(format!(
+                "tests/peers/kafka-install: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            ));
         }
     }
+    Ok(jar)
 }
 
 /// All schemas of the jar.
@@ -293,11 +275,9 @@ fn schemas() -> Result<Vec<Value>, String> {
 ///
 /// Proves: V7, W14, W15, W19.
 #[test]
+#[ignore = ".ci/run interop"]
 fn tables_agree_with_kafkas_schemas() {
-    let schemas = match schemas() {
-        Ok(schemas) => schemas,
-        Err(reason) => return skip(&reason),
-    };
+    let schemas = schemas().unwrap();
     assert!(schemas.len() > 150, "{} schemas", schemas.len());
     let mut found = Vec::new();
     let mut compared = 0;

@@ -1,0 +1,11 @@
+//! The seed of a random test.
+
+/// `ALLUVIUM_SEED`, which `.ci/run cluster` draws anew for each run, or else a fixed one. Prints the command that repeats the test.
+pub(crate) fn seed() -> u64 {
+    let seed =
+        std::env::var("ALLUVIUM_SEED").map_or(1, |text| text.parse().expect("a number in ALLUVIUM_SEED"));
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    println!("repeat: ALLUVIUM_SEED={seed} cargo test --test suites -- --include-ignored --exact {test}");
+    seed
+}

@@ -1,0 +1,35 @@
+//! Waiting for a condition.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Far longer than anything takes that works, also on a busy machine.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(90);
+
+/// Polls until `find` returns something; `None` after [`DEADLINE`].
+pub(crate) fn poll<T>(mut find: impl FnMut() -> Option<T>) -> Option<T> {
+    let start = Instant::now();
+    loop {
+        let found = find();
+        if found.is_some() || start.elapsed() > DEADLINE {
+            return found;
+        }
+        // Some conditions start a process, so a long wait polls less often.
+        thread::sleep((start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(100)));
+    }
+}
+
+/// Waits until the condition holds, and fails the test after [`DEADLINE`].
+#[track_caller]
+pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    assert!(poll(|| holds().then_some(())).is_some(), "not within {DEADLINE:?}: {what}");
+}
+
+/// Waits until `find` returns something, and fails the test after [`DEADLINE`].
+#[track_caller]
+pub(crate) fn wait_for<T>(find: impl FnMut() -> Option<T>) -> T {
+    let Some(found) = poll(find) else { panic!("nothing within {DEADLINE:?}") };
+    found
+}
