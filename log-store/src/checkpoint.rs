@@ -47,7 +47,7 @@ const MAGIC: [u8; 8] = *b"ALVMCKPT";
 const VERSION: u16 = 1;
 const HEADER: usize = 42;
 const TABLE_ROW: usize = 16;
-/// Up to so many segments are synced one by one at a checkpoint; more are synced by one sync of the file system.
+/// Up to so many segments are synced one by one at a checkpoint; more are synced by one sync of the file system, where there is one.
 const SYNCED_ALONE: usize = 256;
 
 /// The file's name.
@@ -211,7 +211,7 @@ pub fn sync_segments(
     dirty: &[Arc<Segment>],
     before_sync: impl Fn(&Segment) -> Result<(), LogStoreError>,
 ) -> Result<(), LogStoreError> {
-    if dirty.len() > SYNCED_ALONE {
+    if dirty.len() > SYNCED_ALONE && !crate::sys::IS_PORTABLE {
         dirty.iter().try_for_each(|segment| before_sync(segment).and_then(|()| segment.write_all_found()))?;
         // use one sync of the file system: even syncing a clean file flushes the disk's cache, and 1,000 of them took five
         // seconds

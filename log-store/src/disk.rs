@@ -17,7 +17,7 @@
 //! | bytes by [`DiskFile::write_all_at`], a length by it or by [`DiskFile::set_len`] | [`DiskFile::sync`] of any handle of the file |
 //! | a file's name: created by [`Disk::open`], moved by [`Disk::rename`], removed | [`Disk::sync_dir`] of its directory (of both, when it moved between two) |
 //! | a directory's name: [`Disk::create_dir`], [`Disk::remove_dir`] | [`Disk::sync_dir`] of its parent |
-//! | anything below a directory, on its file system | [`Disk::sync_file_system`] |
+//! | anything on the file system | [`Disk::sync_file_system`] |
 //!
 //! A rename replaces its target atomically: afterwards the name refers to the old file or to the new one, each complete as
 //! far as it was synced. A torn write breaks only at multiples of 512 bytes; the bytes around it do not change. After a
@@ -145,10 +145,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Those of the system.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes everything below the directory `path` durable, as far as it is on the same file system.
+    /// Makes everything on the file system of `path` durable.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Those of the system; unsupported with [`sys::IS_PORTABLE`].
     fn sync_file_system(&self, path: &Path) -> io::Result<()>;
 
     /// Bytes that may still be written to the file system of `path`.

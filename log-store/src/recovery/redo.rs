@@ -34,7 +34,7 @@ use crate::{
 
 /// Number of segment files that recovery keeps open while it writes batches.
 const OPEN_FILES: usize = 256;
-/// Up to so many touched files are synced one by one; more are synced by one sync of the file system.
+/// Up to so many touched files are synced one by one; more are synced by one sync of the file system, where there is one.
 const SYNCED_ALONE: usize = 256;
 
 /// A batch whose contents are in a round.
@@ -732,7 +732,7 @@ impl<'a> Redo<'a> {
 
     /// Makes the changed segments and their directories durable.
     pub(super) fn sync(&self, mutation: Mutation) -> Result<(), LogStoreError> {
-        if self.touched.len() > SYNCED_ALONE {
+        if self.touched.len() > SYNCED_ALONE && !crate::sys::IS_PORTABLE {
             return self.disk.sync_file_system(self.data).map_err(LogStoreError::io("sync", self.data));
         }
         for (replica, segment) in self.touched.keys().filter(|(replica, _)| !self.unwritten.contains(replica))

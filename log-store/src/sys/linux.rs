@@ -49,7 +49,7 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
     Ok(retry_on_intr(|| rustix::fs::fdatasync(file))?)
 }
 
-/// Makes all files and directories below `dir` durable, as far as they are on its file system.
+/// Makes everything on the file system of `dir` durable.
 pub(crate) fn sync_file_system(dir: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }

@@ -2,23 +2,16 @@
 //! here say what differs. There is no conditional code, so tests on Linux run the same source as macOS does.
 
 use std::{
-    collections::HashSet,
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io,
     net::{Ipv6Addr, UdpSocket},
     ops::Range,
-    os::{
-        fd::BorrowedFd,
-        unix::fs::{FileExt, MetadataExt},
-    },
-    path::{Path, PathBuf},
+    os::{fd::BorrowedFd, unix::fs::FileExt},
+    path::Path,
 };
 
 use memmap2::{MmapMut, MmapOptions};
-use rustix::{
-    io::{Errno, retry_on_intr},
-    process::Rlimit,
-};
+use rustix::{io::Errno, process::Rlimit};
 
 use crate::disk::Advice;
 
@@ -41,43 +34,9 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
-/// `sync(2)` need not wait and reports no errors. Instead, this sends each file and directory to the drive with `fsync`, and then
-/// flushes the drive's cache once.
-pub(crate) fn sync_file_system(dir: &Path) -> io::Result<()> {
-    let root = File::open(dir)?;
-    let device = root.metadata()?.dev();
-    let mut visited = HashSet::new();
-    let mut pending = vec![dir.to_owned()];
-    while let Some(path) = pending.pop() {
-        let opened = open_to_sync(&path, device, &mut visited, &mut pending);
-        match opened {
-            Ok(Some(file)) => retry_on_intr(|| rustix::fs::fsync(&file))?,
-            Ok(None) => {}
-            // deleted during the walk, or not ours (lost+found, .Trashes)
-            Err(error)
-                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    root.sync_all()
-}
-
-/// Opens a regular file or an unvisited directory on `device`, and adds a directory's entries to `pending`. Follows symbolic links.
-fn open_to_sync(
-    path: &Path,
-    device: u64,
-    visited: &mut HashSet<u64>,
-    pending: &mut Vec<PathBuf>,
-) -> io::Result<Option<File>> {
-    let metadata = fs::metadata(path)?;
-    if metadata.is_dir() && metadata.dev() == device && visited.insert(metadata.ino()) {
-        for entry in fs::read_dir(path)? {
-            pending.push(entry?.path());
-        }
-    } else if !metadata.is_file() {
-        return Ok(None);
-    }
-    File::open(path).map(Some)
+/// Not supported: `sync(2)` need not wait and reports no errors. Callers sync each file instead.
+pub(crate) fn sync_file_system(_dir: &Path) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Does nothing: the next sync writes the pages.
@@ -192,8 +151,6 @@ pub(super) fn mapping_of(_address: usize, _line: &mut [u8; 512]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::{fs::symlink, net::UnixListener};
-
     use super::*;
 
     #[test]
@@ -203,18 +160,5 @@ mod tests {
         assert_eq!(ceiling(None, None), Some(OPEN_MAX));
         assert_eq!(ceiling(Some(256), Some(1_024)), Some(1_024));
         assert_eq!(ceiling(Some(50_000), None), Some(50_000));
-    }
-
-    #[test]
-    fn syncing_a_tree_tolerates_cycles_dangling_links_and_special_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let partition = dir.path().join("t-0");
-        fs::create_dir(&partition).unwrap();
-        fs::write(partition.join("0.log"), "records").unwrap();
-        symlink(dir.path(), partition.join("cycle")).unwrap();
-        symlink("missing", partition.join("dangling")).unwrap();
-        let _socket = UnixListener::bind(partition.join("socket")).unwrap();
-        sync_file_system(dir.path()).unwrap();
-        assert!(sync_file_system(&dir.path().join("missing")).is_err());
     }
 }
