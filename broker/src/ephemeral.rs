@@ -71,7 +71,12 @@ fn remove_leftovers(parent: &Path) {
             continue;
         }
         let Ok(lock) = File::open(entry.path().join("lock")) else { continue };
-        if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+            continue;
+        }
+        // The brokers of a killed demo may still be writing. The lock file goes last, because a directory without one is skipped.
+        let data = entry.path().join("data");
+        if std::fs::remove_dir_all(&data).is_ok() || !data.exists() {
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }

@@ -242,6 +242,36 @@ fn demo_fails_if_the_requested_port_is_taken() {
     assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
 }
 
+/// The demo names the broker that cannot start and the cause, and stops the others.
+#[test]
+fn demo_fails_if_a_later_broker_cannot_start() {
+    for mode in [&[][..], &["--chaos"]] {
+        let folder = tempfile::tempdir().expect("a folder");
+        std::fs::write(folder.path().join("broker-3"), "a file in place of the data directory")
+            .expect("a file");
+        let keep = folder.path().to_str().expect("a path");
+        let ran = spawn(folder.path(), &[&["--port", "0", "--keep", keep], mode].concat()).end();
+        assert_eq!(ran.code, 1, "{mode:?}: {ran:?}");
+        assert!(
+            ran.stderr.contains("broker 3 did not start") && ran.stderr.contains("broker-3"),
+            "{mode:?}: {ran:?}"
+        );
+    }
+}
+
+#[test]
+fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let keep = folder.path().to_str().expect("a path");
+    let (demo, ..) = start(folder.path(), &["--keep", keep]);
+    stop(demo);
+    let (mut demo, ..) = start(folder.path(), &["--keep", keep, "--chaos"]);
+    let counted = |line: &String| line.contains(" duplicated of ") && !line.contains(" duplicated of 0");
+    let status = std::iter::repeat_with(|| demo.line()).find(counted).expect("a status line");
+    assert!(status.contains("0 lost, 0 duplicated of "), "{status}");
+    stop(demo);
+}
+
 /// `demo --chaos` goes on when a broker dies and when it comes back, and counts nothing lost and nothing twice. Commands go on too: where
 /// a leader or a group's coordinator died, they wait for the next one. The broker keeps its ports, and the queue advances afterwards.
 #[test]

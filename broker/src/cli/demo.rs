@@ -29,7 +29,7 @@ use std::{
 };
 
 use clap::Args;
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -104,13 +104,19 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         return Err(Failure::usage("--chaos", message).into());
     }
     let (mut brokers, ready) = Brokers::start(&arguments)?;
+    let ready =
+        ready.into_iter().enumerate().map(|(place, ready)| async move { ready.await.map_err(|_| place) });
     let addresses = tokio::select! {
-        addresses = join_all(ready) => addresses.into_iter().collect::<Result<Vec<_>, _>>(),
+        addresses = try_join_all(ready) => addresses,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
     };
-    let Ok(addresses) = addresses else {
-        let message = format!("the broker did not start: {}", brokers.why());
-        return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
+    let addresses = match addresses {
+        Ok(addresses) => addresses,
+        Err(place) => {
+            let message = format!("broker {} did not start: {}", place + 1, brokers.why(place));
+            brokers.stop(Exit::Failed);
+            return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
+        }
     };
     let counters = Arc::new(Counters::default());
     let result = tokio::select! {
@@ -184,6 +190,9 @@ async fn play(
         Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
         Arc::clone(counters),
     ));
+    // Event numbers start at 0 in each run, so the tally must not see the records of an earlier one (`--keep`).
+    let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
+    let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
     tasks.spawn(produce(Arc::clone(&client), context.clock.clone(), arguments.rate, Arc::clone(counters)));
     tasks.spawn({
         let (client, urls) = (Arc::clone(&client), urls.clone());
@@ -197,7 +206,7 @@ async fn play(
     if arguments.chaos {
         let (client, counters) = (Arc::clone(&client), Arc::clone(counters));
         tasks.spawn(async move {
-            if let Err(failure) = tally::compare(client, Arc::clone(&counters)).await {
+            if let Err(failure) = tally::compare(client, ends, Arc::clone(&counters)).await {
                 lock(&counters.failure).get_or_insert(failure);
             }
         });

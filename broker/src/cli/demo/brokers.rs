@@ -48,6 +48,8 @@ enum Life {
 /// A broker in a child process.
 struct Process {
     child: Child,
+    /// Reads the child's standard error to its end, and returns the error that the child exited with.
+    error: JoinHandle<Option<String>>,
     /// Kept so that the ports stay reserved while the broker is down.
     sockets: Arc<Sockets>,
     /// The child's standard input. It closes when the demo exits, even by SIGKILL, and the child then stops.
@@ -133,17 +135,19 @@ impl Brokers {
         let Life::Process(killed) = &member.life else { return Ok(()) };
         let (life, ready) = process(&member.set, Arc::clone(&killed.sockets))?;
         member.life = life;
-        ready.await.map(drop).map_err(|_| failed("a broker did not restart", "it exited before it was ready"))
+        ready.await.map(drop).map_err(|_| failed("a broker did not restart", self.why(place)))
     }
 
-    /// Why a broker did not start.
-    pub(super) fn why(&mut self) -> String {
-        for member in &mut self.members {
-            if let Err(why) = std::mem::replace(&mut member.life, Life::Ended).join() {
-                return why;
+    /// Why this broker, which has exited, did not start.
+    pub(super) fn why(&mut self, place: usize) -> String {
+        let error = match std::mem::replace(&mut self.members[place].life, Life::Ended) {
+            Life::Process(Process { mut child, error, .. }) => {
+                let _ = child.wait();
+                error.join().ok().flatten()
             }
-        }
-        "it ended at once".to_owned()
+            life => life.join().err(),
+        };
+        error.unwrap_or_else(|| "it exited before it was ready".to_owned())
     }
 
     /// Stops all brokers.
@@ -219,9 +223,16 @@ fn process(set: &Set, sockets: Arc<Sockets>) -> Result<(Life, oneshot::Receiver<
         .args(set.iter().flat_map(|(name, value)| ["--set".to_owned(), format!("{name}={value}")]))
         .stdin(OwnedFd::from(child_stdin))
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
+        .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| failed("no process", error))?;
+    let stderr = child.stderr.take();
+    let error = std::thread::spawn(move || {
+        let lines = BufReader::new(stderr?).split(b'\n').map_while(Result::ok);
+        lines
+            .filter_map(|line| Some(String::from_utf8_lossy(line.strip_prefix(b"error: ")?).into_owned()))
+            .last()
+    });
     let (tell, ready) = oneshot::channel();
     let (alive, exited) = oneshot::channel::<()>();
     if let Some(stdout) = child.stdout.take() {
@@ -241,7 +252,7 @@ fn process(set: &Set, sockets: Arc<Sockets>) -> Result<(Life, oneshot::Receiver<
         let _ = exited.await;
         ports::reject_connections(&reserved).await
     });
-    Ok((Life::Process(Process { child, sockets, _stdin: stdin, _rejecting: rejecting }), ready))
+    Ok((Life::Process(Process { child, error, sockets, _stdin: stdin, _rejecting: rejecting }), ready))
 }
 
 fn parse_ready_line(line: &str) -> Option<Addresses> {

@@ -29,7 +29,12 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
         Some(0) => free_range(count)?,
         Some(first) => range(first, count)?,
     };
-    let http = if port == Some(0) { free_range(count)? } else { preferred_range(HTTP, count)? };
+    // A demo on other ports leaves the default HTTP ports to the broker that has the default Kafka port.
+    let http = if port.is_none_or(|port| port == KAFKA) {
+        preferred_range(HTTP, count)?
+    } else {
+        free_range(count)?
+    };
     let mut admin = if port.is_none() { listen(ADMIN).ok() } else { None };
     let sockets = |(kafka, http)| {
         Ok(Sockets { kafka, http, admin: admin.take().map_or_else(|| listen(0), Ok)?, peer: listen(0)? })

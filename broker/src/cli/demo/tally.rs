@@ -1,10 +1,13 @@
 //! Compares what was acknowledged with what a reader finds: the demo's word that nothing is lost or there twice.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
 use serde_json::Value;
 
-use super::{Client, Counters, Failure, TOPIC, lock};
+use super::{Client, Counters, Failure, TopicPartition, lock};
 use crate::cli::consumer::{FetchOptions, Fetcher};
 
 /// An event's place: partition and offset.
@@ -56,10 +59,12 @@ impl Tally {
     }
 }
 
-/// Reads all events from the first on, and compares them with those that were acknowledged.
-pub(super) async fn compare(client: Arc<Client>, counters: Arc<Counters>) -> Result<(), Failure> {
-    let partitions = client.partitions(&[TOPIC.into()]).await?;
-    let positions = partitions.into_iter().map(|partition| (partition, 0)).collect();
+/// Reads all events from `positions` on, and compares them with those that were acknowledged.
+pub(super) async fn compare(
+    client: Arc<Client>,
+    positions: BTreeMap<TopicPartition, i64>,
+    counters: Arc<Counters>,
+) -> Result<(), Failure> {
     let mut fetcher = Fetcher::start(client, positions, FetchOptions::default());
     while let Some(fetched) = fetcher.next().await {
         let fetched = fetched?;
