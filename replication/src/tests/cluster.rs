@@ -705,12 +705,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 /// fault T01, fault T02.
 #[test]
 fn a_cluster_loses_nothing() {
-    for seed in seeds(0..40) {
-        let trace = on_virtual_time(simulate(seed, Mutation::None));
-        if std::env::var_os("ALLUVIUM_SEEDS").is_some() {
-            println!("{trace}");
-        }
-    }
+    simulate_all(seeds(0..40));
 }
 
 /// The same with more seeds.
@@ -719,9 +714,26 @@ fn a_cluster_loses_nothing() {
 fn more_seeds_lose_nothing() {
     // The last ones found: a leader transfer that nobody took up, producers forgotten after a power cut, learners that stood for
     // election, a follower that never learned the commit index, a late report that ended another move.
-    for seed in (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]) {
-        on_virtual_time(simulate(seed, Mutation::None));
-    }
+    simulate_all((40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]));
+}
+
+/// Simulates each seed, on all cores.
+fn simulate_all(seeds: impl Iterator<Item = u64> + Send) {
+    let seeds = Mutex::new(seeds);
+    let next = || lock(&seeds).next();
+    let work = || {
+        while let Some(seed) = next() {
+            let Ok(trace) = std::panic::catch_unwind(|| on_virtual_time(simulate(seed, Mutation::None)))
+            else {
+                panic!("repeat: ALLUVIUM_SEEDS={seed} cargo test --lib a_cluster_loses_nothing");
+            };
+            if std::env::var_os("ALLUVIUM_SEEDS").is_some() {
+                println!("{trace}");
+            }
+        }
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
 }
 
 /// A seed that found something finds it again, unless the machine is so busy that the threads which tend files are late.
