@@ -357,7 +357,7 @@ impl Disk for RealDisk {
             Access::Write | Access::Direct => _ = options.write(true).create(true).truncate(false),
             Access::Replace => _ = options.write(true).create(true).truncate(true),
         }
-        Ok(Arc::new(RealFile { file: sys::open(options, path, access == Access::Direct)? }))
+        Ok(Arc::new(RealFile { file: sys::open(options, path, access == Access::Direct)?, is_locked: false }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -416,7 +416,7 @@ impl Disk for RealDisk {
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Arc::new(RealFile { file }))
+        Ok(Arc::new(RealFile { file, is_locked: true }))
     }
 }
 
@@ -424,6 +424,16 @@ impl Disk for RealDisk {
 #[derive(Debug)]
 struct RealFile {
     file: File,
+    is_locked: bool,
+}
+
+impl Drop for RealFile {
+    fn drop(&mut self) {
+        // Closing is not enough: a child process that another thread is spawning shares the descriptor, and so the lock, until its `exec`.
+        if self.is_locked {
+            _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
+        }
+    }
 }
 
 impl RealFile {
@@ -579,6 +589,17 @@ fn write_rest(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lock_is_released_although_its_descriptor_was_inherited() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let lock = RealDisk.lock(&path).unwrap();
+        let _inherited = lock.descriptor().unwrap().try_clone_to_owned().unwrap();
+        assert_eq!(RealDisk.lock(&path).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(lock);
+        RealDisk.lock(&path).unwrap();
+    }
 
     /// Writes to a file in memory that takes at most `limit` bytes per call and interrupts every other call.
     fn write_in_pieces(slices: &[IoSlice<'_>], limit: usize) -> Vec<u8> {
