@@ -407,7 +407,7 @@ impl Queue {
 
     /// Whether no work is queued.
     #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         lock(&self.state).work.is_empty()
     }
 }

@@ -315,7 +315,10 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         partitions[topic].append(batch(&[&value]), Acks::All, completion);
         acknowledged.push((TOPICS[topic], value));
     }
-    until("they are queued", || bench.node.flusher.stats().queued_bytes > 8 * bytes as u64).await;
+    // what is still queued when the held sync ends may be split into two rounds
+    let flusher = &bench.node.flusher;
+    let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && flusher.queue().is_empty();
+    until("they are in the next round", is_gathered).await;
     bench.disk.release_syncs();
     let mut finished = Vec::new();
     until("all are acknowledged", || {
