@@ -966,7 +966,10 @@ fn elects_leaders(wire: &mut Wire, version: i16) {
     let answer = wire.call(&request, version);
     assert_eq!(answer.replica_election_results[0].partition_result[0].error_code, 84);
     let all = ElectLeadersRequest { topic_partitions: None, ..Default::default() };
-    assert!(wire.call(&all, version).replica_election_results.is_empty());
+    // Other tests share the broker, and a topic that one of them is creating has no leader yet.
+    let results = wire.call(&all, version).replica_election_results;
+    let mut codes = results.iter().flat_map(|it| &it.partition_result).map(|it| it.error_code);
+    assert!(results.iter().all(|it| *it.topic != *topic) && codes.all(|code| code == 80), "{results:?}");
 }
 
 fn describes_the_quorum(wire: &mut Wire, version: i16) {
