@@ -49,6 +49,8 @@ pub const TRANSACTIONAL_BIT: i16 = 1 << 4;
 pub const CONTROL_BIT: i16 = 1 << 5;
 /// Attribute bit: the base timestamp is the deadline of tombstones (KIP-534).
 pub const DELETE_HORIZON_BIT: i16 = 1 << 6;
+/// The bits that name the codec.
+pub(crate) const CODEC_MASK: i16 = 7;
 
 const LENGTH_AT: usize = 8;
 const EPOCH_AT: usize = 12;
@@ -361,7 +363,7 @@ impl RecordBatch {
     /// The records cannot be inflated.
     pub fn records_in<'a>(&'a self, inflater: &'a mut Inflater) -> Result<Records<'a>, CompressionError> {
         let header = self.header();
-        let bytes = inflater.inflate(header.codec()?, &self.records, MAX_INFLATED)?;
+        let bytes = inflater.inflate(self.payload_codec()?, &self.records, MAX_INFLATED)?;
         let append_time = header.is_log_append_time().then_some(header.max_timestamp);
         Ok(Records::new(bytes, header.base_offset, header.base_timestamp, append_time))
     }
@@ -372,6 +374,13 @@ impl RecordBatch {
     /// The records cannot be inflated.
     pub fn stream(&self) -> Result<RecordStream<'_>, CompressionError> {
         RecordStream::new(self)
+    }
+
+    /// Compaction of older versions left the codec in batches that it emptied. Their payload is not valid for any codec.
+    fn payload_codec(&self) -> Result<Codec, CompressionError> {
+        let header = self.header();
+        let is_emptied = header.record_count == 0 && self.records.is_empty();
+        header.codec().map(|codec| if is_emptied { Codec::None } else { codec })
     }
 
     fn put(&mut self, at: usize, bytes: &[u8]) {

@@ -13,7 +13,7 @@
 //! batch, as in Kafka (KIP-534). It also stays until every other replica has compacted its own log that far. Else a replica that missed it, or a new one that got
 //! the older record from another leader, would keep that record for ever.
 //!
-//! Markers of committed transactions go in the same way, once their records are gone. Those of aborted ones stay: a reader that was told of
+//! Markers of committed transactions go in the same way, once their records are gone on every replica. Those of aborted ones stay: a reader that was told of
 //! an aborted transaction takes all later records of its producer for aborted until it meets the marker.
 //!
 //! `Keys` has a fixed size. If it has no room for all keys, it ends earlier, and the next compaction goes on there.
@@ -27,7 +27,7 @@ use bytes::Bytes;
 
 use crate::{
     BatchHeader, Marker, RecordBatch,
-    batch::{BatchError, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD},
+    batch::{BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD},
     compression::{self, Codec},
     record::{Header, Record, put_record},
 };
@@ -124,6 +124,8 @@ pub(crate) struct Filter<'a> {
     pub(crate) log_start: i64,
     /// `keys` has no record from this offset on. A deletion there must get no deadline: older records of its key are still in the log.
     pub(crate) upto: i64,
+    /// The compaction before this one took its keys from below this offset.
+    pub(crate) compacted_before: i64,
     /// Producers with records or sequences of a transaction whose marker comes later.
     pub(crate) in_transactions: HashSet<i64>,
 }
@@ -142,7 +144,14 @@ impl Filter<'_> {
             self.in_transactions.insert(header.producer_id);
         }
         if header.record_count == 0 {
-            return Ok(if is_last_trace { Left::All } else { Left::Nothing });
+            return Ok(match is_last_trace {
+                // as older versions wrote it
+                true if header.codec()? != Codec::None => {
+                    Left::Some(rewrite(batch, header.base_offset, None, |_| false)?)
+                }
+                true => Left::All,
+                false => Left::Nothing,
+            });
         }
         let (mut stay, mut deletions) = (0, false);
         if !header.is_transactional() || !(self.rules.is_aborted)(&header) {
@@ -188,10 +197,14 @@ impl Filter<'_> {
         let is_needed = self.in_transactions.remove(&header.producer_id)
             || !Marker::read(batch).is_ok_and(|marker| marker.commits)
             || (self.rules.is_last_trace)(header);
+        // Later records have replaced the transaction's here. A replica that has not compacted as far may still have these, and a new
+        // replica could get them from there and the rest of its log from here.
+        let is_gone_everywhere =
+            header.last_offset() < self.compacted_before && self.compacted_before <= self.rules.copied_upto;
         Ok(match self.deadline(header) {
             _ if is_needed => Left::All,
             Some(deadline) => Left::Some(rewrite(batch, header.base_offset, Some(deadline), |_| true)?),
-            None if self.is_over(header) => Left::Nothing,
+            None if self.is_over(header) && is_gone_everywhere => Left::Nothing,
             None => Left::All,
         })
     }
@@ -244,7 +257,11 @@ fn rewrite(
         header.max_timestamp = largest;
     }
     let records = match codec {
-        _ if header.record_count == 0 => Vec::new(),
+        _ if header.record_count == 0 => {
+            // some clients decompress the empty payload, and fail
+            header.attributes &= !CODEC_MASK;
+            Vec::new()
+        }
         Codec::None => bytes,
         codec => compression::deflate(codec, None, &bytes),
     };
@@ -391,9 +408,16 @@ mod tests {
     }
 
     fn filtered(keys: &Keys, rules: &Rules<'_>, batch: &RecordBatch) -> Left {
-        Filter { keys, rules, upto: i64::MAX, log_start: 0, in_transactions: HashSet::new() }
-            .apply(batch)
-            .unwrap()
+        Filter {
+            keys,
+            rules,
+            upto: i64::MAX,
+            compacted_before: 100,
+            log_start: 0,
+            in_transactions: HashSet::new(),
+        }
+        .apply(batch)
+        .unwrap()
     }
 
     /// Proves: D1, D4, D5, D6.
@@ -448,6 +472,7 @@ mod tests {
             keys: &keys,
             rules: &RULES,
             upto: i64::MAX,
+            compacted_before: 100,
             log_start: 0,
             in_transactions: HashSet::new(),
         };
@@ -457,6 +482,12 @@ mod tests {
         assert_eq!(Marker::read(&dated), Marker::read(&marker));
         assert_eq!(filter.apply(&dated), Ok(Left::All));
         assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Left::Nothing);
+        let lagging = Rules { now_ms: 1100, copied_upto: 3, ..RULES };
+        assert_eq!(
+            filtered(&keys, &lagging, &dated),
+            Left::All,
+            "a replica has compacted the marker, but not the later record"
+        );
         let abort = Marker { commits: false, coordinator_epoch: 1 }.into_batch(7, 1, 0);
         assert_eq!(filtered(&keys, &RULES, &abort), Left::All);
 
@@ -467,6 +498,25 @@ mod tests {
         assert_eq!((header.record_count, header.last_sequence(), left.size()), (0, 41, HEADER_BYTES));
         assert_eq!(filtered(&keys, &live, &left), Left::All);
         assert_eq!(filtered(&keys, &RULES, &left), Left::Nothing);
+    }
+
+    #[test]
+    fn an_emptied_batch_names_no_codec() {
+        let mut keys = Keys::with_room_for(5, 1 << 20);
+        assert!(keys.take_in(&batch(9, Codec::None, &[("a", Some("2"))]), 0).unwrap());
+        let live = Rules { is_last_trace: &|_| true, ..RULES };
+        for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
+            let mut builder = BatchBuilder::new(codec).producer(7, 1, 40);
+            builder.append(0, Some(b"a"), Some(b"1"), &[]);
+            let data = builder.build();
+            let Left::Some(emptied) = filtered(&keys, &live, &data) else { panic!("the sequence stays") };
+            assert_eq!((emptied.header().codec(), emptied.size()), (Ok(Codec::None), HEADER_BYTES));
+            let older =
+                finish(BatchHeader { attributes: data.header().attributes, ..emptied.header() }, Vec::new());
+            assert!(keys.take_in(&older, 0).unwrap());
+            assert_eq!(older.records_in(&mut compression::Inflater::default()).unwrap().count(), 0);
+            assert_eq!(filtered(&keys, &live, &older), Left::Some(emptied));
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Codec {
     /// # Errors
     /// [`CompressionError::UnknownCodec`] for ids 5 to 7.
     pub fn from_attributes(attributes: i16) -> Result<Self, CompressionError> {
-        let id = (attributes & 7) as u8;
+        let id = (attributes & crate::batch::CODEC_MASK) as u8;
         Self::ALL.get(usize::from(id)).copied().ok_or(CompressionError::UnknownCodec { id })
     }
 

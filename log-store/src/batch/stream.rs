@@ -47,7 +47,7 @@ pub struct RecordPlace {
 impl<'a> RecordStream<'a> {
     pub(super) fn new(batch: &'a RecordBatch) -> Result<Self, CompressionError> {
         let header = batch.header();
-        let codec = header.codec()?;
+        let codec = batch.payload_codec()?;
         Ok(Self {
             source: compression::reader(codec, &batch.records)?,
             codec,

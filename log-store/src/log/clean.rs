@@ -29,6 +29,10 @@ use crate::{
 /// Has the offset up to which the log was compacted.
 pub(crate) const CLEANED: &str = "cleaner-offset-checkpoint";
 
+/// Follows the offset in that file. A log without it is compacted once more from its start: older versions left the codec in emptied
+/// batches, where some clients stop.
+const CLEANED_VERSION: &str = "\nversion 2\n";
+
 /// Bytes that are read at a time.
 const READ: usize = 1 << 20;
 /// Bytes that are written at a time: others wait for the disk as long as that takes.
@@ -100,7 +104,7 @@ impl Log {
         // it is a cache: if it is missing, the next compaction reads more than it would have to
         let read = || {
             let file = self.pool.disk().open(&self.dir.join(CLEANED), Access::Read).ok()?;
-            String::from_utf8(file.read_all().ok()?).ok()?.trim().parse().ok()
+            String::from_utf8(file.read_all().ok()?).ok()?.strip_suffix(CLEANED_VERSION)?.parse().ok()
         };
         let known = read().unwrap_or(0);
         *self.state().cleaned.get_or_insert(known)
@@ -163,7 +167,14 @@ impl Log {
             return Err(LogStoreError::Corrupt { path, position, reason });
         }
         let log_start = self.log_start();
-        let mut filter = Filter { keys: &keys, rules, log_start, upto, in_transactions: HashSet::new() };
+        let mut filter = Filter {
+            keys: &keys,
+            rules,
+            log_start,
+            upto,
+            compacted_before: dirt.from,
+            in_transactions: HashSet::new(),
+        };
         let mut cleaned = Cleaned { upto, before: 0, after: 0 };
         for group in self.groups(&views, upto) {
             let Some(after) = self.clean_group(group, &mut filter, *may_go_on, owns_directory)? else {
@@ -179,7 +190,7 @@ impl Log {
         }
         let path = self.dir.join(CLEANED);
         if *lock(owns_directory) {
-            write_cache_file(&**self.pool.disk(), &path, format!("{upto}\n").as_bytes())
+            write_cache_file(&**self.pool.disk(), &path, format!("{upto}{CLEANED_VERSION}").as_bytes())
                 .map_err(LogStoreError::io("write", &path))?;
         }
         Ok(Some(cleaned))
