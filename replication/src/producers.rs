@@ -20,7 +20,7 @@
 //! from unknown producers.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     time::Duration,
 };
 
@@ -70,8 +70,10 @@ struct InFlight {
 struct Entries {
     /// Producers with a marker on its way into the log: their transactions take no more batches.
     ending: HashSet<i64>,
-    /// The last question about each producer without a transaction here.
-    questions: HashMap<i64, u64>,
+    /// The last question about each producer and epoch without a transaction here.
+    questions: BTreeMap<(i64, i16), u64>,
+    /// The epoch of each producer that has begun a transaction with a batch without sequences, until its marker.
+    unnumbered: HashMap<i64, i16>,
     next: u64,
     /// What `next` was when producers were last looked through.
     before: u64,
@@ -103,12 +105,12 @@ impl Entries {
         is_known: bool,
         is_open: bool,
     ) -> Result<(), ReplicationError> {
-        let producer = header.producer_id;
+        let (producer, epoch) = (header.producer_id, header.producer_epoch);
         let is_open = is_open && !self.ending.contains(&producer);
         if header.is_transactional() == is_open {
             return Ok(());
         }
-        let answered = asked.filter(|asked| self.questions.get(&producer) == Some(&asked.number));
+        let answered = asked.filter(|asked| self.questions.get(&(producer, epoch)) == Some(&asked.number));
         let Some(asked) = answered.filter(|_| header.is_transactional()) else {
             return Err(ReplicationError::NotInTransaction { producer });
         };
@@ -116,14 +118,14 @@ impl Entries {
         if asked.begins_anew && !is_known && sequence != 0 {
             return Err(ReplicationError::OutOfOrderSequence { producer, sequence, expected: 0 });
         }
-        self.questions.remove(&producer);
+        self.questions.remove(&(producer, epoch));
         self.ending.remove(&producer);
         Ok(())
     }
 }
 
-/// Stands for a question to the coordinator of a producer's transaction, from before it was asked. Its answer counts as long as no marker
-/// was written for the producer.
+/// Stands for a question to the coordinator of a producer's transaction, from before it was asked. Its answer counts until a marker
+/// ends the transactions of its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {
     number: u64,
@@ -179,7 +181,7 @@ impl Producers {
             return None;
         }
         let Entries { questions, next, .. } = &mut self.entries;
-        let number = *questions.entry(producer).or_insert_with(|| {
+        let number = *questions.entry((producer, epoch)).or_insert_with(|| {
             *next += 1;
             *next
         });
@@ -197,19 +199,27 @@ impl Producers {
         marker: Marker,
         bumped: bool,
     ) -> Result<(), ReplicationError> {
-        if let Some(state) = self.committed.get(producer) {
-            if marker.coordinator_epoch < state.coordinator_epoch {
-                let current = state.coordinator_epoch;
-                return Err(ReplicationError::CoordinatorFenced { epoch: marker.coordinator_epoch, current });
-            }
-            let in_flight = self.in_flight.get(&producer).into_iter().flatten().map(|batch| batch.epoch);
-            let current = in_flight.fold(state.epoch, i16::max);
-            let is_repeated = epoch == current && state.transaction_start.is_none();
-            if epoch < current || (bumped && epoch == current && !is_repeated) {
+        let (committed, none) = (self.committed.get(producer), VecDeque::new());
+        if let Some(state) = committed.filter(|state| marker.coordinator_epoch < state.coordinator_epoch) {
+            let current = state.coordinator_epoch;
+            return Err(ReplicationError::CoordinatorFenced { epoch: marker.coordinator_epoch, current });
+        }
+        let in_flight = self.in_flight.get(&producer).unwrap_or(&none);
+        let unnumbered = self.entries.unnumbered.get(&producer).copied();
+        let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unnumbered);
+        if let Some(current) = epochs.chain(committed.map(|state| state.epoch)).max() {
+            // a marker that comes again must not end the next transaction, which has its epoch
+            let has_begun_next = unnumbered == Some(epoch) || is_open(committed, in_flight, epoch);
+            if epoch < current || bumped && has_begun_next {
                 return Err(ReplicationError::ProducerFenced { producer, epoch, current });
             }
         }
-        self.entries.questions.remove(&producer);
+        // The producer may have begun its next transaction already, under the marker's epoch. That verification stays valid.
+        let last_ended = if bumped { epoch.saturating_sub(1) } else { epoch };
+        let ended =
+            self.entries.questions.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
+        ended.for_each(drop);
+        self.entries.unnumbered.remove(&producer);
         self.entries.ending.insert(producer);
         Ok(())
     }
@@ -288,7 +298,8 @@ impl Producers {
         self.entries.check(header, asked, true, is_open)?;
         if let Some(asked) = asked {
             // such batches are not noted as in flight, so the next one of the transaction needs the answer once more
-            self.entries.questions.insert(header.producer_id, asked.number);
+            self.entries.questions.insert((header.producer_id, header.producer_epoch), asked.number);
+            self.entries.unnumbered.insert(header.producer_id, header.producer_epoch);
         }
         Ok(())
     }
@@ -351,6 +362,7 @@ impl Producers {
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
         self.entries.ending.clear();
         self.entries.questions.clear();
+        self.entries.unnumbered.clear();
         self.in_flight.drain().flat_map(|(_, batches)| batches).flat_map(|batch| batch.joined).collect()
     }
 

@@ -137,3 +137,29 @@ async fn a_late_batch_opens_no_transaction() {
     assert!(matches!(gap, Err(ReplicationError::OutOfOrderSequence { .. })), "{gap:?}");
     node.abandon();
 }
+
+/// A producer begins its next transaction while the marker of the last one is on its way (KIP-890).
+#[tokio::test]
+async fn a_marker_cancels_only_the_transaction_that_it_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
+    let orders = partition(&node, "orders").await;
+    write(&orders, PRODUCER, 0, 0).await;
+    let next = orders.question(PRODUCER, 1);
+    end(&orders, (PRODUCER, 1), true, true).await.unwrap();
+    // the marker is repeated while the next transaction's first batch is in flight
+    let (first, repeated) = tokio::join!(
+        biased;
+        append(&orders, in_transaction(PRODUCER, 1, 0), next),
+        end(&orders, (PRODUCER, 1), true, true),
+    );
+    assert_eq!(first.unwrap().base_offset, 2);
+    assert!(matches!(repeated, Err(ReplicationError::ProducerFenced { .. })), "{repeated:?}");
+    assert_eq!(orders.offsets().unwrap().last_stable, 2);
+    // a late batch of the ended transaction cannot use the verification of the next one
+    let (late, _next) = (orders.question(8, 0), orders.question(8, 1));
+    let (ended, late) = tokio::join!(biased; end(&orders, (8, 1), false, true), append(&orders, in_transaction(8, 0, 0), late));
+    ended.unwrap();
+    assert!(matches!(late, Err(ReplicationError::NotInTransaction { .. })), "{late:?}");
+    node.abandon();
+}

@@ -1,6 +1,7 @@
 // main BOOTSTRAP TOPIC GROUP: producer, cooperative group and admin of franz-go.
 // main BOOTSTRAP TOPIC: what its admin client changes (admin.go).
 // main BOOTSTRAP IN OUT ID: copies a topic in transactions (transactions.go).
+// main BOOTSTRAP concurrent: several transactional producers on a cluster (concurrent.go).
 package main
 
 import (
@@ -37,6 +38,10 @@ func client(options ...kgo.Opt) *kgo.Client {
 func main() {
 	if os.Args[2] == "share" {
 		share(os.Args[3])
+		return
+	}
+	if os.Args[2] == "concurrent" {
+		transactConcurrently()
 		return
 	}
 	switch len(os.Args) {
