@@ -8,9 +8,12 @@
 //! ```
 //! Nothing is deleted: files that the repair changed or could not use are in `<data>/damaged` afterwards. The checkpoint is
 //! written last, so an interrupted repair can simply be run again.
+//!
+//! A repaired replica has renumbered entries and is its group's only voter. So on a node of a cluster only partitions without other replicas
+//! are repaired; the cluster replaces the rest.
 
 use std::{
-    collections::{HashMap, HashSet, hash_map::Entry},
+    collections::{BTreeSet, HashMap, HashSet, hash_map::Entry},
     io::IoSlice,
     ops::Range,
     path::{Path, PathBuf},
@@ -42,6 +45,13 @@ use crate::{
 /// The folder in the data directory for the files that a repair changed or could not use.
 pub const DAMAGED: &str = "damaged";
 
+/// Why a node of a cluster that cannot start is not repaired.
+pub const REPLACE_NODE: &str = "this node belongs to a cluster, and repairing it could lose acknowledged records there. Move its data \
+    directory aside, run `alluvium cluster decommission` for it, and start a new node on an empty directory";
+/// Why its replicas are not.
+pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged \
+    records. Start the node: the cluster replaces a corrupt replica of three or more by itself";
+
 /// A stopped node's directory, and the knowledge about metadata and Raft that the crates above provide.
 pub struct Patient<'a> {
     /// The disk.
@@ -58,6 +68,8 @@ pub struct Patient<'a> {
     pub metadata: GroupState,
     /// Reads the metadata's log and returns all replicas of this node, each in its state at creation.
     pub replicas: &'a dyn Fn(&Log) -> Result<Vec<GroupState>, LogStoreError>,
+    /// The replicas of a replica's Raft group; none if that is unknown.
+    pub members: &'a dyn Fn(&GroupState) -> BTreeSet<ReplicaId>,
     /// Makes metadata records for the topics of these replicas.
     pub topics_again: &'a dyn Fn(&[GroupState]) -> RecordBatch,
     /// Makes a snapshot for the only replica of a partition, as of an entry and the offset after it.
@@ -81,6 +93,10 @@ pub struct PartitionFound {
     pub faults: Vec<String>,
     /// Damaged indexes, which the next start makes again.
     pub indexes: Vec<PathBuf>,
+    /// Whether other nodes may have replicas of it.
+    pub is_replicated: bool,
+    /// Whether it holds the cluster's metadata.
+    pub is_metadata: bool,
 }
 
 /// What was found in a data directory.
@@ -92,12 +108,27 @@ pub struct Found {
     pub refused: Option<String>,
     /// Files and directories that do not belong to Alluvium.
     pub unknown: Vec<PathBuf>,
+    /// Whether the node is one of several.
+    pub is_in_cluster: bool,
 }
 
 impl Found {
     /// Whether a start would serve all records.
     pub fn is_whole(&self) -> bool {
         self.refused.is_none() && self.partitions.iter().all(|partition| partition.faults.is_empty())
+    }
+
+    /// Why nothing that is wrong may be repaired, and what to do instead.
+    pub fn why_no_repair(&self) -> Option<&'static str> {
+        if !self.is_in_cluster || self.is_whole() {
+            return None;
+        }
+        let is_repairable = |it: &PartitionFound| !it.faults.is_empty() && !it.is_replicated;
+        let is_corrupt_metadata = |it: &PartitionFound| !it.faults.is_empty() && it.is_metadata;
+        if self.refused.is_some() || self.partitions.iter().any(is_corrupt_metadata) {
+            return Some(REPLACE_NODE);
+        }
+        (!self.partitions.iter().any(is_repairable)).then_some(START_NODE)
     }
 }
 
@@ -136,9 +167,12 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
         }
     };
     found.refused = refused.map(|error| error.to_string());
+    found.is_in_cluster = patient.is_in_cluster(&promised.states)?;
     for state in std::mem::take(&mut promised.states).iter() {
         let held = promised.held.get(&state.replica);
         let mut partition = examine_partition(disk, data, state, held)?;
+        partition.is_replicated = found.is_in_cluster && !patient.is_only_replica(state);
+        partition.is_metadata = state.topic_id == patient.metadata.topic_id;
         if partition.faults.is_empty() {
             partition.faults.extend(promised.broken.remove(&state.replica));
         }
@@ -265,6 +299,8 @@ fn examine_partition(
         lost: Vec::new(),
         faults: Vec::new(),
         indexes: Vec::new(),
+        is_replicated: false,
+        is_metadata: false,
     };
     let remains = match Remains::read(disk, &dir) {
         Ok(remains) => remains,
@@ -335,8 +371,8 @@ fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreErro
 /// files that were changed or are of no use.
 ///
 /// # Errors
-/// [`LogStoreError::Refused`] where the directory is in use or is no data directory; [`LogStoreError::Io`]. The repair can
-/// be run again.
+/// [`LogStoreError::Refused`] where the directory is in use, is no data directory, or is that of a cluster's node that cannot start;
+/// [`LogStoreError::Io`]. The repair can be run again.
 pub fn repair(patient: &Patient<'_>) -> Result<PathBuf, LogStoreError> {
     let (disk, data) = (&*patient.disk, &*patient.data);
     let identity = patient.identity()?;
@@ -360,9 +396,27 @@ pub fn repair(patient: &Patient<'_>) -> Result<PathBuf, LogStoreError> {
             }
         };
     let mut mended = GroupStates::default();
-    let metadata = states.get(patient.metadata.replica).unwrap_or(&patient.metadata);
+    if patient.is_in_cluster(&states)? {
+        let position = position.ok_or_else(|| LogStoreError::Refused(REPLACE_NODE.to_owned()))?;
+        for state in states.iter() {
+            mended.insert(if patient.is_only_replica(state) {
+                mend(patient, &aside, state)?
+            } else {
+                state.clone()
+            });
+        }
+        return finish_repair(
+            patient,
+            Checkpoint { salt, position, groups: mended, damaged: Vec::new() },
+            aside,
+        );
+    }
+    // the last node of a cluster that has shrunk may have any of its replicas
+    let metadata =
+        states.iter().find(|state| state.topic_id == patient.metadata.topic_id).unwrap_or(&patient.metadata);
+    let metadata_replica = metadata.replica;
     mended.insert(mend(patient, &aside, metadata)?);
-    let metadata = mended.get(patient.metadata.replica).unwrap_or(metadata);
+    let metadata = mended.get(metadata_replica).unwrap_or(metadata);
     let log = Log::open(
         &pool,
         &data.join(metadata.directory()),
@@ -384,7 +438,7 @@ pub fn repair(patient: &Patient<'_>) -> Result<PathBuf, LogStoreError> {
     let still_there: HashSet<_> = named.iter().map(|state| state.replica).collect();
     let unknown = named.iter().filter(|state| states.get(state.replica).is_none());
     let known = states.iter().filter(|state| position.is_some() || still_there.contains(&state.replica));
-    for state in known.filter(|state| state.replica != patient.metadata.replica) {
+    for state in known.filter(|state| state.replica != metadata_replica) {
         mended.insert(mend(patient, &aside, state)?);
     }
     for state in unknown.filter(|state| is_directory_of(disk, &data.join(state.directory()), state.topic_id))
@@ -395,7 +449,16 @@ pub fn repair(patient: &Patient<'_>) -> Result<PathBuf, LogStoreError> {
         Some(position) => position,
         None => begin_ring(patient, &aside)?,
     };
-    Checkpoint { salt, position, groups: mended, damaged: Vec::new() }.write(disk, data)?;
+    finish_repair(patient, Checkpoint { salt, position, groups: mended, damaged: Vec::new() }, aside)
+}
+
+fn finish_repair(
+    patient: &Patient<'_>,
+    checkpoint: Checkpoint,
+    aside: PathBuf,
+) -> Result<PathBuf, LogStoreError> {
+    let (disk, data) = (&*patient.disk, &*patient.data);
+    checkpoint.write(disk, data)?;
     disk.sync_dir(data).map_err(LogStoreError::io("sync", data))?;
     Ok(aside)
 }
@@ -407,7 +470,7 @@ fn forgotten(patient: &Patient<'_>, states: &GroupStates, named: &[GroupState]) 
     let names: HashSet<_> = named.iter().map(|state| state.topic.as_str()).collect();
     let unknown = || {
         states.iter().filter(|state| {
-            state.replica != patient.metadata.replica
+            state.topic_id != patient.metadata.topic_id
                 && !known.contains(&state.replica)
                 && !names.contains(state.topic.as_str())
         })
@@ -520,6 +583,21 @@ fn begin_ring(patient: &Patient<'_>, aside: &Path) -> Result<WalPosition, LogSto
 }
 
 impl Patient<'_> {
+    fn is_only_replica(&self, state: &GroupState) -> bool {
+        (self.members)(state) == BTreeSet::from([state.replica])
+    }
+
+    fn is_in_cluster(&self, states: &GroupStates) -> Result<bool, LogStoreError> {
+        if states.iter().any(|state| !(self.members)(state).is_empty()) {
+            return Ok(states
+                .iter()
+                .any(|state| (self.members)(state).iter().any(|it| *it != state.replica)));
+        }
+        // without a checkpoint only this file shows that the node has met others
+        let promises = self.data.join(PROMISES);
+        self.disk.exists(&promises).map_err(LogStoreError::io("look for", &promises))
+    }
+
     fn wal_path(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data.join("wal"))
     }

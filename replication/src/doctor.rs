@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use log_store::{GroupState, Log, LogId, LogStoreError, RecordBatch};
+use log_store::{GroupState, Log, LogId, LogStoreError, RecordBatch, ReplicaId};
 use openraft::{EmptyNode, Membership, StoredMembership};
 
 use crate::{
-    entry::to_raft,
+    entry::{Payload, to_raft},
     metadata::{
         METADATA_REPLICA, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, MetadataRecord, TopicInfo,
     },
@@ -22,10 +22,13 @@ pub fn metadata_replica() -> GroupState {
 /// The replicas that the metadata in `log` places on a node, each in its state at creation.
 ///
 /// # Errors
-/// The metadata cannot be read.
+/// The metadata cannot be read, or is that of several nodes.
 pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreError> {
     let image = MetadataImage::of(log)
         .map_err(|error| LogStoreError::Refused(format!("the cluster's metadata cannot be read: {error}")))?;
+    if image.brokers.len() > 1 {
+        return Err(LogStoreError::Refused(log_store::doctor::REPLACE_NODE.to_owned()));
+    }
     let mut replicas = Vec::new();
     for topic in image.topics.values() {
         let placed = topic.placed_on(node);
@@ -34,6 +37,22 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
         }));
     }
     Ok(replicas)
+}
+
+/// The replicas of a Raft group, as its last committed membership and all later ones name them. None if that is unknown.
+pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
+    let snapshot = SnapshotContents::decode(&state.snapshot).ok().flatten();
+    let snapshot = snapshot.iter().flat_map(|it| it.membership.nodes());
+    let mut members: BTreeSet<_> = snapshot.map(|(id, _)| ReplicaId(*id)).collect();
+    for control in &state.controls {
+        if let Ok(Payload::Membership(membership)) = Payload::decode_control(&control.payload) {
+            if Some(control.log_id) <= state.committed {
+                members.clear();
+            }
+            members.extend(membership.nodes().map(|(id, _)| ReplicaId(*id)));
+        }
+    }
+    members
 }
 
 /// Metadata records for the topics of these replicas on a node. Their settings are lost, so nothing expires until the

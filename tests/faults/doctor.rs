@@ -17,7 +17,7 @@ use crate::support::{broker::Broker, peer, wait::eventually};
 /// Small segments, so that a partition has several, and small files of the write-ahead log.
 const SMALL: [&str; 4] = ["--set", "log.segment.bytes=1048576", "--set", "wal.file.bytes=4194304"];
 
-fn command(data: &Path, arguments: &[&str]) -> Command {
+pub(super) fn command(data: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
     command
         .args(["doctor", "--data-dir"])
@@ -45,7 +45,7 @@ fn row<'a>(document: &'a Value, partition: &str) -> &'a Value {
 }
 
 /// Every file below a folder with its contents.
-fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(super) fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut contents = BTreeMap::new();
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();

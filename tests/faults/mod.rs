@@ -5,6 +5,7 @@ mod any_file;
 mod cluster;
 mod damage;
 mod doctor;
+mod doctor_in_cluster;
 mod full_disk;
 mod limits;
 mod process;

@@ -16,7 +16,7 @@ use log_store::{
     disk::{Disk, RealDisk},
     doctor::{self, Found, Patient},
 };
-use replication::doctor::{metadata_replica, replicas_of, snapshot_of_one, topics_again};
+use replication::doctor::{members_of, metadata_replica, replicas_of, snapshot_of_one, topics_again};
 use serde_json::{Value, json};
 
 use super::{
@@ -34,7 +34,8 @@ use crate::{
 #[derive(Args)]
 #[command(
     after_help = "Without --repair nothing is changed. With it, what is left of a damaged partition is served from the next start \
-                        on; what was changed or is of no use lies in DIR/damaged afterwards."
+                        on; what was changed or is of no use lies in DIR/damaged afterwards. On a node of a cluster only partitions \
+                        without other replicas are repaired."
 )]
 pub(super) struct DoctorArgs {
     /// The data directory of a stopped broker [default: the server's setting log.dir, ./alluvium-data]
@@ -89,6 +90,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         now_ms,
         metadata: metadata_replica(),
         replicas: &replicas,
+        members: &members_of,
         topics_again: &topics_again,
         snapshot: &snapshot_of_one,
     };
@@ -96,8 +98,13 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     if !arguments.repair || found.is_whole() {
         return report(&found, "damaged", true).print(&context.terminal);
     }
+    if let Some(why) = found.why_no_repair() {
+        // stderr may be closed
+        let _ = writeln!(io::stderr(), "nothing was changed: {why}");
+        return report(&found, "damaged", true).print(&context.terminal);
+    }
     if !arguments.yes {
-        let lost: i64 = found.partitions.iter().map(lost_records).sum();
+        let lost: i64 = found.partitions.iter().filter(|it| !it.is_replicated).map(lost_records).sum();
         let question = format!("Go on without {lost} records that are lost, and serve the others?");
         ask(faults(&found).iter().map(Failure::to_string).collect(), question, "--repair").await?;
     }
@@ -206,9 +213,8 @@ fn faults(found: &Found) -> Vec<Failure> {
         }
     }
     if let Some(last) = faults.pop() {
-        faults.push(
-            last.hint("restore the directory from a backup, or --repair to go on without what is lost"),
-        );
+        let usual = "restore the directory from a backup, or --repair to go on without what is lost";
+        faults.push(last.hint(found.why_no_repair().unwrap_or(usual)));
     }
     faults
 }
