@@ -225,7 +225,13 @@ impl Coordinator {
         match Key::decode(key)? {
             Key::Offset { group_id, topic, partition } => match value {
                 Some(value) => {
-                    self.put_offset(&group_id, &topic, partition, CommittedOffset::decode(value)?, 0)
+                    let committed = CommittedOffset::decode(value)?;
+                    let stored =
+                        self.groups.get(&group_id).and_then(|it| it.offsets.get(&topic)?.get(&partition));
+                    // repeated by a rewrite of the log, it is not newer than the offsets of open transactions
+                    if stored != Some(&committed) {
+                        self.put_offset(&group_id, &topic, partition, committed, 0);
+                    }
                 }
                 None => {
                     self.take_offset(&group_id, &topic, partition);
@@ -262,7 +268,11 @@ impl Coordinator {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         if let (Key::Offset { group_id, topic, partition }, Some(value)) = (Key::decode(key)?, value) {
-            self.put_pending(producer, (group_id, topic, partition), CommittedOffset::decode(value)?);
+            let (place, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
+            // repeated by a rewrite of the log, it stays as old as it was
+            if !self.pending.contains(producer, &place, &committed) {
+                self.put_pending(producer, place, committed);
+            }
         }
         Ok(())
     }
@@ -444,6 +454,13 @@ impl Coordinator {
         self.remove_offsets(deleted, is_deleted)
     }
 
+    /// The IDs of all topics that [`Coordinator::remove_topics`] could remove something of.
+    pub fn topic_ids(&self) -> BTreeSet<Uuid> {
+        let stored = self.offsets().map(|stored| stored.committed.topic_id);
+        let pending = self.pending.all().into_iter().map(|(.., committed)| committed.topic_id);
+        stored.chain(pending).chain(self.ledger.topic_ids()).filter(|id| !id.is_nil()).collect()
+    }
+
     /// The places of offsets of open transactions, by the ids of their topics.
     fn pending_of(&self, is_wanted: impl Fn(Uuid) -> bool) -> Vec<Place> {
         let all = self.pending.all().into_iter().filter(|(_, _, committed)| is_wanted(committed.topic_id));
@@ -489,7 +506,8 @@ impl Coordinator {
         self.live_bytes + self.ledger.bytes()
     }
 
-    /// The whole state as records: replayed into an empty coordinator they give what a replay of the partition gives.
+    /// The whole state as records: replayed into an empty coordinator they give what a replay of the partition gives. Replayed
+    /// after the partition, any number of them changes nothing: a failover can interrupt a rewrite.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         let groups = self.groups.iter().filter_map(|(group_id, group)| {
             let value = group.classic.stored()?.clone();
@@ -503,11 +521,15 @@ impl Coordinator {
                 let key = Key::Offset { group_id, topic, partition: stored.partition }.encode();
                 Record::new(key, Some(stored.committed.encode()))
             }));
-        stored.chain(self.pending.all().into_iter().map(|(producer, place, committed)| {
-            let (group_id, topic, partition) = place.clone();
-            let key = Key::Offset { group_id, topic, partition }.encode();
-            Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
-        }))
+        let pending = |is_superseded| {
+            self.pending.superseded(is_superseded).into_iter().map(|(producer, place, committed)| {
+                let (group_id, topic, partition) = place.clone();
+                let key = Key::Offset { group_id, topic, partition }.encode();
+                Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
+            })
+        };
+        // what is written last wins
+        pending(true).chain(stored).chain(pending(false))
     }
 
     fn join(

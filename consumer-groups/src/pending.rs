@@ -55,6 +55,17 @@ impl Pending {
         (bytes, before.map_or(0, |before| bytes_of(&place, &before.committed)))
     }
 
+    /// Whether this producer has exactly this offset pending.
+    pub(crate) fn contains(
+        &self,
+        (producer_id, epoch): (i64, i16),
+        place: &Place,
+        committed: &CommittedOffset,
+    ) -> bool {
+        let transaction = self.transactions.get(&producer_id).filter(|(known, _)| *known == epoch);
+        transaction.and_then(|(_, offsets)| offsets.get(place)).is_some_and(|it| it.committed == *committed)
+    }
+
     /// Whether a transaction may still change what is stored here.
     pub(crate) fn has(&self, place: &Place) -> bool {
         !self.places.is_empty() && self.places.contains_key(place)
@@ -112,12 +123,24 @@ impl Pending {
 
     /// All offsets in the order in which they were written, each with its producer.
     pub(crate) fn all(&self) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
+        self.select(|_| true)
+    }
+
+    /// Those of [`Pending::all`] that are superseded, or those that are not.
+    pub(crate) fn superseded(&self, is_superseded: bool) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
+        self.select(|pending| pending.is_superseded == is_superseded)
+    }
+
+    fn select(
+        &self,
+        is_wanted: impl Fn(&PendingOffset) -> bool,
+    ) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
         let of_each = self.transactions.iter().flat_map(|(producer_id, (epoch, offsets))| {
             offsets
                 .iter()
                 .map(move |(place, pending)| (pending.order, (*producer_id, *epoch), place, pending))
         });
-        let mut all: Vec<_> = of_each.collect();
+        let mut all: Vec<_> = of_each.filter(|(.., pending)| is_wanted(pending)).collect();
         all.sort_unstable_by_key(|(order, ..)| *order);
         all.into_iter().map(|(_, producer, place, pending)| (producer, place, &pending.committed)).collect()
     }

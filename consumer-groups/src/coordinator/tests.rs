@@ -99,6 +99,54 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
+/// The log is rewritten while transactions are open, with offsets that are older and newer than the stored ones. The next coordinator reads
+/// the rewritten log, or the old one and any part of the new one.
+#[test]
+fn a_rewrite_of_the_log_takes_no_offset_back() {
+    let mut coordinator = Coordinator::new(GroupConfig::default());
+    let mut log = Vec::new();
+    let commits = [
+        (Some(7), 0, 10),
+        (None, 0, 20),
+        (None, 1, 10),
+        (Some(7), 1, 20),
+        (Some(8), 2, 10),
+        (Some(7), 2, 20),
+    ];
+    for (now_ms, (producer, partition, offset)) in (0..).zip(commits) {
+        let (topic, topic_id, metadata) = ("t".into(), Uuid::from_u128(1), "".into());
+        let commit = OffsetCommit {
+            group_id: "g".into(),
+            member_id: "".into(),
+            instance_id: None,
+            generation: -1,
+            knows_group_not_found: true,
+            retention_ms: None,
+            offsets: vec![PartitionCommit { topic, topic_id, partition, offset, leader_epoch: -1, metadata }],
+        };
+        let request = match producer {
+            Some(producer) => Request::TransactionalCommit(commit, (producer, 0)),
+            None => Request::OffsetCommit(commit),
+        };
+        log.extend(coordinator.handle(request, Token(1), 0, now_ms).records);
+    }
+    let rewritten: Vec<_> = coordinator.snapshot_records().collect();
+    let interrupted = (0..=rewritten.len()).map(|count| [&log[..], &rewritten[..count]].concat());
+    for records in interrupted.chain([rewritten.clone()]) {
+        let mut next = Coordinator::new(GroupConfig::default());
+        for Record { transaction, key, value } in &records {
+            match transaction {
+                Some(producer) => next.replay_in_transaction(*producer, key, value.as_deref()).unwrap(),
+                None => next.replay(key, value.as_deref()).unwrap(),
+            }
+        }
+        next.end_transaction(7, true, 9);
+        next.end_transaction(8, true, 9);
+        let offsets: Vec<_> = next.offsets().map(|stored| stored.committed.offset).collect();
+        assert_eq!(offsets, [20; 3], "after {} records", records.len());
+    }
+}
+
 /// A wrong record on the disk must not end the coordinator: it is refused, and the group stays as it was.
 #[test]
 fn a_record_that_names_a_member_twice_is_refused() {

@@ -149,6 +149,10 @@ impl Ledger {
         standings.collect()
     }
 
+    pub(crate) fn topic_ids(&self) -> impl Iterator<Item = Uuid> {
+        self.groups.values().flat_map(|queues| queues.keys()).map(|(topic, _)| *topic)
+    }
+
     pub(crate) fn forget_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool, records: &mut Vec<Record>) {
         for group in self.groups().cloned().collect::<Vec<_>>() {
             self.forget(&group, &is_deleted, records);
