@@ -342,9 +342,10 @@ impl Connection {
             && !self.is_braked()
     }
 
-    /// Whether the flusher's queue is full. Then requests stay in the clients' sockets.
+    /// Whether the flusher's queue is full. Then requests stay in the clients' sockets, unless the node has withdrawn: it rejects
+    /// every produce then, which sends clients to the new leaders.
     fn is_braked(&self) -> bool {
-        self.broker.node.flusher_stats().queued_bytes > MAX_NOT_DURABLE
+        self.broker.node.flusher_stats().queued_bytes > MAX_NOT_DURABLE && !self.broker.node.has_withdrawn()
     }
 
     fn may_take_more(&self) -> bool {

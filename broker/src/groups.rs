@@ -7,6 +7,7 @@
 pub(crate) mod settings;
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -71,6 +72,7 @@ impl Groups {
             node_id,
             log_defaults: log_defaults.clone(),
             max_batch_bytes: usize::try_from(max_batch_bytes).unwrap_or(usize::MAX),
+            unknown_topics: BTreeSet::new(),
         };
         Self {
             config,
@@ -279,6 +281,32 @@ pub(crate) async fn follow_cluster(broker: Weak<Broker>) {
     }
 }
 
+/// Removes the offsets of topics that coordinators did not know at their load, once the controller has confirmed that they are deleted.
+pub(crate) async fn forget_deleted_topics(broker: Weak<Broker>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let mut asked = Vec::new();
+        for host in broker.groups.coordinators.all(&broker) {
+            let mut unknown = BTreeSet::new();
+            host.read(|groups| unknown.clone_from(&groups.unknown_topics));
+            asked.extend((!unknown.is_empty()).then_some((host, unknown)));
+        }
+        if asked.is_empty() {
+            continue;
+        }
+        let Ok(image) = broker.node.confirmed_metadata().await else { continue };
+        for (host, unknown) in asked {
+            host.change(|groups, _| {
+                groups.unknown_topics.retain(|id| !unknown.contains(id));
+                groups
+                    .coordinator
+                    .remove_topics(|id| unknown.contains(&id) && !image.topics_by_id.contains_key(&id))
+            });
+        }
+    }
+}
+
 fn group_config(config: &Config) -> GroupConfig {
     let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     let short_ms = |duration: Duration| i32::try_from(duration.as_millis()).unwrap_or(i32::MAX);
@@ -315,15 +343,22 @@ struct PartitionGroups {
     log_defaults: LogConfig,
     /// No file of the write-ahead log can hold a larger batch.
     max_batch_bytes: usize,
+    /// Topics with offsets here that this node did not know when the state was loaded.
+    unknown_topics: BTreeSet<Uuid>,
 }
 
 impl PartitionGroups {
-    /// Removes the offsets of topics that were deleted before this state was loaded.
+    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster a topic that this node does not know may
+    /// be new instead, so it is only noted, for [`forget_deleted_topics`].
     fn forget_deleted(&mut self) -> Outcome<Response> {
-        // While this node's metadata is incomplete, topics that exist are missing in it: no offsets are removed then.
-        let image = self.node.upgrade().and_then(|node| node.complete_metadata());
-        let Some(image) = image else { return Outcome::default() };
-        self.coordinator.remove_topics(|id| !image.topics_by_id.contains_key(&id))
+        let Some(node) = self.node.upgrade() else { return Outcome::default() };
+        if let Some(image) = node.complete_metadata() {
+            return self.coordinator.remove_topics(|id| !image.topics_by_id.contains_key(&id));
+        }
+        let image = node.metadata();
+        self.unknown_topics = self.coordinator.topic_ids();
+        self.unknown_topics.retain(|id| !image.topics_by_id.contains_key(id));
+        Outcome::default()
     }
 
     /// The largest record (key and value) that fits `max.message.bytes` of the offsets topic in a batch of its own. That setting may

@@ -3,7 +3,7 @@
 //! | path | says |
 //! | --- | --- |
 //! | `/metrics` | everything counted, in Prometheus' text format |
-//! | `/livez` | the runtime that serves clients is not stuck; ignores recovery, so that no probe kills a recovering broker |
+//! | `/livez` | neither the runtime that serves clients nor the disk is stuck; ignores recovery, so that no probe kills a recovering broker |
 //! | `/readyz` | 200 once clients are served; with `?strict=1` only while all copies of what is here are in sync; with `?caught-up=1` from the moment on when its own were |
 //! | `/healthz` | all checks as JSON, with reasons |
 //! | `/events` | the last moves of leaders and replicas that this broker made, and the last rebalances of its groups, with causes |
@@ -37,6 +37,9 @@ use crate::{broker::Broker, cli::time::Rfc3339, clock::Clock, metrics, topics};
 const TICK: Duration = Duration::from_secs(1);
 /// A runtime that reported nothing for so long is stuck: no handler keeps it that long, on any disk or machine.
 const STUCK: Duration = Duration::from_secs(30);
+
+/// A disk that completed no write for so long fails `/livez`.
+const DISK_STUCK: Duration = Duration::from_secs(10);
 
 /// What the admin port knows: the broker, once it has started.
 #[derive(Clone)]
@@ -134,7 +137,11 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
 }
 
 async fn live(State(admin): State<Admin>) -> impl IntoResponse {
+    let stall = admin.broker.get().and_then(|broker| broker.node.disk_stall());
     match admin.turns() {
+        true if stall.is_some_and(|stall| stall >= DISK_STUCK) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
+        }
         true => (StatusCode::OK, "ok\n"),
         false => (StatusCode::SERVICE_UNAVAILABLE, "the runtime is stuck\n"),
     }
@@ -195,8 +202,14 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
     if let Some(broker) = admin.broker.get() {
         checks.push(partitions(broker));
         checks.extend(unclaimed(broker));
-        checks.push(match broker.node.disk_space() {
-            Ok(space) => {
+        checks
+            .extend(broker.node.metadata_failure().map(|error| check("metadata", false, &error.to_string())));
+        // asking a stalled disk for its free space might never return
+        checks.push(match broker.node.disk_stall().map_or_else(|| Ok(broker.node.disk_space()), Err) {
+            Err(stall) => {
+                check("disk", false, &format!("it is stalled: no write has completed for {stall:?}"))
+            }
+            Ok(Ok(space)) => {
                 let refused = if space.full { "; produce is refused" } else { "" };
                 let reason = format!(
                     "{} bytes are free, {} of them reserved{refused}",
@@ -204,7 +217,7 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
                 );
                 check("disk", !space.full, &reason)
             }
-            Err(error) => check("disk", false, &format!("its free space is not known: {error}")),
+            Ok(Err(error)) => check("disk", false, &format!("its free space is not known: {error}")),
         });
     } else {
         checks.push(check("recovery", false, &admin.recovery()));
@@ -263,8 +276,11 @@ fn partitions(broker: &Broker) -> Value {
     if offline.is_empty() {
         return check("partitions", true, "all partitions are served");
     }
-    let doctor = recovery::doctor(&broker.config.data_dir);
-    check("partitions", false, &format!("{}. {doctor}", offline.join("; ")))
+    let remedy = match broker.node.metadata().brokers.len() {
+        0 | 1 => recovery::doctor(&broker.config.data_dir),
+        _ => "The cluster replaces a corrupt replica of three or more by itself; `alluvium doctor` repairs a sole replica".to_owned(),
+    };
+    check("partitions", false, &format!("{}. {remedy}", offline.join("; ")))
 }
 
 /// Lists the files that recovery set aside because no metadata names their partition.
@@ -273,7 +289,7 @@ fn unclaimed(broker: &Broker) -> Option<Value> {
     (!names.is_empty()).then(|| {
         let dir = broker.config.data_dir.join(UNCLAIMED);
         let reason = format!(
-            "{} holds {}, which belong to no partition that this node knows: move them out of the data directory, or \
+            "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data directory, or \
              restore what told of them",
             dir.display(),
             names.join(", ")

@@ -18,14 +18,16 @@ use std::{
     io::Write as _,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, mpsc},
+    sync::{Arc, Weak, mpsc},
     time::Duration,
 };
 
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
 use prometheus::Histogram;
-use replication::{ClusterOptions, Node, NodeOptions, ReplicationError, Sealing, metadata::BrokerInfo};
+use replication::{
+    ClusterOptions, Node, NodeOptions, ReplicationError, Sealing, metadata::BrokerInfo, supervise,
+};
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpSocket},
@@ -270,10 +272,11 @@ async fn serve(
     let broker = Arc::new(broker);
     broker.groups.load(&broker);
     broker.transactions.load(&broker);
-    tokio::spawn(transactions::watch(Arc::downgrade(&broker)));
+    spawn_loop(&broker, "transaction markers", transactions::watch);
     if broker.config.peers.is_some() {
         node.answer_clients(api::passed_on(&broker));
-        tokio::spawn(groups::follow_cluster(Arc::downgrade(&broker)));
+        spawn_loop(&broker, "coordinator loading", groups::follow_cluster);
+        spawn_loop(&broker, "offsets of deleted topics", groups::forget_deleted_topics);
     }
     let mut accepting = Vec::new();
     let by_address = ByAddress::default();
@@ -295,7 +298,8 @@ async fn serve(
             clock.correct();
         }
     });
-    admin_thread.runtime.spawn(keep_retention(Arc::clone(&broker)));
+    let retained = Arc::clone(&broker);
+    admin_thread.runtime.spawn(supervise("retention", move || keep_retention(Arc::clone(&retained))));
     // `/livez` reports whether the clients' runtime still runs, so the tick runs on that one.
     tokio::spawn(admin.clone().tick());
     admin.started(Arc::clone(&broker));
@@ -346,6 +350,15 @@ const START_AFTER_STOP: Duration = Duration::from_secs(2);
 const READER_NICE: i32 = 10;
 /// Niceness of those that check passwords: anybody can keep them busy.
 const PASSWORD_NICE: i32 = 19;
+
+/// Runs one of the broker's loops, and restarts it after a panic.
+fn spawn_loop<F>(broker: &Arc<Broker>, name: &'static str, run: fn(Weak<Broker>) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let broker = Arc::downgrade(broker);
+    tokio::spawn(supervise(name, move || run(Weak::clone(&broker))));
+}
 
 /// Deletes old segments and forgets idle producers, at intervals.
 async fn keep_retention(broker: Arc<Broker>) {

@@ -227,11 +227,14 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
             if !has_decided {
                 continue;
             }
-            // the answer waits until the decisions are committed
+            // The response waits until the decisions are committed. The other coordinators do not wait with it.
             let Ok(answer) = host.ask(Request::Decided) else { continue };
-            if let Ok(Response::Decided(decided)) = answer.await {
-                decided.into_iter().for_each(|decision| broker.transactions.carry_out(&broker, decision));
-            }
+            let broker = Arc::clone(&broker);
+            tokio::spawn(async move {
+                if let Ok(Response::Decided(decided)) = answer.await {
+                    decided.into_iter().for_each(|decision| broker.transactions.carry_out(&broker, decision));
+                }
+            });
         }
     }
 }

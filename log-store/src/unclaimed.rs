@@ -4,22 +4,133 @@
 //! write-ahead log may be an old copy, and removing what they do not know would then delete acknowledged records. So
 //! recovery moves such directories into `<data>/unclaimed`, and reports them at each start until the operator takes them
 //! out.
+//!
+//! A replica that is being replaced by a new one waits in the same folder, under a name that identifies it ([`Replaced`]). It is not
+//! reported, and is deleted once its successor has all records.
 
 use std::path::{Path, PathBuf};
 
+use uuid::Uuid;
+
 use crate::{
-    LogStoreError,
+    LogStoreError, ReplicaId,
     disk::{Access, Disk},
+    partition_files::remove_file,
 };
 
 /// The folder's name in the data directory.
 pub const UNCLAIMED: &str = "unclaimed";
 
-/// The names of the entries in the folder.
+/// An empty file in a partition's directory: even if its replica is dropped, recovery sets the directory aside. It is no partition file,
+/// so that no version deletes a directory that has it.
+const KEEP: &str = "keep";
+/// Ends the name of a [`Replaced`].
+const REPLACED: &str = "-replaced";
+
+/// The names of the entries in the folder that wait for an operator.
 pub fn unclaimed(disk: &dyn Disk, data: &Path) -> Vec<String> {
+    let mut names = names(disk, data);
+    names.retain(|name| Replaced::parse(name).is_none());
+    names
+}
+
+fn names(disk: &dyn Disk, data: &Path) -> Vec<String> {
     // a missing folder, or one that cannot be listed, counts as empty
     let entries = disk.list(&data.join(UNCLAIMED)).unwrap_or_default();
     entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
+}
+
+/// A replica whose files are kept until its successor has all records, as `<topic>-<partition>.<topic id>.<replica>-replaced`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Replaced {
+    /// Its topic.
+    pub topic_id: Uuid,
+    /// Its partition.
+    pub partition: i32,
+    /// Its own ID.
+    pub replica: ReplicaId,
+}
+
+impl Replaced {
+    /// Moves the replica's directory into the folder, durably.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn set_aside(self, disk: &dyn Disk, data: &Path, directory: &str) -> Result<PathBuf, LogStoreError> {
+        let to = move_in(disk, data, directory, &self.name(directory))?;
+        tracing::warn!(to = %to.display(), "a replica is replaced: its files are kept until the new one has caught up");
+        Ok(to)
+    }
+
+    fn name(self, directory: &str) -> String {
+        let topic = directory.rsplit_once('-').map_or(directory, |(topic, _)| topic);
+        // a file name has at most 255 bytes, and a topic's name is ASCII
+        let topic = topic.get(..160).unwrap_or(topic);
+        format!("{topic}-{}.{}.{}{REPLACED}", self.partition, self.topic_id.simple(), self.replica.0)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let mut fields = name.strip_suffix(REPLACED)?.rsplit(['.', '-']);
+        let replica = ReplicaId(fields.next()?.parse().ok()?);
+        let topic_id = Uuid::parse_str(fields.next()?).ok()?;
+        Some(Self { topic_id, partition: fields.next()?.parse().ok()?, replica })
+    }
+}
+
+/// Turns the replaced replicas that `is_obsolete` selects into directories of deleted ones, and returns these for the caller to remove.
+pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> bool) -> Vec<PathBuf> {
+    let release = |name: &str, replaced: Replaced| {
+        let from = data.join(UNCLAIMED).join(name);
+        let to = data.join(format!("replaced-{}.{}-delete", replaced.partition, replaced.replica.0));
+        unprotect(disk, &from)?;
+        disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
+        Ok::<_, LogStoreError>(to)
+    };
+    let released = names(disk, data).into_iter().filter_map(|name| {
+        let released = release(&name, Replaced::parse(&name).filter(|it| is_obsolete(*it))?);
+        released
+            .inspect_err(|error| tracing::warn!(%error, "failed to delete a replaced replica; will retry"))
+            .ok()
+    });
+    released.collect()
+}
+
+/// Prepares a partition's directory for being set aside after its replica is dropped: marks it for recovery, and syncs its segments, whose
+/// batches the write-ahead log will no longer restore.
+///
+/// # Errors
+/// The system's.
+pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
+    let keep = dir.join(KEEP);
+    disk.open(&keep, Access::Write)
+        .and_then(|file| file.sync())
+        .map_err(LogStoreError::io("write", &keep))?;
+    disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
+    for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
+        if !entry.is_dir && entry.name.to_string_lossy().ends_with(".log") {
+            let path = dir.join(&entry.name);
+            disk.open(&path, Access::Write)
+                .and_then(|file| file.sync())
+                .map_err(LogStoreError::io("sync", &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Undoes [`protect`], so that the directory can be removed.
+///
+/// # Errors
+/// The system's.
+pub fn unprotect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
+    match is_protected(disk, dir)? {
+        true => remove_file(disk, &dir.join(KEEP)),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn is_protected(disk: &dyn Disk, dir: &Path) -> Result<bool, LogStoreError> {
+    let keep = dir.join(KEEP);
+    disk.exists(&keep).map_err(LogStoreError::io("look for", &keep))
 }
 
 /// Moves an entry of the data directory into the folder, durably. Its old name can be used again at once.
@@ -27,25 +138,30 @@ pub fn unclaimed(disk: &dyn Disk, data: &Path) -> Vec<String> {
 /// # Errors
 /// The system's.
 pub fn set_aside(disk: &dyn Disk, data: &Path, name: &str) -> Result<PathBuf, LogStoreError> {
+    let to = move_in(disk, data, name, name)?;
+    tracing::error!(
+        from = %data.join(name).display(),
+        to = %to.display(),
+        "these files may hold records that no replica serves: they were moved, and nothing of them was removed. Where records are \
+         missing, restore the data directory from a backup; otherwise take them out of there"
+    );
+    Ok(to)
+}
+
+fn move_in(disk: &dyn Disk, data: &Path, name: &str, new_name: &str) -> Result<PathBuf, LogStoreError> {
     let folder = data.join(UNCLAIMED);
     disk.create_dir(&folder).map_err(LogStoreError::io("make", &folder))?;
-    let mut to = folder.join(name);
+    let mut to = folder.join(new_name);
     let mut number = 1;
     while disk.exists(&to).map_err(LogStoreError::io("look for", &to))? {
         number += 1;
-        to = folder.join(format!("{name}.{number}"));
+        to = folder.join(format!("{new_name}.{number}"));
     }
     let from = data.join(name);
     disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
     for dir in [&*folder, data] {
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
     }
-    tracing::error!(
-        from = %from.display(),
-        to = %to.display(),
-        "no record of this node says whose these files are: they were moved, and nothing of them was removed. Where records are \
-         missing, restore the data directory from a backup; otherwise take them out of there"
-    );
     Ok(to)
 }
 
@@ -71,7 +187,10 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::disk::RealDisk;
+    use crate::{
+        disk::RealDisk,
+        partition_files::{is_partition_name, remove_partition_directory},
+    };
 
     #[test]
     fn what_is_set_aside_keeps_its_name_and_replaces_nothing() {
@@ -88,5 +207,33 @@ mod tests {
             assert!(!dir.exists());
         }
         assert_eq!(unclaimed(&RealDisk, data.path()), ["a-0", "a-0.2"]);
+    }
+
+    #[test]
+    fn a_replaced_replica_is_kept_until_it_is_obsolete() {
+        let data = tempfile::tempdir().unwrap();
+        let replaced = Replaced { topic_id: Uuid::from_u128(7), partition: 12, replica: ReplicaId(u64::MAX) };
+        for topic in ["a.b-c".to_owned(), "x".repeat(249)] {
+            let directory = format!("{topic}-12");
+            let dir = data.path().join(&directory);
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join("00000000000000000000.log"), "records").unwrap();
+            protect(&RealDisk, &dir).unwrap();
+            assert!(remove_partition_directory(&RealDisk, &dir).is_err());
+            let kept = replaced.set_aside(&RealDisk, data.path(), &directory).unwrap();
+            assert!(unclaimed(&RealDisk, data.path()).is_empty(), "no operator is needed");
+            assert!(release(&RealDisk, data.path(), |it| it != replaced).is_empty());
+            assert!(holds_records(&RealDisk, &kept).unwrap());
+            let released = release(&RealDisk, data.path(), |it| it == replaced);
+            assert!(!kept.exists() && is_partition_name(released[0].file_name().unwrap().to_str().unwrap()));
+            remove_partition_directory(&RealDisk, &released[0]).unwrap();
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn other_names_are_not_taken_for_replaced_replicas(name in "[a-z0-9.-]{0,30}(-replaced)?") {
+            assert_eq!(Replaced::parse(&name), None);
+        }
     }
 }

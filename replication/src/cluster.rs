@@ -14,6 +14,7 @@
 mod hearing;
 mod joining;
 mod rejoining;
+mod routing;
 
 use std::{
     collections::HashMap,
@@ -32,11 +33,11 @@ use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use self::hearing::Heard;
 pub use self::hearing::Leader;
+use self::hearing::{GONE, Heard};
 use crate::{
     FetchWaiter, Node, Partition, ReplicationError,
-    metadata::{METADATA_TOPIC_ID, MetadataRecord, PRODUCER_ID_BLOCK, TopicInfo},
+    metadata::{METADATA_TOPIC_ID, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, TopicInfo},
     peers::{
         Failure, Question, Wire,
         net::{Net, Sealing, Tcp},
@@ -114,6 +115,8 @@ pub(crate) struct Cluster {
     heard: Mutex<HashMap<i32, Heard>>,
     /// Counts what other nodes told of their leaders.
     told: AtomicU64,
+    /// Whether any other node said last that its disk is full.
+    has_full_peers: AtomicBool,
     /// Counts the starts of other nodes.
     starts: AtomicU64,
     clients: std::sync::OnceLock<ClientHandler>,
@@ -136,6 +139,7 @@ impl Cluster {
             wire,
             heard: Mutex::default(),
             told: AtomicU64::new(0),
+            has_full_peers: AtomicBool::new(false),
             starts: AtomicU64::new(0),
             clients: std::sync::OnceLock::new(),
             registering: tokio::sync::Mutex::default(),
@@ -157,10 +161,8 @@ impl Node {
             return self.answer(question, body).await;
         }
         let address = self.address_of_leader(cluster)?;
-        if question != Question::Client {
-            return cluster.wire.ask(&address, question, body, PATIENCE).await;
-        }
         // what a client wants must not be done twice: the answer may take as long as the client waits, unless another node leads now
+        let patience = if question == Question::Client { patience } else { PATIENCE };
         let leader = self.controller();
         let is_replaced = async {
             while leader.is_none_or(|node| self.is_alive(node)) || self.controller() == leader {
@@ -217,6 +219,11 @@ impl Node {
             Question::ProducerIds => {
                 let first = self.controller.take_producer_ids().await.map_err(unreachable)?;
                 Ok(Bytes::copy_from_slice(&first.to_be_bytes()))
+            }
+            Question::ReadIndex => {
+                self.metadata.confirm_leadership().await.map_err(unreachable)?;
+                let committed = self.metadata.offsets().map_err(unreachable)?.high_watermark;
+                Ok(Bytes::copy_from_slice(&committed.to_be_bytes()))
             }
             Question::Settled => {
                 self.forget_moves(body).await.map_err(unreachable)?;
@@ -293,6 +300,31 @@ impl Node {
         first.map(|first| first..first + PRODUCER_ID_BLOCK).ok_or(ReplicationError::NotLeader)
     }
 
+    /// An image with every change that was committed before this call, as a quorum has confirmed. Only such an image shows that a topic is
+    /// gone: [`Node::metadata`] may not know it yet.
+    ///
+    /// # Errors
+    /// The controller cannot be reached or has no quorum, or this node does not catch up with it in time.
+    pub async fn confirmed_metadata(&self) -> Result<Arc<MetadataImage>, ReplicationError> {
+        if let Some(image) = self.complete_metadata() {
+            return Ok(image);
+        }
+        let mut response = self.insist(Question::ReadIndex, Bytes::new(), CATCH_UP).await?;
+        let committed = response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
+        self.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
+    }
+
+    /// Waits for an image that includes all records below an offset, at most for [`CATCH_UP`].
+    async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
+        let caught_up = async {
+            while self.metadata().next_offset < offset {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            self.metadata()
+        };
+        tokio::time::timeout(CATCH_UP, caught_up).await.ok()
+    }
+
     /// Has requests answered that other nodes pass on because this one leads the metadata.
     pub fn answer_clients(&self, handler: ClientHandler) {
         if let Some(cluster) = &self.cluster {
@@ -308,20 +340,15 @@ impl Node {
     pub async fn pass_on(&self, request: Bytes, patience: Duration) -> Result<Bytes, ReplicationError> {
         let mut answer = self.insist(Question::Client, request, patience).await?;
         let changed = answer.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
-        let caught_up = async {
-            while self.metadata().next_offset < changed {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
         // the change is made, whether this node knows of it or not
-        let _ = tokio::time::timeout(CATCH_UP, caught_up).await;
+        self.metadata_upto(changed).await;
         Ok(answer)
     }
 
     /// Has another node answer the request of a client.
     ///
     /// # Errors
-    /// It does not answer in time.
+    /// It does not respond in time, or its heartbeats stop meanwhile.
     pub async fn ask_node(
         &self,
         node: i32,
@@ -330,8 +357,20 @@ impl Node {
     ) -> Result<Bytes, ReplicationError> {
         let cluster = self.cluster.as_ref().ok_or(ReplicationError::NotLeader)?;
         let address = cluster.wire.book.address_of_node(node).ok_or(ReplicationError::NotLeader)?;
-        let answer = cluster.wire.ask(&address, Question::Client, request, patience).await;
-        let mut answer = answer.map_err(|_| ReplicationError::NotLeader)?;
+        // by then its partitions get other leaders, which the caller should ask instead
+        let is_down = async {
+            tokio::time::sleep(GONE).await;
+            while self.is_alive(node) {
+                tokio::time::sleep(RETRY).await;
+            }
+        };
+        let mut answer = tokio::select! {
+            biased;
+            answer = cluster.wire.ask(&address, Question::Client, request, patience) => {
+                answer.map_err(|_| ReplicationError::NotLeader)?
+            }
+            () = is_down => return Err(ReplicationError::NotLeader),
+        };
         // how far that node knows the metadata
         answer.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
         Ok(answer)
@@ -398,13 +437,13 @@ impl Node {
     /// Tells the replicas of a group what is committed, if one of them may not have heard of it: the message with that comes only once,
     /// and a follower that missed it would keep the last records from its readers until there are more. `since` then it is committed.
     /// Returns whether one was told.
-    async fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
+    fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
         let is_needed = nodes.any(|node| self.is_alive(node));
         if is_needed && let Some(core) = partition.core() {
-            // it fails if the core has ended, which is noticed elsewhere
-            let _ = core.trigger().heartbeat().await;
+            // If the Raft task has ended or its queue is full, the other groups do not wait: the next check tries again.
+            let _ = tokio::task::unconstrained(core.trigger().heartbeat()).now_or_never();
         }
         is_needed
     }
@@ -480,7 +519,7 @@ async fn watch_replicas(node: Weak<Node>) {
                     || topic.node_of(partition.index(), *replica).is_some_and(|it| !node.is_alive(it))
             };
             if let Some(since) = since
-                && !node.remind(&partition, topic, since).await
+                && !node.remind(&partition, topic, since)
                 && !moves
                 && progress.iter().all(has_all)
             {

@@ -3,7 +3,8 @@
 //! ```text
 //!  leader's node is gone     ┐
 //!  nobody leads              ├─> the first living replica in the order of the placement stands for election, the next one
-//!  the leader no longer leads┘   a little later
+//!  the leader is isolated    │   a little later
+//!  the leader no longer leads┘
 //!  this node stops           ──> each of its leaders hands over to a replica in sync
 //!  a leader is not the first ──> hands over to the first one, as soon as that is in sync again
 //!    in the placement
@@ -14,6 +15,8 @@
 //!
 //! A replica stands only if a majority has no more entries than it, in both sets of voters while these change: else it could not win, and
 //! would only use up the term in which another one can. That two replicas stand at the same time does no harm, because Raft's votes decide.
+
+mod balance;
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -27,12 +30,14 @@ use log_store::{LogId, ReplicaId, Vote};
 use openraft::raft::VoteRequest;
 use tokio::{sync::Semaphore, time::Instant};
 
+pub(crate) use self::balance::balance_leaders;
 use crate::{
     Node, Partition,
     cluster::NO_REPLICA,
     entry::{to_raft, vote_to_raft},
     lock,
     metadata::{MetadataImage, TopicInfo},
+    partition::Health,
     peers::Question,
     placement::NodeState,
     transport::{Target, Transport},
@@ -46,12 +51,6 @@ const NEXT_IN_LINE: Duration = Duration::from_millis(150);
 const LEADERLESS: Duration = Duration::from_millis(600);
 /// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
 const ELECTIONS_AT_ONCE: usize = 256;
-/// How often leaders that are not the first of their placement are looked for.
-const BALANCE: Duration = Duration::from_secs(5);
-/// The same while there are more of them than move at once.
-const BALANCE_ON: Duration = Duration::from_millis(500);
-/// Most leaders that a node moves at once for balance.
-const MOVED_AT_ONCE: usize = 50;
 /// How long a leader may take to hand over. After that the other replica takes over by itself.
 const HAND_OVER: Duration = Duration::from_millis(500);
 /// How long a node that stops waits until others lead.
@@ -129,7 +128,7 @@ pub enum NotMoved {
 enum Need {
     /// The leader's node is gone.
     Gone,
-    /// All nodes are there, and none leads.
+    /// No node leads, or the one that does cannot commit.
     Leaderless,
 }
 
@@ -159,16 +158,22 @@ impl Node {
         if self.is_gone(node, nodes) {
             return Some(Need::Gone);
         }
-        (!self.is_said_to_lead(node, leader, epoch)).then_some(Need::Leaderless)
+        let leads = self.is_said_to_lead(node, leader, epoch) && !self.is_isolated(node, nodes);
+        (!leads).then_some(Need::Leaderless)
     }
 
-    /// This node's place among the living nodes of a group; `None` if these are no majority.
+    /// This node's place among the living nodes of a group; `None` if these are no majority, or if its disk is stalled.
     fn place_in_line(&self, nodes: &[i32]) -> Option<u32> {
+        let progress = self.replicas.progress();
+        if progress.is_disk_stalled() {
+            return None;
+        }
         let image = self.metadata();
         let mut living: Vec<_> = nodes.iter().filter(|node| !self.is_gone(**node, nodes)).collect();
         // those that are about to stop stand last
         living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
         let place = living.iter().position(|node| **node == self.options.broker.id)?;
+        let place = if progress.is_on_probation() { place + living.len() } else { place };
         (2 * living.len() > nodes.len()).then_some(place as u32)
     }
 
@@ -205,7 +210,7 @@ impl Node {
     }
 
     /// The other replicas of a partition that are in sync, in the order of the placement, each with its node.
-    fn successors<'a>(
+    pub(crate) fn successors<'a>(
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
@@ -221,7 +226,7 @@ impl Node {
                     && *node != own
                     && voters.contains(&replica.0)
                     && image.node_state(*node) == NodeState::Serves
-                    && self.takes_records(*node)
+                    && self.accepts_leadership(*node)
             })
             .map(|(_, placed)| placed)
     }
@@ -234,7 +239,8 @@ impl Node {
             progress.into_iter().filter(|(it, _)| *it != self.metadata.replica() && voters.contains(&it.0));
         let living = others.filter_map(|(replica, index)| {
             let node = self.place_of(&self.metadata, replica).filter(|node| self.is_alive(*node))?;
-            Some((image.node_state(node) == NodeState::Serves, index, (node, replica)))
+            let serves = image.node_state(node) == NodeState::Serves;
+            Some((serves, self.accepts_leadership(node), index, (node, replica)))
         });
         living.max().map(|(.., to)| to)
     }
@@ -327,7 +333,11 @@ impl Line {
     ) -> Option<Arc<Partition>> {
         let _turn = self.turns.acquire().await;
         lock(&self.waiting).remove(&partition.replica());
-        let is_needed = || partition.vote() == vote && node.needs_election(&partition, &nodes).is_some();
+        let is_needed = || {
+            // a leader whose entries are still being written here waits for this disk, and is not at fault
+            let is_due = |need| need == Need::Gone || !partition.is_flushing();
+            partition.vote() == vote && node.needs_election(&partition, &nodes).is_some_and(is_due)
+        };
         if !(is_needed() && partition.could_win(&*node.cluster.as_ref()?.wire).await && is_needed()) {
             return None;
         }
@@ -380,6 +390,8 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
                 needs.insert(partition.replica(), (Instant::now(), need, vote));
                 continue;
             };
+            let place =
+                if partition.health() == Health::Damaged { place + nodes.len() as u32 } else { place };
             let patience =
                 NEXT_IN_LINE * place + if need == Need::Gone { Duration::ZERO } else { LEADERLESS };
             let is_in_line = lock(&line.waiting).contains(&partition.replica());
@@ -413,36 +425,4 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
 /// The names of partitions.
 fn names<'a>(partitions: impl IntoIterator<Item = &'a Arc<Partition>>) -> Vec<String> {
     partitions.into_iter().map(|partition| format!("{partition:?}")).collect()
-}
-
-/// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
-/// maintenance, as long as the node exists.
-pub(crate) async fn balance_leaders(node: Weak<Node>) {
-    let mut pause = BALANCE;
-    loop {
-        tokio::time::sleep(pause).await;
-        let Some(node) = node.upgrade() else { return };
-        let image = node.metadata();
-        let is_full = !node.takes_records(node.options.broker.id);
-        let serves = image.node_state(node.options.broker.id) == NodeState::Serves && !node.is_leaving();
-        let moves = node.replicas.partitions().into_iter().filter_map(|partition| {
-            let topic = image.topics_by_id.get(&partition.topic_id())?;
-            let first = *topic.replicas_of(partition.index()).first()?;
-            partition.offsets().ok()?;
-            let leaves = !serves || is_full && !partition.is_internal();
-            let to = node.successors(&partition, topic).find(|(_, replica)| leaves || *replica == first)?;
-            Some((partition, to))
-        });
-        let moves: Vec<_> = moves.take(MOVED_AT_ONCE).collect();
-        pause = if moves.len() == MOVED_AT_ONCE { BALANCE_ON } else { BALANCE };
-        if !moves.is_empty() {
-            let why = match (serves, is_full) {
-                (false, _) => "this node is to lead nothing",
-                (true, true) => "the disk here is full",
-                (true, false) => "the first replica of their placement is in sync",
-            };
-            node.note(&format!("leaders move: {why}"), names(moves.iter().map(|(partition, _)| partition)));
-            join_all(moves.into_iter().map(|(partition, to)| node.hand_over(partition, to))).await;
-        }
-    }
 }

@@ -85,6 +85,17 @@ pub enum Violation {
         /// The next offset here.
         next_offset: i64,
     },
+    /// The leader would overwrite a committed entry.
+    #[error(
+        "the leader lacks acknowledged records: it has entry {leaders:?}, and this replica has committed {committed:?}; this replica's files \
+         are kept"
+    )]
+    Diverged {
+        /// The last committed entry here.
+        committed: LogId,
+        /// An entry of the leader at or before its index.
+        leaders: LogId,
+    },
     /// Log start, high watermark and log end are not in order.
     #[error("log start {log_start} <= high watermark {high_watermark} <= log end {log_end} does not hold")]
     OffsetLine {

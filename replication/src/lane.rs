@@ -22,6 +22,7 @@ use crate::{
     flusher::{Finished, Queue, Work},
     lock,
     partition::unsent::UNSENT_BYTES,
+    supervise,
 };
 
 /// From so many bytes on, the lane hands over without waiting for the other cores that are ready, so that the disk can work
@@ -65,8 +66,9 @@ impl Lane {
             complete: Notify::new(),
             unsent_room: Arc::new(Semaphore::new(UNSENT_BYTES)),
         });
-        runtime.spawn(Arc::clone(&lane).run_hand_over());
-        runtime.spawn(Arc::clone(&lane).run_completions());
+        let (sending, completing) = (Arc::clone(&lane), Arc::clone(&lane));
+        runtime.spawn(supervise("flush queue", move || Arc::clone(&sending).run_hand_over()));
+        runtime.spawn(supervise("flush completions", move || Arc::clone(&completing).run_completions()));
         lane
     }
 

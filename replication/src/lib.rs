@@ -18,7 +18,14 @@
 //!
 //! Reading order: [`partition`], [`completion`], `entry`, `runtime`, `raft_log`, `state_machine`, `lane`, [`flusher`], `files`,
 //! [`node`], `replicas`, [`metadata`], [`access`], `controller`, `transport`, `peers`, `cluster`,
-//! `elections`, `placement`, `members`, `survey`.
+//! `elections`, `progress`, `placement`, `members`, `survey`, `mending`.
+//!
+//! Four rules hold throughout:
+//! 1. Nothing that may be the last copy of an acknowledged record is deleted automatically. `replicas::Fate` decides about the files of
+//!    every replica that ends, and `Node::can_do_without` whether a replica may be replaced.
+//! 2. Absence is no proof. Only [`Node::confirmed_metadata`] shows that a topic is gone, and only a replica itself that it is online.
+//! 3. A leader is judged by its progress, not by its node's heartbeat (`progress`).
+//! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
 
 pub mod access;
 mod cleaner;
@@ -43,12 +50,15 @@ pub mod partition;
 mod peers;
 pub mod placement;
 mod producers;
+mod progress;
 mod raft_log;
 mod replicas;
+mod retention;
 mod runtime;
 mod snapshot;
 mod space;
 mod state_machine;
+mod supervisor;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -73,6 +83,7 @@ pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::net::{Sealing, Stream};
 pub use producers::Question;
 pub use space::DiskSpace;
+pub use supervisor::supervise;
 
 /// Locks a mutex. A panic of another thread that had the lock does not spread to this one.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -51,6 +51,10 @@ struct Members {
     own: u64,
     /// Those that have what was committed a moment ago.
     up_to_date: BTreeSet<u64>,
+    /// Those on nodes that do not respond. On an idle partition they stay up to date.
+    offline: BTreeSet<u64>,
+    /// Those on nodes that should not be given leadership.
+    unfit: BTreeSet<u64>,
 }
 
 /// What a group should be.
@@ -92,20 +96,26 @@ impl Members {
                 false => Step::Change(ChangeMembers::RemoveNodes(extra)),
             };
         }
+        let is_ready = |it: &u64| self.up_to_date.contains(it) && !self.offline.contains(it);
         let mut new = wanted.voters.difference(&self.voters).copied();
-        if new.clone().any(|it| !self.up_to_date.contains(&it)) {
+        // a joint configuration commits nothing without a majority of the wanted voters, not even its own reversal
+        if !new.clone().all(|it| is_ready(&it)) || !is_majority(&wanted.voters, is_ready) {
             return Step::Wait;
         }
         if wanted.voters.contains(&self.own) {
             return Step::Change(ChangeMembers::ReplaceAllVoters(wanted.voters.clone()));
         }
-        let mut heirs = wanted.voters.intersection(&self.voters).copied();
-        match heirs.find(|it| self.up_to_date.contains(it)) {
+        let heirs = wanted.voters.intersection(&self.voters).copied().filter(is_ready);
+        match heirs.min_by_key(|it| self.unfit.contains(it)) {
             Some(heir) => Step::HandOver(heir),
             // only a voter can lead
             None => new.next().map_or(Step::Wait, |it| Step::Change(ChangeMembers::AddVoterIds([it].into()))),
         }
     }
+}
+
+fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
+    2 * voters.iter().filter(|voter| counts(voter)).count() > voters.len()
 }
 
 /// The replicas of the metadata.
@@ -219,7 +229,16 @@ impl Node {
             let learners = membership.nodes().map(|(id, _)| *id).filter(|it| !voters.contains(it)).collect();
             let progress = partition.progress().map(|(progress, _)| progress).unwrap_or_default();
             let up_to_date = progress.iter().filter(|(_, index)| *index >= committed).map(|(id, _)| id.0);
+            let others = || progress.iter().map(|(id, _)| *id).filter(|id| *id != replica);
+            let where_not = |holds: &dyn Fn(i32) -> bool| {
+                others()
+                    .filter(|id| !self.place_of(partition, *id).is_some_and(holds))
+                    .map(|id| id.0)
+                    .collect()
+            };
             let members = Members {
+                offline: where_not(&|node| self.is_alive(node)),
+                unfit: where_not(&|node| self.accepts_leadership(node)),
                 learners,
                 is_joint: membership.get_joint_config().len() > 1,
                 own: partition.replica().0,
@@ -257,6 +276,14 @@ impl Node {
                         node.hand_over(Arc::clone(&partition), (at, heir)).await;
                     }
                 }
+                Ok(ChangeMembers::ReplaceAllVoters(voters))
+                    if !node.majority_is_online(&partition, &voters).await =>
+                {
+                    tracing::debug!(
+                        ?partition,
+                        "the voters do not change yet: most of the new ones are offline"
+                    );
+                }
                 Ok(change) => {
                     // voters that are replaced leave the group at once, others stay until they are removed
                     let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
@@ -276,6 +303,18 @@ impl Node {
             lock(&node.changing.0).remove(&replica);
         });
         None
+    }
+
+    /// Whether most of these replicas confirm that they are online. A replica can be offline on a node that responds.
+    async fn majority_is_online(&self, partition: &Partition, voters: &BTreeSet<u64>) -> bool {
+        let nodes = voters
+            .iter()
+            .map(|it| ReplicaId(*it))
+            .filter_map(|it| Some((self.place_of(partition, it)?, vec![it])));
+        let survey = self.survey(nodes.collect()).await;
+        is_majority(voters, |it| {
+            *it == partition.replica().0 || survey.replicas.contains_key(&ReplicaId(*it))
+        })
     }
 
     /// [`Node::tend`] for a partition whose replicas come or go.
@@ -426,8 +465,8 @@ mod tests {
         ) {
             let own = *leader.get(&before.iter().copied().collect::<Vec<_>>());
             let learners = learners.difference(&before).copied().collect();
-            let up_to_date = before.clone();
-            let mut members = Members { voters: before, learners, is_joint, own, up_to_date };
+            let (up_to_date, offline, unfit) = (before.clone(), BTreeSet::new(), BTreeSet::new());
+            let mut members = Members { voters: before, learners, is_joint, own, up_to_date, offline, unfit };
             let wanted = Wanted { voters, learners: BTreeSet::new() };
             let mut steps = 0;
             loop {

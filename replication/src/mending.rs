@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!  every node            reads all closed segments once a week, slowly
-//!  node with damage      tells the metadata's leader
-//!  metadata's leader     writes down a new replica on the same node, if most of the others are there and in sync
-//!  that node             removes the damaged replica, and gets all records from the partition's leader (`members`); if it led, another
-//!                        one is elected first
+//!  node with damage      transfers the leadership if it has it, and tells the controller
+//!  controller            assigns a new replica on the same node, if the partition can do without the corrupt one
+//!  that node             sets the corrupt replica aside, and gets all records from the partition's leader (`members`)
+//!                        deletes the corrupt replica once the new one is a voter
 //! ```
-//! A damaged replica is not repaired in place: it could not say which of its entries are still what it promised. Without two others that
-//! are in sync nothing is replaced: then the damaged files may be the last ones, and `alluvium doctor` saves what is left of them.
+//! A damaged replica is not repaired in place: it could not say which of its entries are still what it promised. A partition has one
+//! replica replaced at a time.
 
 use std::{
     collections::BTreeMap,
@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    Node, Partition, ReplicationError, cluster::PATIENCE, lock, metadata::MetadataImage, partition::Health,
-    peers::Question, placement::Plan,
+    Node, Partition, ReplicationError, cluster::PATIENCE, lock, metadata::TopicInfo, partition::Health,
+    peers::Question, placement::Plan, survey::Survey,
 };
 
 /// How often damaged replicas are looked for.
@@ -56,21 +56,46 @@ fn get_damaged(mut bytes: Bytes) -> std::io::Result<Vec<Damaged>> {
 }
 
 impl Node {
-    /// The replicas here that are damaged, and have others that could stand in for them.
-    fn damaged(&self, image: &MetadataImage) -> Vec<Arc<Partition>> {
-        let mut partitions = self.replicas.partitions();
-        partitions.retain(|partition| {
-            let topic = image.topics_by_id.get(&partition.topic_id());
-            partition.health() == Health::Damaged
-                && topic.is_some_and(|topic| topic.replicas_of(partition.index()).len() > 2)
+    /// Whether a replica may be replaced: another one leads the partition, and the others that are in sync confirm that they are online and
+    /// are a majority, before and after the moves that are under way. At least one of them must be intact.
+    pub(crate) fn can_do_without(
+        &self,
+        survey: &Survey,
+        topic: &TopicInfo,
+        partition: i32,
+        lost: ReplicaId,
+    ) -> bool {
+        let Some(leader) = self.leader(topic, partition) else { return false };
+        let counts = |replica: &ReplicaId| {
+            *replica != lost
+                && !topic.moves.joining.contains(replica)
+                && survey.replicas.contains_key(replica)
+                && topic.node_of(partition, *replica).is_some_and(|node| leader.in_sync.contains(&node))
+        };
+        let serves = topic.replica(partition, leader.node).filter(counts).is_some_and(|replica| {
+            leader.node == self.options.broker.id || self.is_said_to_lead(leader.node, replica, leader.epoch)
         });
-        partitions
+        let electorates = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
+        serves
+            // one that leaves is gone in a moment, and a new one in its place would stay
+            && !topic.moves.leaving.contains(&lost)
+            && electorates.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
+            && electorates[0].iter().any(|it| counts(it) && survey.is_intact(*it))
     }
 
     /// Asks for new replicas in place of damaged ones.
     async fn mend(&self) {
         let image = self.metadata();
-        let damaged = self.damaged(&image);
+        let mut damaged = self.replicas.partitions();
+        damaged.retain(|partition| partition.health() == Health::Damaged);
+        let led = damaged.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            Some((Arc::clone(partition), self.successors(partition, topic).collect()))
+        });
+        self.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
+        damaged.retain(|it| {
+            image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
+        });
         let asked: Vec<Damaged> =
             damaged.iter().map(|it| (it.topic_id(), it.index(), it.replica())).collect();
         if asked.is_empty() {
@@ -95,20 +120,21 @@ impl Node {
             return Ok(());
         }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
+        let known = damaged
+            .iter()
+            .filter_map(|(topic, partition, _)| Some((&**image.topics_by_id.get(topic)?, *partition)));
+        let survey = self.survey_partitions(&known.collect::<Vec<_>>()).await;
         for (topic, partition, replica) in damaged {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
             let Some(leader) = self.leader(topic, partition) else { continue };
             // which replicas are in sync is known some time after an election: the next request comes later than that
-            let mut damaged = lock(&self.asked_to_renew);
-            let is_known = damaged.insert(replica, leader.epoch) == Some(leader.epoch);
-            // another damaged one could not give it everything
-            let is_whole =
-                |other: i32| topic.replica(partition, other).is_some_and(|it| !damaged.contains_key(&it));
-            let others = leader.in_sync.iter().filter(|other| **other != node && is_whole(**other));
-            let others = others.filter(|other| self.is_alive(**other)).count();
-            if is_known && !topic.is_moving(partition) && 2 * others > topic.replicas_of(partition).len() {
-                damaged.remove(&replica);
+            let is_known = lock(&self.asked_to_renew).insert(replica, leader.epoch) == Some(leader.epoch);
+            if is_known
+                && !topic.is_moving(partition)
+                && self.can_do_without(&survey, topic, partition, replica)
+            {
+                lock(&self.asked_to_renew).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
                 renewed.push(format!("{}-{partition}", topic.name));
@@ -124,12 +150,17 @@ impl Node {
     }
 }
 
-/// Has damaged replicas replaced, as long as the node exists.
+/// Has corrupt replicas replaced and crashed Raft tasks restarted, as long as the node exists.
 pub(crate) async fn mend_replicas(node: Weak<Node>) {
     loop {
         tokio::time::sleep(LOOK).await;
         let Some(node) = node.upgrade() else { return };
+        // a request notices a crash at once, but an idle group gets none
+        for partition in node.replicas.partitions().iter().chain([&node.metadata]) {
+            partition.core().inspect(|core| partition.check(core));
+        }
         node.mend().await;
+        node.replicas.delete_replaced(node.metadata()).await;
     }
 }
 

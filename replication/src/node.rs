@@ -41,21 +41,18 @@ use crate::{
     metadata::{
         BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo,
     },
-    partition::Expired,
     peers::{
         Wire,
         frame::Hello,
         promises::{Promises, Run},
     },
-    replicas::{Replicas, end_cores, log_config},
+    progress::watch_progress,
+    replicas::{Replicas, end_cores},
+    retention::Trimming,
     space::{DiskSpace, Space},
+    supervise,
     transport::{NoPeers, Transport},
 };
-
-/// Nothing is deleted while this node's clock differs from those of most others by more than this.
-const DOUBTED_CLOCK_MS: i64 = 3_600_000;
-/// A run of retention logs one line for each of so many partitions, and one line with the number of the others.
-const RETENTION_LINES: usize = 20;
 
 /// Everything that a node gets from outside. It reads no clock and creates no random numbers itself.
 #[derive(Clone)]
@@ -120,6 +117,7 @@ pub struct Node {
     pub(crate) repairs: std::sync::atomic::AtomicU64,
     pub(crate) events: Events,
     pub(crate) compactions: Compactions,
+    pub(crate) trimming: Trimming,
 }
 
 impl fmt::Debug for Node {
@@ -275,6 +273,7 @@ impl Node {
             repairs: Default::default(),
             events: Events::default(),
             compactions: Compactions::default(),
+            trimming: Trimming::default(),
         });
         match (&node.cluster, &node.options.cluster) {
             (Some(cluster), Some(ClusterOptions { address, .. })) => {
@@ -297,10 +296,12 @@ impl Node {
         if left_in_rounds {
             node.flusher.cover_recovered();
         }
-        let runtime = node.replicas.lanes()[0].runtime();
-        runtime.spawn(revive_groups(Arc::downgrade(&node), revived));
-        runtime.spawn(read_through(Arc::downgrade(&node)));
-        runtime.spawn(compact_logs(Arc::downgrade(&node)));
+        let (weak, requests) = (Arc::downgrade(&node), Arc::new(tokio::sync::Mutex::new(revived)));
+        let restarts = move || revive_groups(Weak::clone(&weak), Arc::clone(&requests));
+        node.replicas.lanes()[0].runtime().spawn(supervise("partition restarts", restarts));
+        node.spawn_loop("progress checks", watch_progress);
+        node.spawn_loop("segment checks", read_through);
+        node.spawn_loop("log cleaner", compact_logs);
         Ok(node)
     }
 
@@ -339,11 +340,12 @@ impl Node {
         self.metadata.offsets()
     }
 
-    /// The current metadata, if it includes everything that is committed: a topic that is missing there does not exist.
+    /// [`Node::confirmed_metadata`] without waiting, which is possible only on the metadata's sole voter. Any other controller may have been
+    /// deposed without knowing it.
     pub fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
         let image = self.metadata();
         let committed = self.metadata.offsets().ok()?.high_watermark;
-        (image.next_offset >= committed).then_some(image)
+        (self.metadata.is_alone() && image.next_offset >= committed).then_some(image)
     }
 
     /// The partition, if this node has a replica of it.
@@ -371,53 +373,6 @@ impl Node {
         self.replicas.count()
     }
 
-    /// Applies `retention.ms` and `retention.bytes` to every partition, forgets idle producers, and restarts groups that a
-    /// full disk stopped. A timer calls this.
-    pub async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
-        self.revive_broken(&self.metadata).await;
-        let behind_ms = self.behind_ms();
-        if behind_ms.abs() > DOUBTED_CLOCK_MS {
-            let hours = behind_ms as f64 / 3_600_000.0;
-            tracing::warn!(
-                "nothing is deleted for its age: this node's clock is {hours:.1} h behind those of the others"
-            );
-            return;
-        }
-        let defaults = self.replicas.log_defaults(&self.metadata());
-        let (mut partitions, mut segments, mut bytes) = (0, 0, 0);
-        for (topic, _, partition) in self.partitions() {
-            if self.revive_broken(&partition).await {
-                continue;
-            }
-            partition.expire_producers(now_ms - producer_expiration_ms);
-            match partition.retain(&log_config(&topic, &defaults), now_ms).await {
-                Ok(None) => {}
-                Ok(Some(expired)) if partitions < RETENTION_LINES => {
-                    partitions += 1;
-                    let Expired { segments, bytes, log_start, reason } = expired;
-                    tracing::info!(
-                        ?partition,
-                        segments,
-                        bytes,
-                        log_start,
-                        reason,
-                        "retention removed old records"
-                    );
-                }
-                Ok(Some(expired)) => {
-                    partitions += 1;
-                    segments += expired.segments;
-                    bytes += expired.bytes;
-                }
-                Err(error) => tracing::debug!(%error, ?partition, "retention is tried again later"),
-            }
-        }
-        if partitions > RETENTION_LINES {
-            let partitions = partitions - RETENTION_LINES;
-            tracing::info!(partitions, segments, bytes, "retention removed old records of more partitions");
-        }
-    }
-
     /// The free space of the data disk.
     ///
     /// # Errors
@@ -426,27 +381,30 @@ impl Node {
         self.space.state()
     }
 
-    /// Restarts a group that a full disk stopped, if there is space again. Returns whether it had been stopped.
-    async fn revive_broken(&self, partition: &Partition) -> bool {
-        let broken = partition.is_broken() && self.space.admit().is_ok();
-        if broken && let Err(error) = self.revive(partition.replica()).await {
-            tracing::warn!(%error, ?partition, "a partition that a full disk stopped does not start again yet");
-        }
-        broken
+    /// Why this node's replica of the metadata is offline, if it is. The node then learns of no change in the cluster.
+    pub fn metadata_failure(&self) -> Option<ReplicationError> {
+        self.metadata.applied_offsets().err()
     }
 
-    /// Restarts a group that a full disk stopped. Takes the turn to change the metadata, so that its topic is not deleted
-    /// meanwhile.
-    async fn revive(&self, replica: ReplicaId) -> Result<(), ReplicationError> {
+    /// Restarts a group that has stopped. Takes the turn to change the metadata, so that its topic is not deleted meanwhile.
+    async fn revive(&self, replica: ReplicaId) {
         let _turn = self.controller.turn().await;
         let partition = match replica == self.metadata.replica() {
             true => Some(Arc::clone(&self.metadata)),
             false => self.replicas.by_replica(replica),
         };
-        match partition {
-            Some(partition) => self.replicas.revive(partition, &self.metadata()).await,
-            None => Ok(()),
+        if let Some(partition) = partition {
+            self.replicas.revive(partition, &self.metadata()).await;
         }
+    }
+
+    /// Runs one of the node's loops, and restarts it after a panic.
+    pub(crate) fn spawn_loop<F>(self: &Arc<Self>, name: &'static str, run: fn(Weak<Self>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let node = Arc::downgrade(self);
+        self.replicas.lanes()[0].runtime().spawn(supervise(name, move || run(Weak::clone(&node))));
     }
 
     /// Waits until this node is taken out of the cluster: it can only stop then.
@@ -489,14 +447,15 @@ impl Node {
     }
 }
 
-/// Restarts groups that a full disk stopped, as long as the node exists.
-async fn revive_groups(node: Weak<Node>, mut revived: mpsc::UnboundedReceiver<ReplicaId>) {
-    while let Some(replica) = revived.recv().await {
+/// Restarts the groups that ask for it, as long as the node exists.
+async fn revive_groups(
+    node: Weak<Node>,
+    requests: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaId>>>,
+) {
+    let mut requests = requests.lock().await;
+    while let Some(replica) = requests.recv().await {
         let Some(node) = node.upgrade() else { return };
-        if let Err(error) = node.revive(replica).await {
-            // the next append will request it again
-            tracing::warn!(%error, "a partition that a full disk stopped does not start again yet");
-        }
+        node.revive(replica).await;
     }
 }
 

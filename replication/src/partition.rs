@@ -17,6 +17,7 @@ mod any_role;
 mod recover;
 mod replica;
 pub(crate) mod rest;
+mod restart;
 mod saved_producers;
 pub(crate) mod unsent;
 
@@ -25,7 +26,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, Weak,
-        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -55,7 +56,7 @@ use crate::{
     invariants::Invariants,
     lane::Lane,
     lock,
-    partition::{aborted::ClosedSegments, rest::Rest, unsent::Unsent},
+    partition::{aborted::ClosedSegments, rest::Rest, restart::Restart, unsent::Unsent},
     producers::{Admission, Producers, Question},
     snapshot::{Members, SnapshotContents},
     space::Space,
@@ -134,7 +135,7 @@ enum Role {
     Waiting,
     /// Its topic is deleted.
     Deleted,
-    /// A write into a segment failed. The group restarts once there is space.
+    /// A write into a segment failed, or the Raft task crashed. The group restarts (`restart`).
     Broken(String),
     /// Its storage is damaged, or an invariant was violated.
     Failed(String),
@@ -237,8 +238,7 @@ pub struct Partition {
     max_batch_bytes: usize,
     /// Gets this replica's id when the group, stopped by a full disk, can restart.
     revive: mpsc::UnboundedSender<ReplicaId>,
-    /// The restart was requested, and not tried yet.
-    reviving: AtomicBool,
+    restart: Restart,
     /// The core, while the partition serves. Locked while an append is validated and submitted, so that batches reach the
     /// core in the order in which they were validated.
     submit: Mutex<Option<Core>>,
@@ -270,6 +270,20 @@ pub struct Partition {
     changes: Arc<AtomicU64>,
     /// On the leader: which replicas are in sync, one bit for each in the order of the topic's placement.
     in_sync: AtomicU32,
+    /// On the leader: a [`Commits`].
+    commits: AtomicU8,
+    /// Its log contradicts the leader's, so it may have acknowledged records that no other replica has.
+    has_diverged: AtomicBool,
+}
+
+/// Whether a leader gets its entries committed; `progress` sets it, and each commit resets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Commits {
+    Timely,
+    /// An entry has waited for half a second or more.
+    Late,
+    /// It has waited for seconds although a majority is reachable. Other replicas may take over.
+    Stuck,
 }
 
 /// A file that could not be read.
@@ -457,14 +471,6 @@ impl Partition {
             let leads = leads && led.is_some() && lock(&this.marks).leading == led;
             ticket.fail(if leads { &error } else { &ReplicationError::NotLeader });
         });
-    }
-
-    /// Called when the core did not accept a proposal. If it ended by itself (a panic, an error of its own), the partition
-    /// goes offline.
-    fn check(&self, core: &Core) {
-        if ended(core).now_or_never().is_some() && !self.is_broken() {
-            self.fail("the group's core ended by itself, the lines before this one say why");
-        }
     }
 
     /// [`Partition::append`] with [`Acks::All`]; waits for the result.
@@ -866,15 +872,6 @@ impl Partition {
         // what was purged is in the last snapshot
         let before = || marks.snapshot.as_ref().map(|snapshot| snapshot.membership.clone());
         changes.next().or_else(before).filter(is_old)
-    }
-
-    /// Why an append is refused. Requests a restart if a full disk had stopped the group.
-    pub(crate) fn refuse(&self) -> ReplicationError {
-        if self.is_broken() && !self.reviving.swap(true, Ordering::AcqRel) {
-            // a node that is stopping ignores it
-            let _ = self.revive.send(self.replica);
-        }
-        self.refusal()
     }
 
     /// Why the partition does not accept appends at the moment.

@@ -6,7 +6,7 @@
 //! ```
 //! Each node calls each other one, with one connection for each of the two kinds, so that a large append holds up no
 //! heartbeat. All groups share them. `codec` has the messages, `frame` the greeting and the framing, `link` the
-//! side that asks.
+//! side that asks, `relay` the way around a broken link.
 //!
 //! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
 //! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
@@ -16,6 +16,8 @@ pub(crate) mod frame;
 mod link;
 pub(crate) mod net;
 pub(crate) mod promises;
+mod relay;
+mod resolver;
 
 use std::{
     collections::HashMap,
@@ -50,7 +52,7 @@ use tokio::{
 use self::{
     codec::Pieces,
     frame::{APPEND, Hello, Messages, Outgoing, Request, answer_head, hear_hello, say_hello, say_refusal},
-    link::Link,
+    link::{Dialer, Link},
     net::{Net, Stream},
     promises::{Promises, former_life},
 };
@@ -107,10 +109,12 @@ pub(crate) enum Question {
     Survey,
     /// To the leader of the metadata: this node lost what it had promised.
     Rejoin,
+    /// To the controller: the offset up to which the metadata is committed, confirmed by a quorum.
+    ReadIndex,
 }
 
 impl Question {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Pulse,
         Self::Leaders,
         Self::Register,
@@ -122,6 +126,7 @@ impl Question {
         Self::Renew,
         Self::Survey,
         Self::Rejoin,
+        Self::ReadIndex,
     ];
 
     fn kind(self) -> u8 {
@@ -304,8 +309,28 @@ impl Book {
         }));
     }
 
+    /// Checks that a connection to `address` has reached the node that it was meant for. A stale name or a reused IP address can lead to
+    /// another member. An address that no node advertises, as a seed may have, can lead to any other node.
+    fn check_address(&self, address: &str, other: &Hello) -> Result<(), String> {
+        let own = self.own();
+        let are_founders =
+            [address, &other.address].iter().all(|it| own.founders.iter().any(|founder| founder == it));
+        let is_misdirected = other.address != address
+            && (are_founders || self.node_at(address).is_some_and(|node| node != other.node));
+        match is_misdirected || other.directory == own.directory {
+            true => Err(format!("the address leads to node {} at {}", other.node, other.address)),
+            false => Ok(()),
+        }
+    }
+
+    /// The node that advertises an address.
+    pub(crate) fn node_at(&self, address: &str) -> Option<i32> {
+        lock(&self.places).nodes.iter().filter(|(_, at)| ***at == *address).map(|(node, _)| *node).min()
+    }
+
     /// Notes where a node is reached.
-    fn met(&self, address: &Arc<str>, other: Hello) {
+    fn met(&self, other: Hello) {
+        let address = &Arc::from(other.address.as_str());
         // a node that comes to a cluster has a replica of the metadata only once it is registered; until then it counts itself among the
         // founders, where its number is another one's
         let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
@@ -413,6 +438,8 @@ impl Book {
 struct Links {
     hurried: Link,
     bulk: Link,
+    /// The address of the node that relays both connections, unless they are direct.
+    relay: watch::Sender<Option<Arc<str>>>,
 }
 
 /// The transport over TCP.
@@ -531,19 +558,24 @@ impl Wire {
             let is_gone = self.book.image.load().gone.contains_key(&other.directory);
             let stranger = self.book.check(&other).err();
             let lost = u64::from(loss.is_some() && stranger.is_none());
-            say_hello(&mut stream, &Hello { lost, is_gone, ..self.book.own() }).await?;
+            let relay_to = other.relay_to.clone().filter(|to| self.book.node_at(to).is_some());
+            say_hello(&mut stream, &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.book.own() })
+                .await?;
             let refusal = stranger.or(loss).unwrap_or_default();
             say_refusal(&mut stream, &refusal).await?;
             match refusal.is_empty() {
-                true => Ok(other),
+                true => Ok(Hello { relay_to, ..other }),
                 false => Err(io::Error::other(refusal)),
             }
         };
         let other = timeout(GREETING, greeting).await??;
+        if let Some(address) = &other.relay_to {
+            return self.relay(stream, address).await;
+        }
         let (node, directory) = (other.node, other.directory);
         let is_suspect = other.is_suspect == Some(true);
         if !is_suspect {
-            self.book.met(&Arc::from(other.address.as_str()), other);
+            self.book.met(other);
         }
         let (mut from, mut to) = tokio::io::split(stream);
         let (answered, mut answers) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
@@ -597,6 +629,9 @@ impl Wire {
         let Request { kind, replica, body, .. } = request;
         let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
         if let Some(question) = Question::of(kind) {
+            if question == Question::Pulse {
+                self.note_promise(&mut body.clone());
+            }
             return match self.node.get().and_then(Weak::upgrade) {
                 Some(node) => Box::pin(node.answer(question, body)).await.map(|answer| vec![answer]),
                 // it is there, and leads nothing yet
@@ -611,7 +646,12 @@ impl Wire {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
                 replicas
-                    .append(replica, request)
+                    .append(replica, request, |partition| {
+                        self.node
+                            .get()
+                            .and_then(Weak::upgrade)
+                            .is_some_and(|node| node.needs_reserve(partition))
+                    })
                     .await
                     .map(|it| codec::put_appended(&it))
                     .map_err(unreachable)
@@ -633,11 +673,23 @@ impl Wire {
             kind => Err(Failure::Unreachable(format!("this node knows no request of kind {kind}"))),
         }?;
         // what the answer promises is in this round or an earlier one
+        answer.push(self.promise(&replicas));
+        Ok(answer)
+    }
+
+    /// This node's run and its last durable round (`promises`).
+    pub(crate) fn promise(&self, replicas: &Replicas) -> Bytes {
         let mut promise = BytesMut::with_capacity(16);
         promise.put_u64(self.run);
         promise.put_u64(replicas.durable_round());
-        answer.push(promise.freeze());
-        Ok(answer)
+        promise.freeze()
+    }
+
+    fn note_promise(&self, bytes: &mut Bytes) {
+        // older versions send none
+        if let (Ok(run), Ok(round)) = (bytes.try_get_u64(), bytes.try_get_u64()) {
+            self.book.promises.heard(run, round);
+        }
     }
 
     fn links(&self, address: &Arc<str>) -> Result<Arc<Links>, Failure> {
@@ -645,14 +697,19 @@ impl Wire {
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
-        let new = || {
-            let (address, book, net) = (Arc::clone(address), Arc::clone(&self.book), Arc::clone(&self.net));
-            Link::new(address, book, net, &self.runtime)
-        };
-        let links = links
-            .entry(Arc::clone(address))
-            .or_insert_with(|| Arc::new(Links { hurried: new(), bulk: new() }));
-        Ok(Arc::clone(links))
+        // a link's task ends early only in a panic
+        if let Some(links) = links.get(address).filter(|it| it.hurried.is_running() && it.bulk.is_running()) {
+            return Ok(Arc::clone(links));
+        }
+        let relay = watch::Sender::default();
+        let new = || Link::new(self.dialer(address), relay.subscribe(), &self.runtime);
+        let new = Arc::new(Links { hurried: new(), bulk: new(), relay });
+        links.insert(Arc::clone(address), Arc::clone(&new));
+        Ok(new)
+    }
+
+    fn dialer(&self, address: &Arc<str>) -> Dialer {
+        Dialer { address: Arc::clone(address), book: Arc::clone(&self.book), net: Arc::clone(&self.net) }
     }
 
     /// Asks the node at an address.
@@ -687,10 +744,7 @@ impl Wire {
         let answer = link.ask(kind, target.replica, body, patience).await;
         let mut answer = answer.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
         let read = read(&mut answer).map_err(|error| unreachable(format!("{address}: {error}")))?;
-        // earlier programs do not say this
-        if let (Ok(run), Ok(round)) = (answer.try_get_u64(), answer.try_get_u64()) {
-            self.book.promises.heard(run, round);
-        }
+        self.note_promise(&mut answer);
         Ok(read)
     }
 }

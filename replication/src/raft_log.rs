@@ -10,7 +10,7 @@
 //!
 //! An `Err` from here ends the group's core for good, so only fatal errors are returned (durability rule 6).
 
-use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc};
+use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
 use futures_util::stream::{self, Stream};
 use log_store::{
@@ -42,6 +42,8 @@ const REPLICATION_BYTES: u64 = 1 << 20;
 const PROBE_BYTES: u64 = 16 << 10;
 /// Entries with so many bytes behind them may have left the page cache.
 const OLD_BYTES: u64 = 8 << 20;
+/// How soon entries for a follower are read again after an error.
+const READ_BACKOFF: Duration = Duration::from_millis(200);
 /// Number of headers that one read for apply loads into memory.
 const APPLY_HEADS: u64 = 256;
 
@@ -84,7 +86,7 @@ impl RaftLog {
     }
 
     fn broken(&self, violation: Violation) -> io::Error {
-        self.partition.fail(&violation.to_string());
+        self.partition.diverge(&violation);
         io::Error::other(violation)
     }
 
@@ -200,7 +202,13 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         let entries = match entries {
             // the files were removed while they were read
             _ if is_purged() => return Ok(Vec::new()),
-            entries => entries.map_err(|error| self.failed(error))?,
+            Ok(entries) => entries,
+            // The replica still votes and appends. `mending` moves the leadership to one that can read these entries.
+            Err(error) => {
+                self.partition.read_failed(error);
+                tokio::time::sleep(READ_BACKOFF).await;
+                return Ok(Vec::new());
+            }
         };
         self.read_upto = start + entries.len() as u64;
         entries

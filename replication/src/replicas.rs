@@ -5,12 +5,13 @@
 //!                      ├─ placed here, does not exist yet   creates it: Created record -> membership, votes, blank entry
 //!                      ├─ deleted                           answers "deleted" at once; then in the background: core ends -> Dropped
 //!                      │                                    record durable -> directory renamed -> files removed
+//!                      ├─ replaced by a new replica         the same, but its files are kept until the new one is a voter
 //!                      └─ unknown to the metadata           stops serving it; its files are kept under another name
 //! ```
 //! *Opened* does not mean *serving*: `reconcile` returns when every replica is open, and returns those that do not serve
 //! yet.
 //!
-//! Files are removed only if their replica was deleted; [`MetadataImage::has_given_out`] tells a node whether it was.
+//! [`Fate::of`] decides what becomes of the files of a replica that ends.
 
 mod core;
 mod leaving;
@@ -49,6 +50,7 @@ use crate::{
     lock,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     partition::PartitionSetup,
+    progress::NodeProgress,
     space::Space,
     transport::{Peers, Throttle, Transport},
 };
@@ -80,6 +82,7 @@ pub(crate) struct Replicas {
     found: Mutex<Found>,
     partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
+    progress: NodeProgress,
 }
 
 #[derive(Default)]
@@ -188,7 +191,12 @@ impl Replicas {
             unmade: Mutex::default(),
             found: Mutex::default(),
             partitions: RwLock::default(),
+            progress: NodeProgress::default(),
         }))
+    }
+
+    pub(crate) fn progress(&self) -> &NodeProgress {
+        &self.progress
     }
 
     pub(crate) fn lanes(&self) -> &[Arc<Lane>] {
@@ -308,7 +316,7 @@ impl Replicas {
                 DiffItem::Remove(_, former) => (Some(former), None),
             };
             if let Some(former) = former {
-                self.give_up_unplaced(former, topic.filter(|topic| topic.id == former.id));
+                self.give_up_unplaced(image, former, topic.filter(|topic| topic.id == former.id));
             }
             topics.extend(topic.cloned());
         }
@@ -369,14 +377,15 @@ impl Replicas {
     }
 
     /// Ends the replicas of a topic that are no longer placed here; all of them if the topic was deleted.
-    fn give_up_unplaced(&self, former: &TopicInfo, topic: Option<&Arc<TopicInfo>>) {
+    fn give_up_unplaced(&self, image: &MetadataImage, former: &TopicInfo, topic: Option<&Arc<TopicInfo>>) {
         for (partition, replica) in former.placed_on(self.options.broker.id) {
             if topic.and_then(|topic| topic.replica(partition, self.options.broker.id)) == Some(replica) {
                 continue;
             }
             let taken = write(&self.partitions).remove(&(former.id, partition));
             if let Some(partition) = taken {
-                drop(self.give_up(partition, Fate::Removed));
+                let fate = Fate::of(image, &partition);
+                drop(self.give_up(partition, fate));
             }
         }
     }
@@ -409,21 +418,21 @@ impl Replicas {
     /// Ends the recovered replicas that the image does not place here.
     fn give_up_found(&self, image: &MetadataImage) {
         let found = std::mem::take(&mut *lock(&self.found));
-        for (replica, partition) in found.open {
-            if image.has_given_out(replica) {
-                tracing::info!(
+        for partition in found.open.into_values() {
+            let fate = Fate::of(image, &partition);
+            match fate {
+                Fate::Removed => tracing::info!(
                     ?partition,
                     "the files of a partition that was deleted before the last stop are removed"
-                );
-                drop(self.give_up(partition, Fate::Removed));
-            } else {
-                tracing::error!(
+                ),
+                Fate::Kept if !partition.has_diverged() => tracing::error!(
                     ?partition,
                     "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
                      the partition. Its files are kept"
-                );
-                drop(self.give_up(partition, Fate::Kept));
+                ),
+                Fate::Kept | Fate::Replaced => {}
             }
+            drop(self.give_up(partition, fate));
         }
         for replica in found.lost {
             // checkpoints keep the state of all others, so that their files are not removed
@@ -550,15 +559,14 @@ impl Replicas {
         }
     }
 
-    /// Restarts a group that a full disk stopped, at its durable end.
-    pub(crate) async fn revive(
-        &self,
-        partition: Arc<Partition>,
-        image: &MetadataImage,
-    ) -> Result<(), ReplicationError> {
-        if !partition.revival_begins() {
-            return Ok(());
+    /// Restarts a group that a failed write or a crash stopped, at its durable end.
+    pub(crate) async fn revive(&self, partition: Arc<Partition>, image: &MetadataImage) {
+        if partition.restart_begins() {
+            partition.restart_ended(self.reopen(Arc::clone(&partition), image).await);
         }
+    }
+
+    async fn reopen(&self, partition: Arc<Partition>, image: &MetadataImage) -> Result<(), ReplicationError> {
         // the flusher drops what the core still queues
         partition.end_core().await;
         let (sender, drained) = oneshot::channel();
@@ -586,15 +594,18 @@ impl Replicas {
             settled(&partition).await
         })
         .serves()
-        .await?;
-        tracing::info!(?partition, "the partition serves again");
-        Ok(())
+        .await
     }
 
     /// Ends a replica: it answers "deleted" from now on. Its files are removed in the background, or kept under another
     /// name, even if the caller drops the returned future.
     pub(crate) fn give_up(&self, partition: Arc<Partition>, fate: Fate) -> End {
         self.leaving.give_up(partition, fate)
+    }
+
+    /// Deletes the files of replaced replicas that `image` shows to be no longer needed.
+    pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>) {
+        self.leaving.delete_replaced(image).await;
     }
 
     /// Waits until the directories of a deleted topic were renamed.

@@ -1,7 +1,7 @@
 //! Free space on the data disk: refuses appends before the disk is full, and accepts them again when there is space.
 //!
 //! The reserve is the size of the write-ahead log's ring, which the node may still need, plus an eighth. If less is free,
-//! produces are refused. Reads, offset commits and checkpoints go on, because they may use the reserve. Produces are
+//! produces are refused. Reads, offset commits, checkpoints and records that a commit waits for may use the reserve. Produces are
 //! accepted again when an eighth more than the reserve is free, so that the state does not flip back and forth.
 
 use std::{
@@ -88,6 +88,15 @@ impl Space {
         match self.full.load(Ordering::Relaxed) {
             true => Err(ReplicationError::DiskFull { wanted: self.wanted(true) }),
             false => Ok(()),
+        }
+    }
+
+    /// Checks that a follower may use the reserve for so many bytes that its leader has accepted. The last eighth stays free.
+    pub(crate) fn admit_from_reserve(&self, bytes: u64) -> Result<(), ReplicationError> {
+        let wanted = self.reserve / 8 + bytes;
+        match self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted) {
+            true => Ok(()),
+            false => Err(ReplicationError::DiskFull { wanted }),
         }
     }
 

@@ -4,7 +4,8 @@
 //!  question   u64 replica, any number of times
 //!  answer     u8 percent of the disk | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
 //! ```
-//! A node that does not answer in time, or whose program does not know the question, is left out.
+//! A replica with corrupt records says that it is compacted up to -1. A node that does not answer in time,
+//! or whose program does not know the question, is left out.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
 use log_store::ReplicaId;
 
-use crate::{Node, metadata::TopicInfo, peers::Question};
+use crate::{Node, metadata::TopicInfo, partition::Health, peers::Question};
 
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -41,7 +42,15 @@ pub(crate) struct Survey {
     pub(crate) replicas: HashMap<ReplicaId, Holding>,
 }
 
+/// See the module.
+const CORRUPT: i64 = -1;
+
 impl Survey {
+    /// Whether a replica is online, and knows of no corrupt records.
+    pub(crate) fn is_intact(&self, replica: ReplicaId) -> bool {
+        self.replicas.get(&replica).is_some_and(|holding| holding.compacted_upto != CORRUPT)
+    }
+
     fn add(&mut self, node: i32, mut answer: Bytes) {
         self.used_percent.extend(answer.try_get_u8().map(|used| (node, used)));
         while answer.len() >= ROW {
@@ -70,6 +79,19 @@ impl Node {
         survey
     }
 
+    /// Asks all replicas of these partitions.
+    pub(crate) async fn survey_partitions(&self, partitions: &[(&TopicInfo, i32)]) -> Survey {
+        let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        for (topic, partition) in partitions {
+            for replica in topic.replicas_of(*partition) {
+                if let Some(node) = topic.node_of(*partition, *replica) {
+                    asked.entry(node).or_default().push(*replica);
+                }
+            }
+        }
+        self.survey(asked).await
+    }
+
     /// Answers a survey. Replicas that are not here, or offline, are left out.
     pub(crate) fn holdings(&self, mut question: Bytes) -> Bytes {
         let mut out = BytesMut::new();
@@ -85,7 +107,11 @@ impl Node {
             out.put_i64(offsets.start);
             out.put_i64(offsets.end);
             out.put_u64(log.size());
-            out.put_i64(compacted_upto.max(offsets.start));
+            out.put_i64(if partition.health() == Health::Damaged {
+                CORRUPT
+            } else {
+                compacted_upto.max(offsets.start)
+            });
         }
         out.freeze()
     }

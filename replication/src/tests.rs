@@ -158,26 +158,26 @@ pub(crate) fn values(partition: &Arc<Partition>, from: i64) -> Vec<(i64, String)
 /// Adds the values of batches from an offset on; returns the offset after them.
 fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>) -> i64 {
     let mut next = from;
-    for slice in slices {
-        let mut bytes = match slice {
-            LogSlice::Bytes(bytes) => bytes,
-            LogSlice::File { file, position, len } => {
-                let mut bytes = vec![0; len];
-                file.read_exact_at(&mut bytes, position).unwrap();
-                bytes.into()
-            }
-        };
-        while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
-            assert!(batch.crc_holds());
-            let mut inflater = log_store::compression::Inflater::default();
-            for record in batch.records_in(&mut inflater).unwrap() {
-                let record = record.unwrap();
-                if record.offset >= next {
-                    values.push((record.offset, String::from_utf8(record.value.unwrap().to_vec()).unwrap()));
-                }
-            }
-            next = next.max(batch.next_offset());
+    let pieces = slices.into_iter().map(|slice| match slice {
+        LogSlice::Bytes(bytes) => bytes.to_vec(),
+        LogSlice::File { file, position, len } => {
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, position).unwrap();
+            bytes
         }
+    });
+    // joined, because a batch that is not in its file yet comes as two slices
+    let mut bytes = pieces.collect::<Vec<_>>().concat().into();
+    while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
+        assert!(batch.crc_holds());
+        let mut inflater = log_store::compression::Inflater::default();
+        for record in batch.records_in(&mut inflater).unwrap() {
+            let record = record.unwrap();
+            if record.offset >= next {
+                values.push((record.offset, String::from_utf8(record.value.unwrap().to_vec()).unwrap()));
+            }
+        }
+        next = next.max(batch.next_offset());
     }
     next
 }

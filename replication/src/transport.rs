@@ -133,8 +133,10 @@ impl Transport for NoPeers {
     }
 }
 
-/// A replica that lacks so many bytes is far behind: what it gets is held back, so that clients do not notice.
+/// A replica that lacks so many committed bytes is far behind. It is throttled, unless a commit waits for it.
 pub(crate) const FAR_BEHIND: u64 = 4 << 20;
+/// How often a throttled request checks whether a commit waits for it.
+const URGENCY_CHECK: Duration = Duration::from_millis(100);
 
 /// Holds back what this node sends to replicas that are far behind.
 #[derive(Debug)]
@@ -168,8 +170,11 @@ impl Throttle {
         self.paused.send_if_modified(|was| std::mem::replace(was, paused) != paused);
     }
 
-    /// Waits until so many bytes may be sent.
-    async fn take(&self, bytes: u64) {
+    /// Waits until so many bytes may be sent, or until they are urgent.
+    async fn take(&self, bytes: u64, is_urgent: impl Fn() -> bool) {
+        if is_urgent() {
+            return;
+        }
         let rate = self.rate.load(Ordering::Relaxed);
         let begins = {
             let mut free = lock(&self.free);
@@ -177,7 +182,9 @@ impl Throttle {
             *free = begins + Duration::from_secs_f64(bytes as f64 / rate as f64);
             begins
         };
-        tokio::time::sleep_until(begins).await;
+        while Instant::now() < begins && !is_urgent() {
+            tokio::time::sleep_until(begins.min(Instant::now() + URGENCY_CHECK)).await;
+        }
     }
 }
 
@@ -223,6 +230,14 @@ impl Peer {
         let mut paused = is_held.then(|| self.throttle.paused.subscribe())?;
         Some(async move { _ = paused.wait_for(|paused| !paused).await }.boxed())
     }
+}
+
+/// Whether a follower whose log ends at index `last` is [`FAR_BEHIND`].
+fn is_far_behind(leader: &Partition, last: u64) -> bool {
+    let log = leader.log();
+    let missing = log.bytes_after(last);
+    let uncommitted = || log.bytes_after(leader.committed().map_or(0, |it| it.index));
+    missing > FAR_BEHIND && missing.saturating_sub(uncommitted()) > FAR_BEHIND
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -308,9 +323,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 return Err(RPCError::Unreachable(Unreachable::new(&error)));
             }
             let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
-            if bytes > 0 && !may_probe && own.log().bytes_after(last) > FAR_BEHIND {
+            if bytes > 0 && !may_probe && is_far_behind(&own, last) {
                 drop(own);
-                self.throttle.take(bytes).await;
+                let is_urgent = || self.own.upgrade().is_none_or(|own| own.waits_for(self.target.replica));
+                self.throttle.take(bytes, is_urgent).await;
             }
         }
         let answer = self.transport.append(self.target, request).await.map_err(RPCError::Unreachable)?;

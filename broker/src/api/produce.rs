@@ -218,10 +218,16 @@ impl Submission<'_> {
             }
         };
         let records = data.records.unwrap_or_default();
-        let not_now = if self.broker.node.may_be_replaced(&partition) {
+        let node = &self.broker.node;
+        let not_now = if node.has_withdrawn() {
+            Some((ErrorCode::NotLeaderOrFollower, Str::from_static("the disk of this broker is stalled")))
+        } else if node.may_be_replaced(&partition) {
             // with this error clients look for the leader again
             let message = Str::from_static("this broker does not hear most of the partition's others");
             Some((ErrorCode::NotLeaderOrFollower, message))
+        } else if node.followers_are_full(&partition) && !partition.is_led_elsewhere() {
+            let message = Str::from_static("the disks of the partition's other replicas are nearly full");
+            Some((ErrorCode::KafkaStorageError, message))
         } else {
             let lacks = (self.acks == Acks::All).then(|| lacks_replicas(topic, &partition)).flatten();
             lacks.map(|message| (ErrorCode::NotEnoughReplicas, Str::from(message)))

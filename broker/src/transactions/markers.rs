@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use consumer_groups::transactions::{Decision, Partitions, Producer};
 use futures_util::future::join_all;
 use log_store::Marker;
-use replication::Completion;
-use tokio::{sync::oneshot, time::Instant};
+use replication::{Completion, metadata::MetadataImage};
+use tokio::sync::oneshot;
 
 use crate::{
     broker::Broker,
@@ -21,8 +21,6 @@ use crate::{
 
 /// How soon partitions are tried again, first and at most.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// A partition that this node does not know after so long is deleted, and needs no markers.
-const UNKNOWN: Duration = Duration::from_secs(10);
 /// How long a leader may take to write its markers.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The transaction's version in requests, where its markers have a later epoch than its batches.
@@ -50,16 +48,8 @@ pub(crate) async fn write_all(
     let marker = Marker { commits: decision.commits, coordinator_epoch };
     let end = End { producer: decision.producer, marker, bumped: decision.bumps };
     let mut left = decision.partitions.clone();
-    let (mut wait, begun) = (AGAIN.0, Instant::now());
+    let mut wait = AGAIN.0;
     loop {
-        if begun.elapsed() > UNKNOWN {
-            let image = broker.node.metadata();
-            for (name, indexes) in &mut left {
-                // a topic may have been made again with fewer partitions
-                let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
-                indexes.retain(|index| usize::try_from(*index).is_ok_and(|index| index < count));
-            }
-        }
         let by_leader = leaders(broker, &left);
         let asked = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
         for (topic, index, code) in join_all(asked).await.into_iter().flatten() {
@@ -76,6 +66,7 @@ pub(crate) async fn write_all(
                 indexes.remove(&index);
             }
         }
+        forget_deleted(broker, &mut left).await;
         left.retain(|_, indexes| !indexes.is_empty());
         if left.is_empty() {
             return true;
@@ -85,6 +76,24 @@ pub(crate) async fn write_all(
         if !coordinates() {
             return false;
         }
+    }
+}
+
+/// Drops the partitions that were deleted and need no marker. This node's metadata may be older than a partition, so the controller has to
+/// confirm that it is gone: without its commit marker a transaction would end with the producer's next abort.
+async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
+    // a topic may have been created again with fewer partitions
+    let exists = |image: &MetadataImage, name: &str, index: i32| {
+        let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
+        usize::try_from(index).is_ok_and(|index| index < count)
+    };
+    let image = broker.node.metadata();
+    if left.iter().all(|(name, indexes)| indexes.iter().all(|index| exists(&image, name, *index))) {
+        return;
+    }
+    let Ok(image) = broker.node.confirmed_metadata().await else { return };
+    for (name, indexes) in left {
+        indexes.retain(|index| exists(&image, name, *index));
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
     },
     raft_file::{RAFT_HEAD_BYTES, RaftHead},
     rescued,
-    unclaimed::{holds_records, set_aside},
+    unclaimed::{holds_records, is_protected, set_aside},
     wal::{Payload, WalOptions, WalReader, WalWriter},
 };
 
@@ -97,7 +97,9 @@ impl<'a> Redo<'a> {
                 }
             } else if owned.contains(&path) || !is_partition_name(&name) {
                 // a partition's directory, or not one of ours
-            } else if !self.is_given_up(&name) && holds_records(self.disk, &path)? {
+            } else if is_protected(self.disk, &path)?
+                || !self.is_given_up(&name) && holds_records(self.disk, &path)?
+            {
                 set_aside(self.disk, self.data, &name)?;
             } else if let Err(error) = remove_partition_directory(self.disk, &path) {
                 // it does no harm: a new replica of that name makes its own check

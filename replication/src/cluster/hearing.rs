@@ -11,21 +11,25 @@ use futures_util::FutureExt;
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{Cluster, PATIENCE, unreachable};
+use super::{Cluster, PATIENCE, routing::Router, unreachable};
 use crate::{
     Node, Partition,
     files::Job,
     metadata::TopicInfo,
     peers::{Failure, Question},
     replicas::CHANGES_APART,
+    supervise,
 };
 
 /// How often a node asks another one for its pulse.
 pub(super) const PULSE: Duration = Duration::from_millis(100);
 /// A node that was silent for so long counts as gone.
-const GONE: Duration = Duration::from_millis(700);
-/// Stands among the nodes that a node hears if it wants to lead nothing: its disk is full, or it stops.
+pub(super) const GONE: Duration = Duration::from_millis(700);
+// A heartbeat has these flags among the IDs of the nodes that its sender hears, where older versions ignore them.
+/// The node wants no leadership: its disk is full, it stops, or it is on probation (`progress`).
 const TAKES_NO_RECORDS: i32 = -1;
+const DISK_IS_FULL: i32 = -2;
+const DISK_IS_SLOW: i32 = -3;
 
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,17 +74,37 @@ impl Cluster {
     fn is_alive(&self, node: i32) -> bool {
         self.heard().get(&node).is_some_and(Heard::is_alive)
     }
+
+    /// The addresses of the nodes that this one reaches directly, and that hear the node at `address`.
+    pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
+        let Some(target) = self.wire.book.node_at(address) else { return Vec::new() };
+        let heard = self.heard();
+        let relays =
+            heard.iter().filter(|(node, it)| **node != target && it.is_alive() && it.hears.contains(&target));
+        let mut relays: Vec<_> = relays.map(|(_, it)| Arc::clone(&it.address)).collect();
+        drop(heard);
+        relays.retain(|relay| self.wire.relay_of(relay).is_none());
+        relays
+    }
 }
 
 impl Node {
-    /// What others hear of this node.
+    /// What others hear of this node. An empty heartbeat, as from a node that is starting, counts as none.
     pub(super) fn pulse(&self) -> Bytes {
+        if self.has_withdrawn() {
+            return Bytes::new();
+        }
         let mut out = BytesMut::with_capacity(32);
         out.put_i32(self.options.broker.id);
         out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
         out.put_i64((self.options.now)());
-        let full = (!self.takes_records(self.options.broker.id)).then_some(TAKES_NO_RECORDS);
-        self.life_signs().into_iter().chain(full).for_each(|node| out.put_i32(node));
+        let (is_full, progress) = (self.space.admit().is_err(), self.replicas.progress());
+        let flags = [
+            (is_full || self.is_leaving() || progress.is_on_probation()).then_some(TAKES_NO_RECORDS),
+            is_full.then_some(DISK_IS_FULL),
+            progress.is_disk_slow().then_some(DISK_IS_SLOW),
+        ];
+        self.life_signs().into_iter().chain(flags.into_iter().flatten()).for_each(|node| out.put_i32(node));
         out.freeze()
     }
 
@@ -90,7 +114,9 @@ impl Node {
         // The count is read before the partitions: if one changes in between, the node sends the list again.
         out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
         for partition in self.replicas.partitions().into_iter().chain([Arc::clone(&self.metadata)]) {
-            if let Ok(offsets) = partition.offsets() {
+            if let Ok(offsets) = partition.offsets()
+                && !partition.is_stuck()
+            {
                 out.put_u64(partition.replica().0);
                 out.put_i32(offsets.epoch);
                 out.put_u32(partition.in_sync());
@@ -102,7 +128,8 @@ impl Node {
     /// Asks a node for its pulse, and for what it leads if that has changed.
     async fn take_pulse(&self, cluster: &Cluster, address: &Arc<str>) -> Result<(), Failure> {
         let asked = Instant::now();
-        let answer = cluster.wire.ask(address, Question::Pulse, Bytes::new(), GONE).await;
+        let answer =
+            cluster.wire.ask(address, Question::Pulse, cluster.wire.promise(&self.replicas), GONE).await;
         if answer == Err(Failure::Down) {
             let mut heard = cluster.heard();
             heard.values_mut().filter(|heard| heard.address == *address).for_each(|heard| heard.at = None);
@@ -133,6 +160,7 @@ impl Node {
             (last.at, last.ahead_ms) = (at, ahead_ms);
             // it may have come back elsewhere
             last.address = Arc::clone(address);
+            let was_full = last.hears.contains(&DISK_IS_FULL);
             last.hears.clone_from(&hears);
             if let Some((version, leads)) = told {
                 if version.abs_diff(last.version) >= CHANGES_APART {
@@ -141,7 +169,12 @@ impl Node {
                 (last.version, last.leads) = (version, leads);
                 cluster.told.fetch_add(1, Ordering::Relaxed);
             }
-            last.version
+            let version = last.version;
+            if was_full != hears.contains(&DISK_IS_FULL) {
+                let is_any_full = heard.values().any(|it| it.hears.contains(&DISK_IS_FULL));
+                cluster.has_full_peers.store(is_any_full, Ordering::Relaxed);
+            }
+            version
         };
         // A node that was not heard counts again only once its leaders are known: they may have replaced those here.
         let is_known = cluster.heard().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
@@ -171,7 +204,7 @@ impl Node {
     }
 
     /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority,
-    /// or one of them says that it leads in a later epoch.
+    /// one of them says that it leads in a later epoch, or this node has withdrawn.
     pub fn may_be_replaced(&self, partition: &Partition) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !partition.is_alone()) else { return false };
         let image = self.metadata();
@@ -184,7 +217,7 @@ impl Node {
                     topic.replicas_of(partition.index()).iter().filter_map(|it| other.leads.get(it));
                 led.any(|(led, _)| *led > epoch)
             };
-            2 * heard < all || cluster.heard().values().any(leads_later)
+            2 * heard < all || self.has_withdrawn() || cluster.heard().values().any(leads_later)
         })
     }
 
@@ -193,14 +226,73 @@ impl Node {
         nodes.fold((0, 0), |(heard, all), node| (heard + usize::from(self.is_alive(node)), all + 1))
     }
 
-    /// Whether a node takes records: it answers, has room, and does not stop.
-    pub(crate) fn takes_records(&self, node: i32) -> bool {
-        if node == self.options.broker.id {
-            return self.space.admit().is_ok() && !self.is_leaving();
-        }
+    /// Whether another node may be given leadership: it responds, can connect to this one, and has not asked for none.
+    pub(crate) fn accepts_leadership(&self, node: i32) -> bool {
+        let own = self.options.broker.id;
+        self.says(node, |hears| hears.contains(&own) && !hears.contains(&TAKES_NO_RECORDS))
+    }
+
+    /// Whether another node is alive, and `holds` for the IDs and flags of its last heartbeat.
+    fn says(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        let heard = cluster.heard();
-        heard.get(&node).is_some_and(|it| it.is_alive() && !it.hears.contains(&TAKES_NO_RECORDS))
+        cluster.heard().get(&node).is_some_and(|it| it.is_alive() && holds(&it.hears))
+    }
+
+    /// Whether this node hears a majority of a partition's nodes, itself among them.
+    pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
+        let image = self.metadata();
+        image.topics_by_id.get(&partition.topic_id()).is_some_and(|topic| {
+            let (heard, all) = self.heard_among(topic.counted_nodes(partition.index()));
+            2 * heard > all
+        })
+    }
+
+    /// Whether another node says that it reaches no majority of these nodes. A leader replicates over the connections that it opens itself,
+    /// so it does not help that the others reach it.
+    pub(crate) fn is_isolated(&self, node: i32, nodes: &[i32]) -> bool {
+        self.says(node, |hears| {
+            2 * nodes.iter().filter(|it| **it == node || hears.contains(it)).count() <= nodes.len()
+        })
+    }
+
+    /// Whether this node hears at least two others, and none of them hears it.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        let (own, others) = (self.options.broker.id, self.life_signs());
+        others.len() >= 2 && others.iter().all(|it| self.says(*it, |hears| !hears.contains(&own)))
+    }
+
+    /// Whether at least two other nodes, and most of those that respond, say that their disks work.
+    pub(crate) fn other_disks_work(&self) -> bool {
+        let others = self.life_signs();
+        let working =
+            others.iter().filter(|it| self.says(**it, |hears| !hears.contains(&DISK_IS_SLOW))).count();
+        working >= 2 && 2 * working > others.len()
+    }
+
+    /// Whether a partition's replicas that respond and have free space are no majority.
+    pub(crate) fn needs_reserve(&self, partition: &Partition) -> bool {
+        let image = self.metadata();
+        let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
+        let has_space = |node: &i32| match *node == self.options.broker.id {
+            true => self.space.admit().is_ok(),
+            false => self.says(*node, |hears| !hears.contains(&DISK_IS_FULL)),
+        };
+        let nodes = || topic.counted_nodes(partition.index());
+        2 * nodes().filter(has_space).count() <= nodes().count()
+    }
+
+    /// Whether a leader has to reject records because a follower with a full disk would have to store them.
+    pub fn followers_are_full(&self, partition: &Partition) -> bool {
+        if partition.is_internal()
+            || !self.cluster.as_ref().is_some_and(|it| it.has_full_peers.load(Ordering::Relaxed))
+        {
+            return false;
+        }
+        let image = self.metadata();
+        let topic = image.topics_by_id.get(&partition.topic_id());
+        let mut nodes = topic.into_iter().flat_map(|topic| topic.counted_nodes(partition.index()));
+        nodes.any(|node| self.says(node, |hears| hears.contains(&DISK_IS_FULL)))
+            && self.needs_reserve(partition)
     }
 
     /// The other nodes that this one hears, sorted.
@@ -359,18 +451,22 @@ pub(super) async fn take_pulses(node: Weak<Node>) {
         for address in others {
             asked.entry(Arc::clone(&address)).or_insert_with(|| {
                 let node = Weak::clone(&node);
-                AbortOnDrop(tokio::spawn(async move {
-                    while let Some(node) = node.upgrade() {
-                        if let Some(cluster) = &node.cluster {
-                            // a node that does not answer is silent, which others see by the time
-                            let _ = node.take_pulse(cluster, &address).boxed().await;
-                        }
-                        drop(node);
-                        tokio::time::sleep(PULSE).await;
-                    }
-                }))
+                let run = move || take_pulses_of(Weak::clone(&node), Arc::clone(&address));
+                AbortOnDrop(tokio::spawn(supervise("heartbeats of a node", run)))
             });
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+async fn take_pulses_of(node: Weak<Node>, address: Arc<str>) {
+    let mut router = Router::new(Arc::clone(&address));
+    while let Some(node) = node.upgrade() {
+        if let Some(cluster) = &node.cluster {
+            let result = node.take_pulse(cluster, &address).boxed().await;
+            router.update(cluster, matches!(result, Ok(()) | Err(Failure::Refused(_))));
+        }
+        drop(node);
+        tokio::time::sleep(PULSE).await;
     }
 }

@@ -197,15 +197,14 @@ impl Node {
         if let Err(error) = self.replicas.reconcile(&image).await.serve().await {
             tracing::error!(%error, "a partition could not be opened: it is tried again at the next start");
         }
-        let runtime = self.replicas.lanes()[0].runtime();
-        runtime.spawn(follow(Arc::downgrade(self)));
-        runtime.spawn(take_pulses(Arc::downgrade(self)));
-        runtime.spawn(watch_replicas(Arc::downgrade(self)));
-        runtime.spawn(watch_leaders(Arc::downgrade(self)));
-        runtime.spawn(balance_leaders(Arc::downgrade(self)));
-        runtime.spawn(rest_followers(Arc::downgrade(self)));
-        runtime.spawn(place(Arc::downgrade(self)));
-        runtime.spawn(mend_replicas(Arc::downgrade(self)));
+        self.spawn_loop("metadata updates", follow);
+        self.spawn_loop("heartbeats", take_pulses);
+        self.spawn_loop("in-sync replicas", watch_replicas);
+        self.spawn_loop("elections", watch_leaders);
+        self.spawn_loop("leader balance", balance_leaders);
+        self.spawn_loop("hibernation", rest_followers);
+        self.spawn_loop("replica placement", place);
+        self.spawn_loop("replica repair", mend_replicas);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  the node            opens no group, greets as a suspect, and may ask one thing only: to rejoin
 //!  metadata's leader   writes down new replicas in place of the node's: of the metadata, and of each partition with three or more
-//!  the node            removes the old replicas, those of partitions first, and joins; the new ones vote once they have caught up (`members`)
+//!  the node            sets the old replicas aside, those of partitions first, and joins; the new ones vote once they have caught up (`members`)
 //! ```
 //! The new replicas have new numbers, so no vote or confirmation of the old ones is taken for theirs. The node keeps its number and its
 //! directory. It also keeps two kinds of replicas:
@@ -11,7 +11,7 @@
 //! - One of two. Each election and each commit needed the other replica, too, so that one knows all that was promised. Its leader
 //!   sends the forgotten entries again (`transport`).
 //!
-//! Nothing is removed while a partition depends on the node's replica for its majority. The node waits then, and says for which.
+//! Nothing is replaced while a partition cannot do without the node's replica (`mending`). The node waits then, and says for which.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use log_store::{ReplicaId, recovery::RecoveredGroup};
 use super::{Cluster, PATIENCE, RETRY, joining::say, unreachable};
 use crate::{
     Node, ReplicationError,
-    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo, TopicInfo},
+    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo},
     peers::{Failure, Question, promises::former_life},
     placement::Plan,
     replicas::{Fate, Replicas},
@@ -58,7 +58,7 @@ impl Holding {
 }
 
 impl Cluster {
-    /// Has this node's replicas replaced, and removes the old ones from `groups` and from the disk. Returns the new replica of the
+    /// Has this node's replicas replaced, removes the old ones from `groups`, and sets their files aside. Returns the new replica of the
     /// metadata.
     pub(crate) async fn rejoin(
         &self,
@@ -77,7 +77,8 @@ impl Cluster {
         let (last, first): (Vec<_>, Vec<_>) =
             replaced.partition(|it| METADATA_REPLICAS.contains(&it.replica().0));
         for partitions in [first, last] {
-            let ends: Vec<_> = partitions.into_iter().map(|it| replicas.give_up(it, Fate::Removed)).collect();
+            let ends: Vec<_> =
+                partitions.into_iter().map(|it| replicas.give_up(it, Fate::Replaced)).collect();
             futures_util::future::try_join_all(ends).await?;
         }
         self.wire.greet_anew(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
@@ -122,6 +123,11 @@ impl Node {
             return Err(unreachable("moves are paused: 'alluvium cluster balance on' lets them go on"));
         }
         let (mut plan, mut kept) = (Plan::of_all(&image), BTreeSet::new());
+        let mut placed = Vec::new();
+        for topic in image.topics.values() {
+            placed.extend(topic.placed_on(node).map(|(partition, _)| (&**topic, partition)));
+        }
+        let survey = self.survey_partitions(&placed).await;
         let (mut replaced, mut only) = (Vec::new(), Vec::new());
         for topic in image.topics.values() {
             for (partition, replica) in topic.placed_on(node) {
@@ -130,12 +136,12 @@ impl Node {
                 if count == 1 || count == 2 && !topic.is_moving(partition) && !alone.contains(&replica) {
                     kept.insert(replica);
                     only.extend((count == 1).then_some(name));
-                } else if self.can_do_without(topic, partition, replica) {
+                } else if self.can_do_without(&survey, topic, partition, replica) {
                     plan.renew(topic, partition, replica);
                     replaced.push(name);
                 } else {
                     return Err(unreachable(format!(
-                        "{name} has no majority without the replica on node {node}"
+                        "{name} has no leader with an in-sync majority without the replica on node {node}"
                     )));
                 }
             }
@@ -161,19 +167,6 @@ impl Node {
             self.note(&format!("records may be lost: node {node} has the only replica"), only);
         }
         Ok(Holding { node, metadata: replica, others: kept, is_new: true }.encode())
-    }
-
-    /// Whether the other replicas of a partition that vote and answer are a majority, before and after the moves that are under way.
-    fn can_do_without(&self, topic: &TopicInfo, partition: i32, lost: ReplicaId) -> bool {
-        let counts = |replica: &ReplicaId| {
-            *replica != lost
-                && !topic.moves.joining.contains(replica)
-                && topic.node_of(partition, *replica).is_some_and(|node| self.is_alive(node))
-        };
-        let electorates = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
-        // one that leaves is gone in a moment, and a new one in its place would stay
-        !topic.moves.leaving.contains(&lost)
-            && electorates.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
     }
 }
 

@@ -177,6 +177,7 @@ pub(crate) struct Queue {
     /// Notifies the other thread: there is no gatherer.
     resting: Condvar,
     queued_bytes: AtomicU64,
+    completed_rounds: AtomicU64,
     /// Notifies a flusher that runs as a task.
     #[cfg(test)]
     pub(super) arrived: tokio::sync::Notify,
@@ -298,6 +299,11 @@ impl Queue {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
+    /// Rounds that are durable, including those without a record.
+    pub(crate) fn completed_rounds(&self) -> u64 {
+        self.completed_rounds.load(Ordering::Relaxed)
+    }
+
     /// Takes work off the queue and passes it to `encode`, until there is enough for a round (`round_bytes` at most) and
     /// the previous round is durable. From then on this round counts as being synced. `None` when the queue has ended.
     pub(super) fn gather(&self, round_bytes: usize, mut encode: impl FnMut(Vec<Work>)) -> Option<Gathered> {
@@ -362,6 +368,7 @@ impl Queue {
         let queued = state.entries;
         state.pace.synced(gathered.entries, queued, took);
         self.queued_bytes.fetch_sub(gathered.bytes as u64, Ordering::Relaxed);
+        self.completed_rounds.fetch_add(1, Ordering::Relaxed);
         if state.gatherer_waits {
             self.gathering.notify_one();
         }

@@ -1,16 +1,22 @@
 //! What a replica knows in any role, leader or not: who leads, and what was applied here.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use log_store::{LogSlice, RecordBatch, ReplicaId, log::Waiting};
+use log_store::{LogId, LogSlice, RecordBatch, ReplicaId, log::Waiting};
 use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver};
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{Health, Offsets, Partition, Role, epoch_of};
+use super::{Commits, Health, Offsets, Partition, Role, epoch_of};
 use crate::{
     ReplicationError,
     completion::{Acks, AppendResult, Completion, Ticket},
     entry::{Committed, Proposal, Responder},
+    invariants::Violation,
     lock,
 };
 
@@ -123,6 +129,53 @@ impl Partition {
             self.check(&core);
         }
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
+    }
+
+    /// For a leader with other voters whose log has uncommitted entries: the last applied one.
+    pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
+        let marks = lock(&self.marks);
+        let leads = matches!(marks.role, Role::Serving) && !marks.alone;
+        (leads && marks.applied < self.log().last_log_id()).then_some(marks.applied)
+    }
+
+    pub(crate) fn set_commits(&self, commits: Commits) {
+        let before = self.commits.swap(commits as u8, Ordering::Relaxed);
+        if (before == Commits::Stuck as u8) != (commits == Commits::Stuck) {
+            self.changes.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// See [`Commits::Stuck`].
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.commits.load(Ordering::Relaxed) == Commits::Stuck as u8
+    }
+
+    /// For the leader: whether a commit may be waiting for this follower.
+    pub(crate) fn waits_for(&self, follower: ReplicaId) -> bool {
+        let is_late = self.commits.load(Ordering::Relaxed) != Commits::Timely as u8 || self.is_waiting();
+        is_late && self.voters().contains(&follower.0)
+    }
+
+    /// Whether entries are on their way to this replica's disk.
+    pub(crate) fn is_flushing(&self) -> bool {
+        self.open_log().is_some_and(|log| lock(&self.marks).durable < log.last_log_id())
+    }
+
+    /// Checks the entries that the leader of `term` names against what is committed here. A leader has every committed entry, unless
+    /// it, or a replica that voted for it, lost acknowledged writes unnoticed.
+    pub(crate) fn check_leader(
+        &self,
+        term: u64,
+        mut named: impl Iterator<Item = LogId>,
+    ) -> Result<(), Violation> {
+        let marks = lock(&self.marks);
+        // a deposed leader may have other entries
+        let is_current = marks.vote.is_none_or(|vote| vote.term <= term);
+        let Some(committed) = marks.committed.filter(|_| is_current) else { return Ok(()) };
+        match named.find(|it| it.index <= committed.index && it.term > committed.term) {
+            Some(leaders) => Err(Violation::Diverged { committed, leaders }),
+            None => Ok(()),
+        }
     }
 
     /// For the leader: about how many bytes of batches each other replica lacks, by its id.

@@ -78,7 +78,9 @@ impl Partition {
             unreadable: Mutex::default(),
             changes,
             in_sync: AtomicU32::new(u32::MAX),
-            reviving: AtomicBool::new(false),
+            restart: Default::default(),
+            commits: Default::default(),
+            has_diverged: AtomicBool::new(false),
         })
     }
 

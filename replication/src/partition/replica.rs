@@ -15,7 +15,7 @@ use openraft::{EmptyNode, Membership, StoredMembership};
 use tokio::sync::oneshot;
 
 use super::{
-    Boundary, Core, EIO, Marks, Partition, Role, Unreadable,
+    Boundary, Commits, Core, EIO, Marks, Partition, Role, Unreadable,
     aborted::{Closed, marker_at},
     epoch_of,
     recover::producers_at,
@@ -329,8 +329,9 @@ impl Partition {
                 serves = false;
             }
         }
+        self.set_commits(Commits::Timely);
         if removed {
-            // openraft ends its leadership without another vote
+            // openraft lets a learner lead on: `elections` or, for the metadata, `progress` replaces it
             self.leave(Role::Waiting);
         } else if serves {
             tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
@@ -457,19 +458,14 @@ impl Partition {
         self.leave(Role::Failed(reason.to_owned()));
     }
 
-    /// Stops the partition after a write into a segment failed. It restarts once there is space.
-    pub(crate) fn break_off(&self, reason: &str) {
-        if self.stop_writing(Role::Broken(reason.to_owned())) {
-            tracing::error!(partition = ?self, reason, "a write failed: the partition stops, and starts again by itself");
-            // An append asks for a restart at once. Readers and coordinators do not.
-            let (space, revive, replica) = (Arc::clone(&self.space), self.revive.clone(), self.replica);
-            self.lane.runtime().spawn(async move {
-                tokio::select! {
-                    () = space.freed() => revive.send(replica).unwrap_or_default(),
-                    () = revive.closed() => {}
-                }
-            });
-        }
+    /// Takes the replica offline because its log contradicts the leader's or an invariant. Its files are never deleted automatically.
+    pub(crate) fn diverge(&self, violation: &Violation) {
+        self.has_diverged.store(true, Ordering::Release);
+        self.fail(&violation.to_string());
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.has_diverged.load(Ordering::Acquire)
     }
 
     /// Stops the partition because a segment is shorter than it should be: new batches would follow a hole. It stays
@@ -482,7 +478,7 @@ impl Partition {
 
     /// Makes the flusher drop everything that the core still queues, and all answers with it. `false`: this was done
     /// before.
-    fn stop_writing(&self, role: Role) -> bool {
+    pub(super) fn stop_writing(&self, role: Role) -> bool {
         if self.broken.swap(true, Ordering::AcqRel) {
             return false;
         }
@@ -530,12 +526,6 @@ impl Partition {
     /// Whether a write into a segment failed.
     pub(crate) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
-    }
-
-    /// Called when a restart of the group is about to be tried. Returns whether it is needed.
-    pub(crate) fn revival_begins(&self) -> bool {
-        self.reviving.store(false, Ordering::Release);
-        self.is_broken() && !lock(&self.marks).role.is_final()
     }
 
     /// Ends the partition because its topic was deleted.

@@ -74,6 +74,8 @@ pub(crate) struct Hello {
     pub(crate) is_gone: bool,
     /// Whether it lost what it had promised, and only asks to rejoin. `None`: its program knows no rejoining.
     pub(crate) is_suspect: Option<bool>,
+    /// The address to which the caller wants this connection relayed; the node that it calls repeats it if it does so (`relay`).
+    pub(crate) relay_to: Option<String>,
 }
 
 impl Hello {
@@ -99,6 +101,9 @@ impl Hello {
             }
             body.put_u8(self.is_gone.into());
             body.extend(self.is_suspect.map(u8::from));
+            if self.is_suspect.is_some() {
+                put_text(&mut body, self.relay_to.as_deref().unwrap_or_default());
+            }
         }
         let mut out = BytesMut::with_capacity(16 + body.len());
         out.put_u32(MAGIC);
@@ -135,6 +140,7 @@ impl Hello {
         // the program of 1b9a3b5 and those before it end here
         hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
         hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
+        hello.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
         Ok(hello)
     }
 }
@@ -366,6 +372,7 @@ mod tests {
             features: Levels::from([("a".to_owned(), 1)]),
             is_gone: true,
             is_suspect: Some(true),
+            relay_to: Some("third:3".to_owned()),
         }
     }
 
@@ -377,6 +384,7 @@ mod tests {
             features: Levels::new(),
             is_gone: false,
             is_suspect: None,
+            relay_to: None,
             ..hello()
         };
         for hello in [hello(), earlier] {

@@ -25,7 +25,7 @@ use tokio::{
 use super::{
     Book, Failure, Question, Status,
     codec::Pieces,
-    frame::{Messages, Outgoing, decode_answer, hear_hello, hear_refusal, request_head, say_hello},
+    frame::{Hello, Messages, Outgoing, decode_answer, hear_hello, hear_refusal, request_head, say_hello},
     net::{Net, Stream},
 };
 use crate::lock;
@@ -77,19 +77,17 @@ impl Waiting {
 }
 
 impl Link {
-    /// A link to the node at `address`.
+    /// A link that connects through the node that `relay` names, if any.
     pub(super) fn new(
-        address: Arc<str>,
-        book: Arc<Book>,
-        net: Arc<dyn Net>,
+        dialer: Dialer,
+        relay: watch::Receiver<Option<Arc<str>>>,
         runtime: &tokio::runtime::Handle,
     ) -> Self {
         let (queue, asked) = mpsc::unbounded_channel();
         let (is_down, down) = watch::channel(false);
         let connection = Connection {
-            address,
-            book,
-            net,
+            dialer,
+            relay,
             asked,
             next: AtomicU64::new(0),
             waiting: Mutex::default(),
@@ -97,6 +95,10 @@ impl Link {
         };
         runtime.spawn(connection.run());
         Self { queue, room: Arc::new(Semaphore::new(ROOM)), down }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.queue.is_closed()
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -127,11 +129,78 @@ impl Link {
     }
 }
 
+/// Makes connections to one node.
+pub(super) struct Dialer {
+    pub(super) address: Arc<str>,
+    pub(super) book: Arc<Book>,
+    pub(super) net: Arc<dyn Net>,
+}
+
+impl Dialer {
+    /// Connects, directly or through a relay, and exchanges greetings.
+    pub(super) async fn connect(&self, relay: Option<&str>) -> Result<Box<dyn Stream>, Failure> {
+        let connect = async {
+            let mut stream = match relay {
+                Some(relay) => self.open_tunnel(relay).await.map_err(unreachable)?,
+                None => self.net.connect(&self.address).await.map_err(|error| match error.kind() {
+                    io::ErrorKind::ConnectionRefused => Failure::Down,
+                    _ => unreachable(error),
+                })?,
+            };
+            self.greet(&mut stream).await?;
+            Ok(stream)
+        };
+        timeout(CONNECT, connect)
+            .await
+            .unwrap_or_else(|_| Err(Failure::Unreachable("it does not answer".to_owned())))
+    }
+
+    async fn open_tunnel(&self, relay: &str) -> io::Result<Box<dyn Stream>> {
+        let mut stream = self.net.connect(relay).await?;
+        let own = Hello { relay_to: Some(self.address.to_string()), ..self.book.own() };
+        say_hello(&mut stream, &own).await?;
+        let other = hear_hello(&mut stream).await?;
+        // an older version ignores the request
+        match hear_refusal(&mut stream).await?.is_empty() && other.relay_to == own.relay_to {
+            true => Ok(stream),
+            false => Err(io::Error::other(format!("{relay} does not relay to it"))),
+        }
+    }
+
+    async fn greet(&self, stream: &mut Box<dyn Stream>) -> Result<(), Failure> {
+        let own = self.book.own();
+        say_hello(stream, &own).await.map_err(unreachable)?;
+        let other = hear_hello(stream).await.map_err(unreachable)?;
+        let refusal = hear_refusal(stream).await.map_err(unreachable)?;
+        if !refusal.is_empty() {
+            if other.is_gone {
+                // it may have been away when that was decided, and now nobody else tells it
+                self.book.leaves();
+            }
+            if other.lost > 0 {
+                self.book.disown(&own, &refusal, &other);
+            }
+            return Err(Failure::Refused(refusal));
+        }
+        self.book.check(&other).map_err(Failure::Refused)?;
+        self.book.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
+        let rejoins = (other.is_suspect == Some(true)).then(|| "it waits to rejoin".to_owned());
+        if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
+            return Err(Failure::Unreachable(loss));
+        }
+        self.book.met(other);
+        Ok(())
+    }
+}
+
+fn unreachable(error: io::Error) -> Failure {
+    Failure::Unreachable(error.to_string())
+}
+
 /// The task of a link.
 struct Connection {
-    address: Arc<str>,
-    book: Arc<Book>,
-    net: Arc<dyn Net>,
+    dialer: Dialer,
+    relay: watch::Receiver<Option<Arc<str>>>,
     asked: mpsc::UnboundedReceiver<Asked>,
     next: AtomicU64,
     waiting: Mutex<HashMap<u64, Waiting>>,
@@ -141,14 +210,23 @@ struct Connection {
 impl Connection {
     async fn run(mut self) {
         while let Some(first) = self.asked.recv().await {
-            let connected = timeout(CONNECT, self.connect()).await;
-            let connected =
-                connected.unwrap_or_else(|_| Err(Failure::Unreachable("it does not answer".to_owned())));
+            let mut route = self.relay.clone();
+            let relay = route.borrow_and_update().clone();
+            let rerouted = || Failure::Unreachable("the route to it has changed".to_owned());
+            let connected = tokio::select! {
+                biased;
+                connected = self.dialer.connect(relay.as_deref()) => connected,
+                Ok(()) = route.changed() => Err(rerouted()),
+            };
             self.down.send_if_modified(|is_down| std::mem::replace(is_down, connected.is_err()) != *is_down);
             let failure = match connected {
-                Ok(stream) => match self.carry(stream, first).await {
-                    Ok(()) => return,
-                    Err(error) => Failure::Unreachable(error.to_string()),
+                Ok(stream) => tokio::select! {
+                    biased;
+                    carried = self.carry(stream, first) => match carried {
+                        Ok(()) => return,
+                        Err(error) => unreachable(error),
+                    },
+                    Ok(()) = route.changed() => rerouted(),
                 },
                 Err(failure) => {
                     first.waiting.fail(&failure);
@@ -164,35 +242,6 @@ impl Connection {
                 asked.waiting.fail(&failure);
             }
         }
-    }
-
-    async fn connect(&self) -> Result<Box<dyn Stream>, Failure> {
-        let unreachable = |error: io::Error| Failure::Unreachable(error.to_string());
-        let mut stream = self.net.connect(&self.address).await.map_err(|error| match error.kind() {
-            io::ErrorKind::ConnectionRefused => Failure::Down,
-            _ => unreachable(error),
-        })?;
-        let own = self.book.own();
-        say_hello(&mut stream, &own).await.map_err(unreachable)?;
-        let other = hear_hello(&mut stream).await.map_err(unreachable)?;
-        let refusal = hear_refusal(&mut stream).await.map_err(unreachable)?;
-        if !refusal.is_empty() {
-            if other.is_gone {
-                // it may have been away when that was decided, and now nobody else tells it
-                self.book.leaves();
-            }
-            if other.lost > 0 {
-                self.book.disown(&own, &refusal, &other);
-            }
-            return Err(Failure::Refused(refusal));
-        }
-        self.book.check(&other).map_err(Failure::Refused)?;
-        let rejoins = (other.is_suspect == Some(true)).then(|| "it waits to rejoin".to_owned());
-        if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
-            return Err(Failure::Unreachable(loss));
-        }
-        self.book.met(&self.address, other);
-        Ok(stream)
     }
 
     /// Sends requests and takes in answers. Ends without an error when this node stops.

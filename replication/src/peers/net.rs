@@ -9,6 +9,8 @@ use tokio::{
     sync::OnceCell,
 };
 
+use super::resolver::Resolver;
+
 /// Bytes in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -50,11 +52,12 @@ pub(crate) struct Tcp {
     port: TcpListener,
     sealing: Option<Arc<dyn Sealing>>,
     listener: OnceCell<tokio::net::TcpListener>,
+    resolver: Resolver,
 }
 
 impl Tcp {
     pub(crate) fn new(port: TcpListener, sealing: Option<Arc<dyn Sealing>>) -> Self {
-        Self { port, sealing, listener: OnceCell::new() }
+        Self { port, sealing, listener: OnceCell::new(), resolver: Resolver::system() }
     }
 
     async fn next(&self) -> io::Result<TcpStream> {
@@ -77,10 +80,11 @@ fn hurried(stream: TcpStream) -> Box<dyn Stream> {
 impl Net for Tcp {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         async move {
-            let stream = hurried(TcpStream::connect(address).await?);
+            let resolved = self.resolver.resolve(address).await?;
+            let stream = hurried(TcpStream::connect(&*resolved).await?);
             let Some(sealing) = self.sealing() else { return Ok(stream) };
             match sealing.call(stream, address).await {
-                Err(_) if !sealing.is_required() => TcpStream::connect(address).await.map(hurried),
+                Err(_) if !sealing.is_required() => TcpStream::connect(&*resolved).await.map(hurried),
                 sealed => sealed,
             }
         }

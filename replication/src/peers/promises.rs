@@ -4,7 +4,8 @@
 //! somebody puts back an old copy of the data directory, the node itself cannot see it. The other nodes can:
 //!
 //! ```text
-//!  answer of a replica   names the last durable round of its node
+//!  a replica's response  names the last durable round of its node, and so does each heartbeat request: a node that leads
+//!                        everything sends no responses
 //!  the others            remember the highest one, also in the file `promises`
 //!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and has to
 //!                        rejoin (`cluster::rejoining`)

@@ -4,7 +4,8 @@
 //!  answers "deleted" -> core ends -> Dropped record durable -> directory renamed -> files removed, one directory after the other
 //!       at once                       the name is free for another partition ^
 //! ```
-//! Only files of replicas that a durable record deleted are removed. All others are kept ([`log_store::unclaimed`]).
+//! Only files of replicas that a durable record deleted are removed. All others are kept ([`log_store::unclaimed`]), those of a replaced
+//! replica until its successor is a voter.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -17,10 +18,10 @@ use futures_util::{
     future::{BoxFuture, Shared, join_all},
 };
 use log_store::{
-    LogStoreError,
+    LogStoreError, ReplicaId,
     disk::Disk,
     recovery::{forget_rescued, remove_partition_directory},
-    unclaimed::{holds_records, set_aside},
+    unclaimed::{self, Replaced, holds_records, protect, set_aside, unprotect},
     wal::WalRecord,
 };
 use tokio::{sync::oneshot, task::JoinHandle};
@@ -31,7 +32,9 @@ use crate::{
     NodeOptions, Partition, ReplicationError,
     files::{DiskWork, Job},
     flusher::{AfterDurable, Flusher, Work},
+    lane::Lane,
     lock,
+    metadata::{METADATA_TOPIC_ID, MetadataImage},
 };
 
 /// Longest file name that file systems allow, bytes.
@@ -45,8 +48,31 @@ pub(crate) type End = Shared<BoxFuture<'static, Result<(), ReplicationError>>>;
 pub(crate) enum Fate {
     /// The replica was deleted: they are removed.
     Removed,
-    /// No record says which replica they belong to: they are moved to `<data>/unclaimed`.
+    /// A new replica takes its place: they stay in `<data>/unclaimed` until that one is a voter.
+    Replaced,
+    /// They may hold the only copy of records: they stay in `<data>/unclaimed` until an operator removes them.
     Kept,
+}
+
+impl Fate {
+    /// The fate of a replica that `image` does not place on this node.
+    pub(crate) fn of(image: &MetadataImage, partition: &Partition) -> Self {
+        if partition.has_diverged() || !image.has_given_out(partition.replica()) {
+            Self::Kept
+        } else if is_obsolete(image, partition.topic_id(), partition.index(), partition.replica()) {
+            Self::Removed
+        } else {
+            Self::Replaced
+        }
+    }
+}
+
+/// Whether a replica's files may be deleted: the image knew it, and has since deleted its topic or completed the partition's moves without
+/// it. A move completes only when the new replicas have caught up and vote.
+fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
+    let topic = image.topics_by_id.get(&topic);
+    image.has_given_out(replica)
+        && topic.is_none_or(|it| !it.is_moving(partition) && it.node_of(partition, replica).is_none())
 }
 
 /// Replicas that are being ended.
@@ -54,7 +80,7 @@ pub(super) struct Leaving {
     options: NodeOptions,
     flusher: Arc<Flusher>,
     /// By directory: replicas whose directory was not renamed yet, or could not be.
-    ends: Mutex<HashMap<String, End>>,
+    ends: Mutex<HashMap<String, (End, Fate)>>,
     trash: Arc<Trash>,
 }
 
@@ -84,7 +110,7 @@ impl Leaving {
             renamed
         };
         let end = end.boxed().shared();
-        lock(&self.ends).insert(key(&name), end.clone());
+        lock(&self.ends).insert(key(&name), (end.clone(), fate));
         runtime.spawn(end.clone());
         end
     }
@@ -99,6 +125,11 @@ impl Leaving {
         let replica = partition.replica();
         self.flusher.remove_partition(replica);
         let lane = Arc::clone(partition.lane());
+        if fate != Fate::Removed {
+            self.protect(&lane, directory).await?;
+        }
+        let (topic_id, index) = (partition.topic_id(), partition.index());
+        let replaced = (fate == Fate::Replaced).then_some(Replaced { topic_id, partition: index, replica });
         let aside = self.aside(directory);
         let (data_dir, name, to) = (self.options.data_dir.clone(), directory.to_owned(), aside.clone());
         let (sender, renamed) = oneshot::channel();
@@ -106,7 +137,7 @@ impl Leaving {
             partition.leave_directory();
             forget_rescued(disk, &data_dir, replica);
             // the caller may no longer wait
-            let _ = sender.send(clear(disk, &data_dir, &name, &to, fate));
+            let _ = sender.send(clear(disk, &data_dir, &name, &to, fate, replaced));
         });
         if self.flusher.files().forget_damaged(replica) {
             // the write-ahead log has no records of a replica whose state is unknown
@@ -120,24 +151,58 @@ impl Leaving {
         Ok(())
     }
 
+    /// Makes a directory survive a crash after its replica's `Dropped` record, with all of its batches.
+    async fn protect(&self, lane: &Lane, directory: &str) -> Result<(), ReplicationError> {
+        let (sender, written) = oneshot::channel();
+        lane.push(Work::barrier(sender));
+        written.await.map_err(|_| ReplicationError::Stopping)?;
+        let dir = self.options.data_dir.join(directory);
+        if let Err(error) = self.on_worker(move |disk| protect(disk, &dir)).await? {
+            tracing::warn!(%error, "the files of a replica are set aside without a sync");
+        }
+        Ok(())
+    }
+
+    /// Deletes the replaced replicas that are obsolete. The node must have joined: its new replica of the metadata is complete then.
+    pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>) {
+        let data_dir = self.options.data_dir.clone();
+        let released = self.on_worker(move |disk| {
+            unclaimed::release(disk, &data_dir, |it| {
+                it.topic_id == METADATA_TOPIC_ID || is_obsolete(&image, it.topic_id, it.partition, it.replica)
+            })
+        });
+        for directory in released.await.unwrap_or_default() {
+            self.trash.add(directory);
+        }
+    }
+
+    async fn on_worker<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Disk) -> T + Send + 'static,
+    ) -> Result<T, ReplicationError> {
+        let (sender, result) = oneshot::channel();
+        self.flusher.files().add(Job::Run(Box::new(move |disk| drop(sender.send(work(disk))))));
+        result.await.map_err(|_| ReplicationError::Stopping)
+    }
+
     /// The ends of the replicas in these directories, as far as the directories were not renamed yet.
     pub(super) fn of(&self, directories: impl Iterator<Item = String>) -> Vec<End> {
         let ends = lock(&self.ends);
-        directories.filter_map(|directory| ends.get(&key(&directory)).cloned()).collect()
+        directories.filter_map(|directory| Some(ends.get(&key(&directory))?.0.clone())).collect()
     }
 
     /// Frees a directory name for a new replica, which must not use another replica's files: waits until the previous
     /// replica's directory was renamed, and moves aside whatever is still there.
     pub(super) async fn make_way(&self, directory: &str) -> Result<(), ReplicationError> {
         let before = lock(&self.ends).get(&key(directory)).cloned();
-        let fate = if before.is_some() { Fate::Removed } else { Fate::Kept };
-        if let Some(end) = before
+        let fate = before.as_ref().map_or(Fate::Kept, |(_, fate)| *fate);
+        if let Some((end, _)) = before
             && end.await.is_ok()
         {
             return Ok(());
         }
         let aside = self.aside(directory);
-        if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, fate)? {
+        if clear(&*self.options.disk, &self.options.data_dir, directory, &aside, fate, None)? {
             self.trash.add(aside);
         }
         lock(&self.ends).remove(&key(directory));
@@ -157,7 +222,7 @@ impl Leaving {
 
     /// Waits until all replicas have ended and their files are removed.
     pub(super) async fn finish(&self) {
-        let ends: Vec<_> = lock(&self.ends).values().cloned().collect();
+        let ends: Vec<_> = lock(&self.ends).values().map(|(end, _)| end.clone()).collect();
         join_all(ends).await;
         let removing = lock(&self.trash.state).removing.take();
         if let Some(removing) = removing {
@@ -180,15 +245,20 @@ fn clear(
     directory: &str,
     aside: &Path,
     fate: Fate,
+    replaced: Option<Replaced>,
 ) -> Result<bool, LogStoreError> {
     let dir = data_dir.join(directory);
     if !disk.exists(&dir).map_err(LogStoreError::io("look for", &dir))? {
         return Ok(false);
     }
-    if fate == Fate::Kept && holds_records(disk, &dir)? {
-        set_aside(disk, data_dir, directory)?;
+    if fate != Fate::Removed && holds_records(disk, &dir)? {
+        match replaced {
+            Some(replaced) => replaced.set_aside(disk, data_dir, directory)?,
+            None => set_aside(disk, data_dir, directory)?,
+        };
         return Ok(false);
     }
+    unprotect(disk, &dir)?;
     disk.rename(&dir, aside).map_err(LogStoreError::io("rename", &dir))?;
     Ok(true)
 }

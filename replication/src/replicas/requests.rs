@@ -16,7 +16,7 @@ use openraft::{
 use super::Replicas;
 use crate::{
     Partition,
-    entry::{TypeConfig, to_raft, vote_to_raft},
+    entry::{TypeConfig, from_raft, to_raft, vote_to_raft},
     lock,
     partition::rest::Awake,
     snapshot::SnapshotContents,
@@ -26,19 +26,34 @@ use crate::{
 type Reply<T> = Result<T, Unreachable<TypeConfig>>;
 
 impl Replicas {
-    /// Appends a leader's entries.
+    /// Appends a leader's entries. `is_needed` tells whether a partition lacks a majority with free space.
     pub(crate) async fn append(
         &self,
         replica: ReplicaId,
         request: AppendEntriesRequest<TypeConfig>,
+        is_needed: impl FnOnce(&Partition) -> bool,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
         self.wait_for(replica).await;
         let partition = self.asked(replica, &request.vote)?;
-        if request.entries.iter().any(|entry| entry.payload.is_batch()) && !partition.is_internal() {
-            // the reserve is for what the node needs itself
-            self.space.admit().map_err(ended)?;
+        let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+        if let Err(violation) = partition.check_leader(request.vote.leader_id.term, named.map(from_raft)) {
+            partition.diverge(&violation);
+            return Err(ended(violation));
         }
-        core(&partition).await?.append_entries(request).await.map_err(ended)
+        if self.progress.has_withdrawn() && !request.entries.is_empty() {
+            return Err(refused("the disk is stalled".to_owned()));
+        }
+        if !partition.is_internal()
+            && let Err(full) = self.space.admit()
+            && let bytes @ 1.. = new_bytes(&partition, &request)
+        {
+            // Without these entries nothing after them commits, not even the trim that would free space.
+            let admitted =
+                if is_needed(&partition) { self.space.admit_from_reserve(bytes) } else { Err(full) };
+            admitted.map_err(ended)?;
+        }
+        let core = core(&partition).await?;
+        core.append_entries(request).await.inspect_err(|_| partition.check(&core)).map_err(ended)
     }
 
     /// Votes for a candidate. With `before`, only says whether it would.
@@ -64,7 +79,7 @@ impl Replicas {
             }
         }
         let vote = if before { core.pre_vote(request).await } else { core.vote(request).await };
-        vote.map_err(ended)
+        vote.inspect_err(|_| partition.check(&core)).map_err(ended)
     }
 
     /// Installs a leader's snapshot.
@@ -109,6 +124,16 @@ impl Replicas {
         }
         self.by_replica(replica).filter(|partition| partition.is_online()).ok_or_else(|| not_open(replica))
     }
+}
+
+/// The bytes of batches that a request adds to a log. A new leader probes with batches that the log has, or that lie beyond its end.
+fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) -> u64 {
+    let end = partition.log().last_log_id().map(|last| last.index);
+    if request.prev_log_id.map(|previous| previous.index) > end {
+        return 0;
+    }
+    let new = request.entries.iter().filter(|it| it.payload.is_batch() && Some(it.log_id.index) > end);
+    new.map(|entry| entry.payload.size() as u64).sum()
 }
 
 async fn core(partition: &Arc<Partition>) -> Reply<Awake<'_>> {

@@ -9,8 +9,13 @@
 //! In every second history the nodes found the cluster themselves, speak their real protocol and elect by signs of life. In the
 //! others a simpler wire carries openraft's requests, and openraft's own timers elect.
 //!
+//! These histories heal every fault before they check. `liveness` has histories whose faults last, of many more kinds (`faults`).
+//!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
+mod faults;
+mod lasting;
+mod liveness;
 mod network;
 mod scenarios;
 mod wires;
@@ -18,9 +23,10 @@ mod wires;
 use std::{
     collections::BTreeMap,
     ops::Range,
+    path::Path,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering},
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -40,6 +46,7 @@ use self::{
     wires::{Port, address},
 };
 use super::{
+    disk::TestDisk,
     options_on,
     planted::{self, Bug},
     sequenced,
@@ -90,6 +97,8 @@ struct Member {
     id: i32,
     dir: tempfile::TempDir,
     disk: Arc<OverlayDisk>,
+    /// What the running node sees of `disk`; its free space can be set.
+    limited: Mutex<Option<TestDisk>>,
     node: Option<Arc<Node>>,
     /// How far its wall clock is ahead.
     ahead_ms: Arc<AtomicI64>,
@@ -99,7 +108,7 @@ impl Member {
     fn new(id: i32) -> Self {
         let (dir, disk) =
             (tempfile::tempdir().unwrap(), Arc::new(OverlayDisk::new(OverlayFaults::default())));
-        Self { id, dir, disk, node: None, ahead_ms: Arc::default() }
+        Self { id, dir, disk, limited: Mutex::default(), node: None, ahead_ms: Arc::default() }
     }
 }
 
@@ -118,8 +127,12 @@ struct Cluster {
     whole: bool,
     /// The nodes that each node is told of.
     seeds: Vec<i32>,
-    /// The node whose disk takes very long for each sync, or 0.
-    hanging: Arc<AtomicI32>,
+    /// How long each sync takes on nodes with a slow disk.
+    slow_disks: Arc<Mutex<BTreeMap<i32, Duration>>>,
+    /// Topic, offset and value of what `write` wrote.
+    acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
+    /// The last run of each node, from the moment it serves.
+    running: Mutex<BTreeMap<i32, Weak<Node>>>,
 }
 
 const TOPICS: [&str; 2] = ["orders", "events"];
@@ -143,7 +156,9 @@ impl Cluster {
             mutation,
             whole: true,
             seeds: (1..=nodes).collect(),
-            hanging: Arc::default(),
+            slow_disks: Arc::default(),
+            acknowledged: Mutex::default(),
+            running: Mutex::default(),
         }
     }
 
@@ -210,7 +225,9 @@ impl Cluster {
             mutation,
             whole: false,
             seeds: Vec::new(),
-            hanging: Arc::default(),
+            slow_disks: Arc::default(),
+            acknowledged: Mutex::default(),
+            running: Mutex::default(),
         };
         for at in 0..cluster.members.len() {
             cluster.start_node(at).await;
@@ -235,6 +252,7 @@ impl Cluster {
         let own = Mutex::new(Chance::new(
             self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
         ));
+        let disk = lock(&member.limited).insert(TestDisk::over(member.disk.clone())).clone();
         let options = NodeOptions {
             now: Arc::new(move || {
                 1_700_000_000_000 + ahead_ms.load(Ordering::Relaxed) + begun.elapsed().as_millis() as i64
@@ -250,17 +268,17 @@ impl Cluster {
                 seeds: self.seeds.iter().map(|node| address(*node)).collect(),
                 topics_grow: true,
             }),
-            ..options_on(member.disk.clone(), member.dir.path(), &super::Clock::new())
+            ..options_on(Arc::new(disk), member.dir.path(), &super::Clock::new())
         };
         let fatal = Arc::clone(&self.fatal);
         let mut faults = Faults::new(Arc::new(move |error| lock(&fatal).push(error.to_string())));
         faults.mutation = self.mutation;
         let slow = self.seed.is_multiple_of(3);
         let syncs = Mutex::new(Chance::new(self.seed + 77));
-        let (hanging, id) = (Arc::clone(&self.hanging), member.id);
+        let (slow_disks, id) = (Arc::clone(&self.slow_disks), member.id);
         faults.simulated = Some(Arc::new(move || {
-            if hanging.load(Ordering::Relaxed) == id {
-                return Duration::from_secs(10);
+            if let Some(takes) = lock(&slow_disks).get(&id) {
+                return *takes;
             }
             let mut syncs = lock(&syncs);
             let longest = match slow {
@@ -273,6 +291,7 @@ impl Cluster {
         let wire = Wire { node: member.id, network: Arc::clone(&self.network) };
         let node = Node::start_with(options, faults, Arc::new(wire)).await?;
         self.network.join(member.id, &node.replicas);
+        lock(&self.running).insert(member.id, Arc::downgrade(&node));
         tracing::info!(node = at + 1, "started");
         if self.whole {
             return Ok(node);
@@ -494,6 +513,38 @@ impl Cluster {
     }
 }
 
+async fn pass(ms: u64) {
+    tokio::time::sleep(Duration::from_millis(ms)).await;
+}
+
+impl Cluster {
+    /// The leader of a topic, as soon as there is one.
+    async fn led(&self, topic: usize) -> Arc<Partition> {
+        for _ in 0..600 {
+            if let Some(leader) = self.network.leader(self.topics[topic].id) {
+                return leader;
+            }
+            pass(10).await;
+        }
+        panic!("{} has no leader", TOPICS[topic]);
+    }
+
+    async fn put_back(&mut self, at: usize, kept: &tempfile::TempDir) {
+        self.end_node(at, Fall::PowerCut).await;
+        copy(kept.path(), self.members[at].dir.path());
+    }
+
+    async fn end(mut self) {
+        self.stop().await;
+    }
+}
+
+/// Copies a directory that no node uses, in place of another one.
+fn copy(from: &Path, to: &Path) {
+    _ = std::fs::remove_dir_all(to);
+    assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
 impl Node {
     /// Takes records into this node's own metadata, as if its cluster had decided them.
     async fn adopt(&self, records: Vec<MetadataRecord>) {
@@ -563,8 +614,12 @@ async fn produce(
 
 /// Runs one history, and checks it. Returns what happened in it.
 async fn simulate(seed: u64, mutation: Mutation) -> String {
-    // producers would wait for ever for a partition that a bug took offline
-    let ended = tokio::time::timeout(Duration::from_secs(300), history(seed, mutation)).await;
+    bounded(seed, history(seed, mutation)).await
+}
+
+/// Producers would wait for ever for a partition that a bug took offline.
+async fn bounded(seed: u64, history: impl Future<Output = String>) -> String {
+    let ended = tokio::time::timeout(Duration::from_secs(300), history).await;
     ended.unwrap_or_else(|_| panic!("seed {seed}: the history does not end"))
 }
 
@@ -705,7 +760,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 /// fault T01, fault T02.
 #[test]
 fn a_cluster_loses_nothing() {
-    simulate_all(seeds(0..40));
+    simulate_all(seeds(0..40), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
 /// The same with more seeds.
@@ -714,26 +769,33 @@ fn a_cluster_loses_nothing() {
 fn more_seeds_lose_nothing() {
     // The last ones found: a leader transfer that nobody took up, producers forgotten after a power cut, learners that stood for
     // election, a follower that never learned the commit index, a late report that ended another move.
-    simulate_all((40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]));
+    let seeds = (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
+    simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
-/// Simulates each seed, on all cores.
-fn simulate_all(seeds: impl Iterator<Item = u64> + Send) {
-    let seeds = Mutex::new(seeds);
+/// Runs the history of each seed, on all cores. `test` repeats a seed.
+fn simulate_all<F: Future<Output = String>>(
+    seeds: impl Iterator<Item = u64> + Send,
+    test: &str,
+    history: fn(u64) -> F,
+) {
+    let (seeds, failed) = (Mutex::new(seeds), Mutex::new(Vec::new()));
     let next = || lock(&seeds).next();
     let work = || {
         while let Some(seed) = next() {
-            let Ok(trace) = std::panic::catch_unwind(|| on_virtual_time(simulate(seed, Mutation::None)))
-            else {
-                panic!("repeat: ALLUVIUM_SEEDS={seed} cargo test --lib a_cluster_loses_nothing");
-            };
-            if std::env::var_os("ALLUVIUM_SEEDS").is_some() {
-                println!("{trace}");
+            match std::panic::catch_unwind(|| on_virtual_time(bounded(seed, history(seed)))) {
+                Ok(trace) if std::env::var_os("ALLUVIUM_SEEDS").is_some() => println!("{trace}"),
+                Ok(_) => {}
+                Err(_) => {
+                    lock(&failed).push(format!("repeat: ALLUVIUM_SEEDS={seed} cargo test --lib {test}"))
+                }
             }
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
+    let failed = lock(&failed).join("\n");
+    assert!(failed.is_empty(), "\n{failed}");
 }
 
 /// A seed that found something finds it again, unless the machine is so busy that the threads which tend files are late.

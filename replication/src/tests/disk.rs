@@ -147,6 +147,10 @@ impl TestDisk {
         lock(&self.shared.rules).failing_reads = Some(suffix);
     }
 
+    pub(crate) fn heal_reads(&self) {
+        lock(&self.shared.rules).failing_reads = None;
+    }
+
     /// Makes writes succeed again.
     pub(crate) fn heal_writes(&self) {
         lock(&self.shared.rules).failing_writes = None;

@@ -1140,10 +1140,10 @@ async fn metadata_outlives_a_full_disk() {
         assert!(bench.node.create_topics(vec![topic("during")], false).await[0].is_err());
         bench.disk.heal_writes();
         bench.node.space.forget();
+        if by_timer {
+            until("it has restarted", || bench.node.leads_metadata()).await;
+        }
         for attempt in 0.. {
-            if by_timer {
-                bench.node.retention(0, i64::MAX).await;
-            }
             let made = bench.node.create_topics(vec![topic("after")], false).await;
             match &made[0] {
                 Ok(_) => break,
@@ -1272,17 +1272,34 @@ async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     bench.node.abandon();
 }
 
-/// Proves: a group whose core ended by itself does not seem to lead for ever.
+/// Proves: a group whose Raft task crashed is restarted, and goes offline if that happens again and again.
 #[tokio::test]
-async fn a_core_that_ends_takes_its_partition_offline() {
+async fn a_raft_task_that_crashes_is_restarted() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
-    orders.core().unwrap().shutdown().await.unwrap();
-    // the first append may be the one that notices the end; every later one fails
-    let _ = orders.append_committed(one_record_batch()).await;
-    let refused = orders.append_committed(one_record_batch()).await;
-    assert!(matches!(refused, Err(ReplicationError::Storage(_))), "{refused:?}");
-    assert!(matches!(orders.offsets(), Err(ReplicationError::Storage(_))));
+    for offset in 0..4 {
+        until("it serves", || orders.offsets().is_ok()).await;
+        assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, offset);
+        orders.core().unwrap().shutdown().await.unwrap();
+        orders.append_committed(one_record_batch()).await.unwrap_err();
+        assert!(matches!(orders.offsets(), Err(ReplicationError::Storage(_))));
+    }
+    assert_eq!(orders.health(), crate::partition::Health::Damaged);
+    bench.node.abandon();
+}
+
+/// Clients send nothing to a partition without a leader, so no append asks for another attempt.
+#[tokio::test]
+async fn a_restart_that_fails_is_retried() {
+    let bench = Bench::new(Mutation::None).await;
+    let orders = partition(&bench.node, "orders").await;
+    orders.append_committed(one_record_batch()).await.unwrap();
+    bench.disk.fail_reads(".log");
+    orders.break_off("planted");
+    until("an attempt has failed", || orders.failed_restarts() > 0).await;
+    bench.disk.heal_reads();
+    until("it serves", || orders.offsets().is_ok()).await;
+    assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, 1);
     bench.node.abandon();
 }
 

@@ -200,6 +200,11 @@ impl PendingProduce {
                 _ if is_over => {
                     (ErrorCode::RequestTimedOut, Str::from_static("the batch was not committed in time"))
                 }
+                // a deposed leader whose disk is stalled never learns what became of the batch
+                _ if place.confirmed_by.as_ref().is_some_and(|it| it.is_led_elsewhere()) => (
+                    ErrorCode::NotLeaderOrFollower,
+                    Str::from_static("this broker no longer leads the partition"),
+                ),
                 Some(message) => (ErrorCode::NotEnoughReplicasAfterAppend, Str::from(message)),
                 None => continue,
             };

@@ -48,10 +48,18 @@ struct State {
     places: BTreeMap<ReplicaId, i32>,
     /// Links that are cut: from, to.
     cut: BTreeSet<(i32, i32)>,
+    /// Caller and called node of connections that carry nothing.
+    blocked: BTreeSet<(i32, i32)>,
+    /// A node whose large frames never arrive.
+    small_frames_only: Option<i32>,
+    /// The node to which the name of another one leads.
+    names: BTreeMap<i32, i32>,
     /// A node whose answers take so long.
     slow: Option<(i32, Duration)>,
     /// How many of a hundred messages get lost.
     lost: u64,
+    /// Whether no frame gets corrupt.
+    is_clean: bool,
     /// How many requests arrived.
     requests: u64,
     /// Where living nodes take connections.
@@ -99,6 +107,37 @@ impl Network {
         };
     }
 
+    /// Cuts both directions of a link.
+    pub(super) fn sever(&self, a: i32, b: i32) {
+        lock(&self.state).cut.extend([(a, b), (b, a)]);
+    }
+
+    /// Blocks the connections that one node opens to another, as a firewall does.
+    pub(super) fn block_calls(&self, caller: i32, called: i32) {
+        lock(&self.state).blocked.insert((caller, called));
+    }
+
+    pub(super) fn is_blocked(&self, call: (i32, i32)) -> bool {
+        lock(&self.state).blocked.contains(&call)
+    }
+
+    pub(super) fn drop_large_frames(&self, from: i32) {
+        lock(&self.state).small_frames_only = Some(from);
+    }
+
+    pub(super) fn drops_large_frames(&self, from: i32) -> bool {
+        lock(&self.state).small_frames_only == Some(from)
+    }
+
+    /// Has the name of a node lead to another.
+    pub(super) fn misdirect(&self, name: i32, to: i32) {
+        lock(&self.state).names.insert(name, to);
+    }
+
+    pub(super) fn resolve(&self, name: i32) -> i32 {
+        lock(&self.state).names.get(&name).copied().unwrap_or(name)
+    }
+
     /// Makes each answer of a node take so long.
     pub(super) fn slow(&self, node: i32, time: Duration) {
         lock(&self.state).slow = Some((node, time));
@@ -120,9 +159,21 @@ impl Network {
         lock(&self.chance).one_in(times)
     }
 
+    /// A corrupt frame length silences a connection until its timeout. That is a second fault, in a history that allows one.
+    pub(super) fn corrupt_no_frames(&self) {
+        lock(&self.state).is_clean = true;
+    }
+
+    pub(super) fn may_corrupt_frames(&self) -> bool {
+        !lock(&self.state).is_clean
+    }
+
     pub(super) fn mend(&self) {
         let mut state = lock(&self.state);
         state.cut.clear();
+        state.blocked.clear();
+        state.names.clear();
+        state.small_frames_only = None;
         state.slow = None;
         state.lost = 0;
     }
@@ -258,9 +309,9 @@ impl Transport for Wire {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
         if let Some(again) = again(&request) {
-            self.repeat(peer, async move |node| drop(node.append(peer, again).await));
+            self.repeat(peer, async move |node| drop(node.append(peer, again, |_| false).await));
         }
-        self.ask(peer, async move |node| node.append(peer, request).await)
+        self.ask(peer, async move |node| node.append(peer, request, |_| false).await)
     }
 
     fn vote(

@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -15,7 +14,7 @@ use openraft::{
 };
 use tokio::time::Instant;
 
-use super::{Cluster, Fall, Member, Mutation, TOPICS, contents, on_virtual_time, send};
+use super::{Cluster, Fall, Member, Mutation, contents, copy, on_virtual_time, pass, send};
 use crate::{
     Partition, ReplicationError,
     entry::vote_to_raft,
@@ -25,27 +24,6 @@ use crate::{
     raft_log::RaftLog,
     tests::{batch, sequenced},
 };
-
-async fn pass(ms: u64) {
-    tokio::time::sleep(Duration::from_millis(ms)).await;
-}
-
-impl Cluster {
-    /// The leader of a topic, as soon as there is one.
-    async fn led(&self, topic: usize) -> Arc<Partition> {
-        for _ in 0..600 {
-            if let Some(leader) = self.network.leader(self.topics[topic].id) {
-                return leader;
-            }
-            pass(10).await;
-        }
-        panic!("{} has no leader", TOPICS[topic]);
-    }
-
-    async fn end(mut self) {
-        self.stop().await;
-    }
-}
 
 /// Appends so many records of an idempotent producer, each in a batch of its own.
 async fn append(leader: &Arc<Partition>, producer: i64, sequences: std::ops::Range<i32>) {
@@ -306,11 +284,11 @@ fn impossible_requests_end_no_group() {
             entries: Vec::new(),
             leader_commit: None,
         };
-        assert!(node.replicas.append(replica, heartbeat(too_high)).await.is_err());
-        assert!(node.replicas.append(ReplicaId(5), heartbeat(1)).await.is_err());
+        assert!(node.replicas.append(replica, heartbeat(too_high), |_| false).await.is_err());
+        assert!(node.replicas.append(ReplicaId(5), heartbeat(1), |_| false).await.is_err());
         let offline = node.partition(cluster.topics[1].id, 0).unwrap();
         offline.fail("planted");
-        assert!(node.replicas.append(offline.replica(), heartbeat(1)).await.is_err());
+        assert!(node.replicas.append(offline.replica(), heartbeat(1), |_| false).await.is_err());
         leader.append_committed(batch(&["x"])).await.unwrap();
         cluster.end().await;
     });
@@ -458,7 +436,7 @@ fn a_hanging_disk_holds_up_nobody() {
         let leader = cluster.led(0).await;
         let leader = cluster.node_of(&leader);
         for (round, slow) in (0..).zip([(leader + 1) % 3, leader]) {
-            cluster.hanging.store(cluster.members[slow].id, Ordering::Relaxed);
+            cluster.slow_down(&[cluster.members[slow].id], Duration::from_secs(10));
             let begun = Instant::now();
             for sequence in 0..10 {
                 let batch = sequenced(round, 0, sequence, &["x"]);
@@ -467,7 +445,7 @@ fn a_hanging_disk_holds_up_nobody() {
                 }
             }
             assert!(begun.elapsed() < Duration::from_secs(5), "node {slow}: {:?}", begun.elapsed());
-            cluster.hanging.store(0, Ordering::Relaxed);
+            cluster.slow_down(&[], Duration::ZERO);
             pass(30_000).await;
         }
         cluster.agree().await;
@@ -700,12 +678,6 @@ fn a_wrong_clock_deletes_nothing() {
     });
 }
 
-/// Copies a directory that no node uses, in place of another one.
-fn copy(from: &Path, to: &Path) {
-    _ = std::fs::remove_dir_all(to);
-    assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
-}
-
 impl Cluster {
     /// Cuts the power of a node and copies its directory. The node starts again.
     async fn back_up(&mut self, at: usize) -> tempfile::TempDir {
@@ -731,11 +703,6 @@ impl Cluster {
             }
         }
         self.alive()
-    }
-
-    async fn put_back(&mut self, at: usize, kept: &tempfile::TempDir) {
-        self.end_node(at, Fall::PowerCut).await;
-        copy(kept.path(), self.members[at].dir.path());
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::{
     time::{Duration, sleep},
 };
 
-use super::network::Network;
+use super::{faults::LARGE_FRAME, network::Network};
 use crate::peers::net::{Net, Stream};
 
 /// Bytes that are on their way in one direction.
@@ -55,15 +55,19 @@ impl Net for Port {
         async move {
             let from = self.node;
             let to = 99 - to.trim_start_matches("node-").trim_end_matches(":1").parse::<i32>().unwrap();
+            let to = self.network.resolve(to);
             sleep(self.network.latency()).await;
-            while self.network.is_cut(from, to) || self.network.is_cut(to, from) {
+            while self.network.is_blocked((from, to))
+                || self.network.is_cut(from, to)
+                || self.network.is_cut(to, from)
+            {
                 sleep(Duration::from_millis(50)).await;
             }
             let arriving = self.network.port(to).ok_or(io::ErrorKind::ConnectionRefused)?;
             let ((here, near), (far, there)) = (duplex(WINDOW), duplex(WINDOW));
             let ((from_here, to_here), (from_there, to_there)) = (split(near), split(far));
-            tokio::spawn(carry(Arc::clone(&self.network), (from, to), from_here, to_there));
-            tokio::spawn(carry(Arc::clone(&self.network), (to, from), from_there, to_here));
+            tokio::spawn(carry(Arc::clone(&self.network), (from, to), (from, to), from_here, to_there));
+            tokio::spawn(carry(Arc::clone(&self.network), (from, to), (to, from), from_there, to_here));
             arriving.send(Box::new(there)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
             Ok(Box::new(here) as Box<dyn Stream>)
         }
@@ -76,9 +80,10 @@ impl Net for Port {
     }
 }
 
-/// Carries the bytes of one direction of a connection.
+/// Carries the bytes of one direction of a connection. `call` is the node that opened it, and the other one.
 async fn carry(
     network: Arc<Network>,
+    call: (i32, i32),
     (from, to): (i32, i32),
     mut source: ReadHalf<DuplexStream>,
     mut sink: WriteHalf<DuplexStream>,
@@ -89,10 +94,13 @@ async fn carry(
         while network.loses() {
             sleep(SENT_AGAIN).await;
         }
-        while network.is_cut(from, to) {
+        while network.is_cut(from, to)
+            || network.is_blocked(call)
+            || read >= LARGE_FRAME && network.drops_large_frames(from)
+        {
             sleep(Duration::from_millis(20)).await;
         }
-        if network.one_in(DAMAGED) {
+        if network.one_in(DAMAGED) && network.may_corrupt_frames() {
             bytes[read / 2] ^= 1;
         }
         if sink.write_all(&bytes[..read]).await.is_err() {

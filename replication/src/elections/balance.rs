@@ -1,0 +1,77 @@
+//! Moves leaders to their preferred replicas, and away from a node that should lead nothing.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use log_store::ReplicaId;
+use tokio::time::Instant;
+
+use super::names;
+use crate::{Node, Partition, placement::NodeState};
+
+/// How often leaders that are not the first of their placement are looked for.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The same while there are more of them than move at once, and how soon a disk that has become full is noticed.
+const BUSY_INTERVAL: Duration = Duration::from_millis(500);
+/// Most leaders that a node moves at once.
+const MOVED_AT_ONCE: usize = 50;
+
+/// A partition that is led here, and the replicas that could take it over, each with its node.
+type Candidates = (Arc<Partition>, Vec<(i32, ReplicaId)>);
+
+impl Node {
+    /// Transfers each partition to the first of its candidates that confirms that it is online and not corrupt. That a replica is in
+    /// sync shows neither: on an idle partition nobody asks it. Returns how many partitions were moved.
+    pub(crate) async fn transfer_leaders(&self, candidates: Vec<Candidates>, why: &str) -> usize {
+        let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        for (node, replica) in candidates.iter().flat_map(|(_, successors)| successors) {
+            asked.entry(*node).or_default().push(*replica);
+        }
+        let survey = self.survey(asked).await;
+        let moves = candidates.into_iter().filter_map(|(partition, successors)| {
+            Some((partition, successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?))
+        });
+        let moves: Vec<_> = moves.take(MOVED_AT_ONCE).collect();
+        if !moves.is_empty() {
+            self.note(&format!("leaders move: {why}"), names(moves.iter().map(|(partition, _)| partition)));
+        }
+        join_all(moves.into_iter().map(|(partition, to)| self.hand_over(partition, to))).await.len()
+    }
+}
+
+/// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
+/// maintenance, as long as the node exists.
+pub(crate) async fn balance_leaders(node: Weak<Node>) {
+    let (mut due, mut was_full) = (Instant::now() + INTERVAL, false);
+    loop {
+        tokio::time::sleep(BUSY_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        // writes fail from the moment that the disk is full
+        let is_full = node.space.admit().is_err();
+        if is_full == std::mem::replace(&mut was_full, is_full) && Instant::now() < due {
+            continue;
+        }
+        let image = node.metadata();
+        let serves = image.node_state(node.options.broker.id) == NodeState::Serves && !node.is_leaving();
+        let candidates = node.replicas.partitions().into_iter().filter_map(|partition| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            let first = *topic.replicas_of(partition.index()).first()?;
+            partition.offsets().ok()?;
+            let leaves = !serves || is_full && !partition.is_internal();
+            let successors = node.successors(&partition, topic);
+            let successors: Vec<_> = successors.filter(|(_, replica)| leaves || *replica == first).collect();
+            (!successors.is_empty()).then_some((partition, successors))
+        });
+        let why = match (serves, is_full) {
+            (false, _) => "this node is to lead nothing",
+            (true, true) => "the disk here is full",
+            (true, false) => "the first replica of their placement is in sync",
+        };
+        let moved = node.transfer_leaders(candidates.collect(), why).await;
+        due = Instant::now() + if moved == MOVED_AT_ONCE { BUSY_INTERVAL } else { INTERVAL };
+    }
+}

@@ -1,0 +1,118 @@
+//! Stops a replica after a failed write or a crash of its Raft task, and asks the node to reopen it at its durable end.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+use super::{Core, Partition, Role, ended};
+use crate::{ReplicationError, lock};
+
+/// A replica whose Raft task crashes more often than this within [`CRASH_WINDOW`] stays offline.
+const MAX_CRASHES: usize = 3;
+const CRASH_WINDOW: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Restart {
+    /// An append has requested the restart, and it was not tried yet.
+    is_requested: AtomicBool,
+    /// A timer is going to request it.
+    is_scheduled: Arc<AtomicBool>,
+    /// Failed attempts since the last successful one.
+    failures: AtomicU32,
+    crashes: Mutex<Vec<Instant>>,
+}
+
+impl Partition {
+    /// Stops the partition after a write into a segment failed. It restarts once there is space.
+    pub(crate) fn break_off(&self, reason: &str) {
+        if self.stop_writing(Role::Broken(reason.to_owned())) {
+            tracing::error!(partition = ?self, reason, "a write failed: the partition stops, and starts again by itself");
+            self.schedule_restart();
+        }
+    }
+
+    /// Restarts the partition if its Raft task has ended by itself, in a panic or with an error.
+    pub(crate) fn check(&self, core: &Core) {
+        if ended(core).now_or_never().is_none() || self.core().is_none() || !self.is_online() {
+            return;
+        }
+        let crashes = {
+            let mut crashes = lock(&self.restart.crashes);
+            crashes.retain(|at| at.elapsed() < CRASH_WINDOW);
+            crashes.push(Instant::now());
+            crashes.len()
+        };
+        if crashes > MAX_CRASHES {
+            return self.fail("its Raft task crashes repeatedly; earlier log lines have the cause");
+        }
+        if self.stop_writing(Role::Broken("its Raft task crashed".to_owned())) {
+            tracing::error!(partition = ?self, "the partition's Raft task crashed and is restarted");
+            self.schedule_restart();
+        }
+    }
+
+    /// Why an append is rejected. Requests a restart at once if the partition waits for one.
+    pub(crate) fn refuse(&self) -> ReplicationError {
+        if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
+            // a node that is stopping ignores it
+            let _ = self.revive.send(self.replica);
+        }
+        self.refusal()
+    }
+
+    /// Called when a restart is about to be tried. Returns whether it is needed.
+    pub(crate) fn restart_begins(&self) -> bool {
+        self.restart.is_requested.store(false, Ordering::Release);
+        self.is_broken() && !lock(&self.marks).role.is_final()
+    }
+
+    /// Called with the result of a restart. After a failure another one follows: clients send nothing to a partition without a leader.
+    pub(crate) fn restart_ended(&self, result: Result<(), ReplicationError>) {
+        match result {
+            Ok(()) => {
+                self.restart.failures.store(0, Ordering::Relaxed);
+                // elections have to look at it again
+                self.changes.fetch_add(1, Ordering::Relaxed);
+                tracing::info!(partition = ?self, "the partition serves again");
+            }
+            Err(ReplicationError::Stopping) => {}
+            Err(error) => {
+                let attempts = self.restart.failures.fetch_add(1, Ordering::Relaxed) + 1;
+                if attempts.is_power_of_two() {
+                    tracing::warn!(partition = ?self, %error, attempts, "failed to restart the partition; will retry");
+                }
+                self.stop_writing(Role::Broken(error.to_string()));
+                self.schedule_restart();
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn failed_restarts(&self) -> u32 {
+        self.restart.failures.load(Ordering::Relaxed)
+    }
+
+    fn schedule_restart(&self) {
+        if self.restart.is_scheduled.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let (space, revive, replica) = (Arc::clone(&self.space), self.revive.clone(), self.replica);
+        let is_scheduled = Arc::clone(&self.restart.is_scheduled);
+        self.lane.runtime().spawn(async move {
+            tokio::select! {
+                () = space.freed() => {
+                    is_scheduled.store(false, Ordering::Release);
+                    revive.send(replica).unwrap_or_default();
+                }
+                () = revive.closed() => {}
+            }
+        });
+    }
+}

@@ -1,0 +1,58 @@
+//! Connections through a third node. `cluster::routing` decides when they are used.
+//!
+//! ```text
+//!  A ── hello, "relay to C" ──> B ── hello, "relays to C" ──> A      B connects to C, and from then on copies bytes
+//!  A ── hello ──────────────────┴────────> C                          as on a direct connection, with all its checks
+//! ```
+//! B relays only to addresses that nodes of its cluster advertise, and only over a direct connection. Each hop has its own TLS.
+
+use std::{io, sync::Arc, time::Duration};
+
+use tokio::time::timeout;
+
+use super::{GREETING, Wire, net::Stream};
+use crate::lock;
+
+/// Bytes that are copied at a time in each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+/// How long the direct link has to stay up before it is used again.
+const STABLE: Duration = Duration::from_millis(500);
+
+impl Wire {
+    /// The address of the node that relays the connections to `address`.
+    pub(crate) fn relay_of(&self, address: &str) -> Option<Arc<str>> {
+        lock(&self.links).get(address)?.relay.borrow().clone()
+    }
+
+    /// Connects to `address` through a relay from now on, or directly. If that changes the route, requests in flight fail.
+    pub(crate) fn route(&self, address: &Arc<str>, relay: Option<Arc<str>>) {
+        let Ok(links) = self.links(address) else { return };
+        if links.relay.send_if_modified(|current| std::mem::replace(current, relay.clone()) != relay) {
+            match relay {
+                Some(relay) => {
+                    tracing::warn!(%address, %relay, "a node is unreachable from here: connecting through another")
+                }
+                None => tracing::info!(%address, "connecting to a node directly again"),
+            }
+        }
+    }
+
+    /// Returns to the direct link if it works.
+    pub(crate) async fn try_direct(self: Arc<Self>, address: Arc<str>) {
+        let dialer = self.dialer(&address);
+        if dialer.connect(None).await.is_ok() {
+            tokio::time::sleep(STABLE).await;
+            if !self.is_stopped() && dialer.connect(None).await.is_ok() {
+                self.route(&address, None);
+            }
+        }
+    }
+
+    /// Relays another node's connection.
+    pub(super) async fn relay(&self, mut caller: Box<dyn Stream>, address: &str) -> io::Result<()> {
+        let mut target = timeout(GREETING, self.net.connect(address)).await??;
+        tokio::io::copy_bidirectional_with_sizes(&mut caller, &mut target, BUFFER_BYTES, BUFFER_BYTES)
+            .await
+            .map(drop)
+    }
+}

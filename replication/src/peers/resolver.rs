@@ -1,0 +1,130 @@
+//! Resolves the names of other nodes.
+//!
+//! `getaddrinfo` cannot be cancelled, and waits for many seconds if a name server is down. So each name has at most one lookup, on a thread
+//! of its own, and a connection uses the last known addresses if that lookup is slow or fails. An outdated address does no harm: the
+//! handshake shows which node it leads to.
+
+use std::{
+    collections::HashMap,
+    fmt, io,
+    net::{SocketAddr, ToSocketAddrs},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{sync::watch, time::timeout};
+
+use crate::lock;
+
+/// How long a connection waits for a lookup if addresses are known from an earlier one.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
+/// The same if none are known. Shorter than the timeout of a connection, so that the error names the cause.
+const FIRST_TIMEOUT: Duration = Duration::from_millis(800);
+
+type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+pub(super) struct Resolver {
+    lookup: Arc<Lookup>,
+    names: Mutex<HashMap<String, watch::Sender<Name>>>,
+}
+
+#[derive(Default)]
+struct Name {
+    /// The result of the last successful lookup.
+    addresses: Vec<SocketAddr>,
+    /// Why the last lookup failed.
+    error: Option<String>,
+    is_pending: bool,
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
+}
+
+impl Resolver {
+    pub(super) fn system() -> Self {
+        Self::new(Arc::new(|address| Ok(address.to_socket_addrs()?.collect())))
+    }
+
+    fn new(lookup: Arc<Lookup>) -> Self {
+        Self { lookup, names: Mutex::default() }
+    }
+
+    /// The socket addresses of `host:port`.
+    pub(super) async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(literal) = address.parse() {
+            return Ok(vec![literal]);
+        }
+        let mut name = self.look_up(address)?;
+        let wait = if name.borrow().addresses.is_empty() { FIRST_TIMEOUT } else { REFRESH_TIMEOUT };
+        drop(timeout(wait, name.wait_for(|name| !name.is_pending)).await);
+        let name = name.borrow();
+        if !name.addresses.is_empty() {
+            return Ok(name.addresses.clone());
+        }
+        let cause = name.error.as_deref().unwrap_or("the name server has not responded yet");
+        Err(io::Error::other(format!("cannot resolve {address}: {cause}")))
+    }
+
+    /// Starts a lookup unless one is pending.
+    fn look_up(&self, address: &str) -> io::Result<watch::Receiver<Name>> {
+        let name = lock(&self.names).entry(address.to_owned()).or_default().clone();
+        if name.send_if_modified(|name| !std::mem::replace(&mut name.is_pending, true)) {
+            let (lookup, address, result) = (Arc::clone(&self.lookup), address.to_owned(), name.clone());
+            let run = move || {
+                let found = lookup(&address);
+                result.send_modify(|name| {
+                    name.is_pending = false;
+                    name.error = found.as_ref().err().map(ToString::to_string);
+                    if let Ok(addresses) = found {
+                        name.addresses = addresses;
+                    }
+                });
+            };
+            let started = std::thread::Builder::new().name("dns".to_owned()).spawn(run);
+            started.inspect_err(|_| name.send_modify(|name| name.is_pending = false))?;
+        }
+        Ok(name.subscribe())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    };
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_name_server_costs_one_thread_and_keeps_the_last_address() {
+        let (respond, responses) = mpsc::channel::<io::Result<Vec<SocketAddr>>>();
+        let (responses, lookups) = (Mutex::new(responses), Arc::new(AtomicUsize::new(0)));
+        let counted = Arc::clone(&lookups);
+        let resolver = Resolver::new(Arc::new(move |_| {
+            counted.fetch_add(1, Ordering::SeqCst);
+            lock(&responses).recv().map_err(io::Error::other)?
+        }));
+        let complete = async |response| {
+            let mut name = lock(&resolver.names)["node:1"].subscribe();
+            respond.send(response).unwrap();
+            drop(name.wait_for(|name| !name.is_pending).await);
+        };
+        let [first, second] = ["10.0.0.1:1", "10.0.0.2:1"].map(|it| vec![it.parse::<SocketAddr>().unwrap()]);
+
+        for _ in 0..20 {
+            let error = resolver.resolve("node:1").await.unwrap_err();
+            assert!(error.to_string().contains("cannot resolve node:1"), "{error}");
+        }
+        complete(Ok(first.clone())).await;
+        assert_eq!(lookups.load(Ordering::SeqCst), 1);
+        assert_eq!(resolver.resolve("node:1").await.unwrap(), first, "while the next lookup is pending");
+        complete(Err(io::Error::other("planted"))).await;
+        assert_eq!(resolver.resolve("node:1").await.unwrap(), first, "after a failed lookup");
+        complete(Ok(second.clone())).await;
+        assert_eq!(resolver.resolve("node:1").await.unwrap(), second);
+    }
+}

@@ -1,0 +1,189 @@
+//! Judges a node and its leaders by their progress. A heartbeat shows only that the node's main thread runs.
+//!
+//! | symptom | what the node does | what the others see |
+//! | --- | --- | --- |
+//! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
+//! | a leader commits nothing for 2.5 s, although it reaches a majority | leaves the partition out of its list of leaders | a partition without a leader |
+//! | the controller has withdrawn, cannot be reached, or is no longer a voter | transfers the metadata group's leadership | a new controller |
+//!
+//! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
+//! to be given leadership for a while. Times are counted in checks, so that a paused process does not blame its disk.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use log_store::{LogId, ReplicaId};
+use tokio::time::Instant;
+
+use crate::{Node, Partition, lock, partition::Commits};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A disk is stalled after so many checks without a round.
+const STALLED_CHECKS: u32 = 4;
+/// A leader is stuck after so many checks without a commit.
+const STUCK_CHECKS: u32 = 5;
+/// A controller gives up after so many checks at which no other node could reach it. Its own connections keep it elected.
+const UNREACHABLE_CHECKS: u64 = 3;
+/// How long a node that failed as a leader asks for no leadership.
+const PROBATION: Duration = Duration::from_secs(30);
+
+/// What the checks found.
+#[derive(Debug, Default)]
+pub(crate) struct NodeProgress {
+    /// Consecutive checks at which the flusher had work and had completed none.
+    disk_checks: AtomicU32,
+    has_withdrawn: AtomicBool,
+    probation_ends: Mutex<Option<Instant>>,
+}
+
+impl NodeProgress {
+    /// Whether the current round has taken longer than one check interval.
+    pub(crate) fn is_disk_slow(&self) -> bool {
+        self.disk_checks.load(Ordering::Relaxed) > 0
+    }
+
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.disk_checks.load(Ordering::Relaxed) >= STALLED_CHECKS
+    }
+
+    pub(crate) fn has_withdrawn(&self) -> bool {
+        self.has_withdrawn.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_on_probation(&self) -> bool {
+        lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)
+    }
+
+    fn begin_probation(&self) {
+        *lock(&self.probation_ends) = Some(Instant::now() + PROBATION);
+    }
+}
+
+/// A leader with uncommitted entries.
+struct Uncommitted {
+    partition: Weak<Partition>,
+    applied: Option<LogId>,
+    /// Consecutive checks with the same `applied` at which a majority was reachable.
+    checks: u32,
+}
+
+impl Node {
+    /// For how long the disk has completed no write, if it is stalled.
+    pub fn disk_stall(&self) -> Option<Duration> {
+        let progress = self.replicas.progress();
+        progress.is_disk_stalled().then(|| CHECK_INTERVAL * progress.disk_checks.load(Ordering::Relaxed))
+    }
+
+    /// Whether this node's disk is stalled and it has left its partitions to other nodes. It must accept no records then.
+    pub fn has_withdrawn(&self) -> bool {
+        self.replicas.progress().has_withdrawn()
+    }
+
+    fn check_disk(&self, has_waited: bool) {
+        let progress = self.replicas.progress();
+        let checks = if has_waited { progress.disk_checks.load(Ordering::Relaxed) + 1 } else { 0 };
+        let before = progress.disk_checks.swap(checks, Ordering::Relaxed);
+        if checks == STALLED_CHECKS {
+            tracing::warn!("the disk is stalled: no write has completed for {:?}", CHECK_INTERVAL * checks);
+        } else if checks == 0 && before >= STALLED_CHECKS {
+            tracing::info!("the disk works again after {:?}", CHECK_INTERVAL * before);
+        }
+        // If most disks are slow, as under overload or on shared storage, elections would not help.
+        let withdraws = progress.is_disk_stalled() && (progress.has_withdrawn() || self.other_disks_work());
+        if withdraws {
+            progress.begin_probation();
+        }
+        if !progress.has_withdrawn.swap(withdraws, Ordering::Relaxed) && withdraws {
+            self.note("leaders move: the disk of this node is stalled", Vec::new());
+        }
+    }
+
+    /// Returns the leaders that have uncommitted entries now.
+    fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
+        let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
+        if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.is_led_elsewhere()) {
+            self.replicas.progress().begin_probation();
+        }
+        let (mut now, mut stuck) = (HashMap::new(), Vec::new());
+        for partition in self.replicas.partitions() {
+            let Some(applied) = partition.awaits_commit_after() else {
+                partition.set_commits(Commits::Timely);
+                continue;
+            };
+            let unchanged = before.get(&partition.replica()).filter(|it| it.applied == applied);
+            let counts = unchanged.filter(|_| self.reaches_majority(&partition));
+            let checks = counts.map_or(0, |it| it.checks + 1);
+            partition.set_commits(match unchanged {
+                None => Commits::Timely,
+                Some(_) if checks < STUCK_CHECKS => Commits::Late,
+                Some(_) => Commits::Stuck,
+            });
+            if checks == STUCK_CHECKS {
+                stuck.push(format!("{partition:?}"));
+            }
+            now.insert(
+                partition.replica(),
+                Uncommitted { partition: Arc::downgrade(&partition), applied, checks },
+            );
+        }
+        if !stuck.is_empty() {
+            self.note(
+                "leaders commit nothing although their followers' nodes respond: others may take over",
+                stuck,
+            );
+        }
+        now
+    }
+
+    /// Transfers the metadata group's leadership if this node holds it and cannot act as the controller. openraft lets a leader that was
+    /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if its target does not.
+    fn check_controller(&self, is_unreachable: bool) {
+        let (own, core) = (self.metadata.replica(), self.metadata.core());
+        let is_unfit = is_unreachable || self.has_withdrawn();
+        if self.leads_metadata() && !is_unfit {
+            return;
+        }
+        let (Some(core), Some((progress, _))) = (core, self.metadata.progress()) else { return };
+        let voters = self.metadata.voters();
+        if !is_unfit && voters.contains(&own.0) {
+            return;
+        }
+        let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
+        let is_alive = |replica| self.place_of(&self.metadata, replica).is_some_and(|it| self.is_alive(it));
+        if let Some((to, _)) = candidates.max_by_key(|(replica, index)| (is_alive(*replica), *index)) {
+            // If the Raft task's queue is full, the next check tries again.
+            let _ = core.trigger().transfer_leader(to.0).now_or_never();
+        }
+    }
+}
+
+/// Runs the checks as long as the node exists. It never waits for a disk, a peer or a Raft task.
+pub(crate) async fn watch_progress(node: Weak<Node>) {
+    // the flusher's count of rounds at the last check, and whether it had work then
+    let mut last = (0, false);
+    let mut uncommitted = HashMap::new();
+    let mut unreachable_checks: u64 = 0;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        let queue = node.flusher.queue();
+        let now = (queue.completed_rounds(), queue.queued_bytes() > 0);
+        let is_unchanged = std::mem::replace(&mut last, now) == now;
+        node.check_disk(is_unchanged && now.1);
+        if node.cluster.is_some() {
+            // without a round nothing was appended
+            if !is_unchanged || now.1 || !uncommitted.is_empty() {
+                uncommitted = node.check_commits(uncommitted);
+            }
+            unreachable_checks = if node.is_unreachable() { unreachable_checks + 1 } else { 0 };
+            node.check_controller(unreachable_checks >= UNREACHABLE_CHECKS);
+        }
+    }
+}

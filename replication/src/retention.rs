@@ -1,0 +1,101 @@
+//! Applies retention to the partitions of a node, all at once: a trim waits for a quorum, which one partition may lack for days.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use log_store::ReplicaId;
+
+use crate::{Node, Partition, ReplicationError, lock, partition::Expired, replicas::log_config};
+
+/// Nothing is deleted while this node's clock differs from those of most others by more than this.
+const DOUBTED_CLOCK_MS: i64 = 3_600_000;
+/// A run logs one line for each of so many partitions, and one line with the number of the others.
+const LOGGED_PARTITIONS: usize = 20;
+/// How long a run in a cluster waits for its trims. The others go on in the background.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The replicas whose trim has not completed. Later runs skip them.
+pub(crate) type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
+
+/// An entry in [`Trimming`].
+struct Claim(Trimming, ReplicaId);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        lock(&self.0).remove(&self.1);
+    }
+}
+
+impl Node {
+    /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
+    pub async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
+        let behind_ms = self.behind_ms();
+        if behind_ms.abs() > DOUBTED_CLOCK_MS {
+            let hours = behind_ms as f64 / 3_600_000.0;
+            tracing::warn!(
+                "nothing is deleted for its age: this node's clock is {hours:.1} h behind those of the others"
+            );
+            return;
+        }
+        let defaults = self.replicas.log_defaults(&self.metadata());
+        let trims = FuturesUnordered::new();
+        for (topic, _, partition) in self.partitions() {
+            partition.expire_producers(now_ms - producer_expiration_ms);
+            if !lock(&self.trimming).insert(partition.replica()) {
+                continue;
+            }
+            let claim = Claim(Arc::clone(&self.trimming), partition.replica());
+            let config = log_config(&topic, &defaults);
+            trims.push(async move {
+                let expired = partition.retain(&config, now_ms).await;
+                drop(claim);
+                (partition, expired)
+            });
+        }
+        let run = tokio::spawn(log_results(trims));
+        // a panic was logged where it happened
+        match self.cluster {
+            Some(_) => drop(tokio::time::timeout(TRIM_TIMEOUT, run).await),
+            None => drop(run.await),
+        }
+    }
+}
+
+async fn log_results(
+    mut trims: FuturesUnordered<
+        impl Future<Output = (Arc<Partition>, Result<Option<Expired>, ReplicationError>)>,
+    >,
+) {
+    let (mut partitions, mut segments, mut bytes) = (0, 0, 0);
+    while let Some((partition, expired)) = trims.next().await {
+        match expired {
+            Ok(None) => {}
+            Ok(Some(expired)) if partitions < LOGGED_PARTITIONS => {
+                partitions += 1;
+                let Expired { segments, bytes, log_start, reason } = expired;
+                tracing::info!(
+                    ?partition,
+                    segments,
+                    bytes,
+                    log_start,
+                    reason,
+                    "retention removed old records"
+                );
+            }
+            Ok(Some(expired)) => {
+                partitions += 1;
+                segments += expired.segments;
+                bytes += expired.bytes;
+            }
+            Err(error) => tracing::debug!(%error, ?partition, "retention is tried again later"),
+        }
+    }
+    if partitions > LOGGED_PARTITIONS {
+        let partitions = partitions - LOGGED_PARTITIONS;
+        tracing::info!(partitions, segments, bytes, "retention removed old records of more partitions");
+    }
+}

@@ -1,0 +1,315 @@
+//! Faults of one node that last until they are healed, and a client that measures how long writes stop.
+
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use log_store::unclaimed::UNCLAIMED;
+use tokio::time::{Instant, timeout};
+use uuid::Uuid;
+
+use super::{Cluster, Fall, Member, copy, pass};
+use crate::{Node, ReplicationError, lock, partition::Health, tests::batch};
+
+/// With a healthy, connected majority, writes resume within this time although the fault lasts.
+pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5);
+/// Longer than two rounds of leader balancing, which must not give leadership back to the faulty node.
+const WATCHED: Duration = Duration::from_secs(14);
+/// The client's records are larger than what [`Fault::LargeFramesDropped`] lets through.
+pub(super) const LARGE_FRAME: usize = 700;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Killed,
+    Isolated,
+    /// Connections that the node opens carry nothing, and those that it accepts work.
+    NoOutbound,
+    NoInbound,
+    /// The link between the node and the next one is cut.
+    Bridge,
+    /// Heartbeats from the node arrive, and records do not.
+    LargeFramesDropped,
+    /// For three seconds after a restart its name leads to the next node.
+    StaleName,
+    HungDisk,
+    SlowDisk,
+    FullDisk,
+    CorruptByte,
+    /// It restarts from a backup of its directory.
+    OldDirectory,
+    EmptyDirectory,
+    RaftTasksCrash,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 14] = [
+        Self::Killed,
+        Self::Isolated,
+        Self::NoOutbound,
+        Self::NoInbound,
+        Self::Bridge,
+        Self::LargeFramesDropped,
+        Self::StaleName,
+        Self::HungDisk,
+        Self::SlowDisk,
+        Self::FullDisk,
+        Self::CorruptByte,
+        Self::OldDirectory,
+        Self::EmptyDirectory,
+        Self::RaftTasksCrash,
+    ];
+}
+
+/// The segment files below a directory, in order.
+pub(super) fn segments(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let mut found: Vec<_> =
+        paths.flat_map(|path| if path.is_dir() { segments(&path) } else { vec![path] }).collect();
+    found.retain(|path| path.extension().is_some_and(|it| it == "log"));
+    found.sort();
+    found
+}
+
+/// Changes the last byte of a segment, which belongs to a record.
+pub(super) fn corrupt(segment: &Path) {
+    let file = fs::File::options().read(true).write(true).open(segment).unwrap();
+    let (at, mut byte) = (file.metadata().unwrap().len() - 1, [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 4], at).unwrap();
+}
+
+impl Cluster {
+    pub(super) fn node(&self, at: usize) -> Arc<Node> {
+        self.members[at].node.clone().unwrap()
+    }
+
+    pub(super) fn set_free_bytes(&self, at: usize, bytes: u64) {
+        if let (Some(disk), Some(node)) = (&*lock(&self.members[at].limited), &self.members[at].node) {
+            disk.set_free(bytes);
+            node.space.forget();
+        }
+    }
+
+    /// Leaves less than the reserve, and more than its last eighth.
+    pub(super) fn fill_disk(&self, at: usize) {
+        self.set_free_bytes(at, 600 << 10);
+    }
+
+    /// Has a node read its closed segments, as it does once a week.
+    pub(super) fn scrub(&self, at: usize) {
+        for partition in self.node(at).replicas.partitions() {
+            partition
+                .closed_segments()
+                .into_iter()
+                .for_each(|(segment, _)| partition.check_segment(segment, |_| true));
+        }
+    }
+
+    /// Copies what a power cut would leave of a running node's directory.
+    pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
+        let kept = tempfile::tempdir().unwrap();
+        copy(self.members[at].dir.path(), kept.path());
+        kept
+    }
+
+    /// Starts a fault on one node, and checks for a while that the others keep serving. `meanwhile` runs beside that.
+    pub(super) async fn endure(&mut self, fault: Fault, at: usize, meanwhile: impl AsyncFnOnce(&Self)) {
+        let (id, next) = (self.members[at].id, self.members[(at + 1) % self.members.len()].id);
+        let others: Vec<i32> = self.members.iter().map(|it| it.id).filter(|it| *it != id).collect();
+        tracing::info!(now = ?self.begun.elapsed(), ?fault, node = id, "fault");
+        self.network.corrupt_no_frames();
+        let mut own = None;
+        match fault {
+            Fault::Killed => self.end_node(at, Fall::PowerCut).await,
+            Fault::Isolated => others.iter().for_each(|other| self.network.sever(id, *other)),
+            Fault::NoOutbound => others.iter().for_each(|other| self.network.block_calls(id, *other)),
+            Fault::NoInbound => others.iter().for_each(|other| self.network.block_calls(*other, id)),
+            Fault::Bridge => self.network.sever(id, next),
+            Fault::LargeFramesDropped => self.network.drop_large_frames(id),
+            Fault::StaleName => {
+                self.end_node(at, Fall::Killed).await;
+                self.network.misdirect(id, next);
+            }
+            Fault::HungDisk => self.slow_down(&[id], WATCHED + Duration::from_secs(5)),
+            Fault::SlowDisk => self.slow_down(&[id], Duration::from_millis(900)),
+            Fault::FullDisk => self.fill_disk(at),
+            Fault::CorruptByte => {
+                let files = segments(&self.members[at].dir.path().join("orders-0"));
+                let closed = files.iter().rev().skip(1).rfind(|it| it.metadata().unwrap().len() > 0);
+                closed.inspect(|segment| corrupt(segment));
+                self.end_node(at, Fall::PowerCut).await;
+            }
+            Fault::OldDirectory => {
+                let kept = self.snapshot(at);
+                self.longest_gap(at, Duration::from_secs(2)).await;
+                self.put_back(at, &kept).await;
+            }
+            Fault::EmptyDirectory => {
+                self.end_node(at, Fall::PowerCut).await;
+                own = Some(std::mem::replace(&mut self.members[at], Member::new(id)));
+            }
+            Fault::RaftTasksCrash => {
+                let node = self.node(at);
+                for core in
+                    node.replicas.partitions().iter().chain([&node.metadata]).filter_map(|it| it.core())
+                {
+                    core.shutdown().await.unwrap();
+                }
+            }
+        }
+        let cluster = &*self;
+        let restart = async {
+            match fault {
+                Fault::StaleName => {
+                    let expires = async {
+                        pass(3000).await;
+                        cluster.network.misdirect(id, id);
+                    };
+                    Some(tokio::join!(cluster.boot(at), expires).0)
+                }
+                Fault::CorruptByte | Fault::OldDirectory => Some(cluster.boot(at).await),
+                Fault::EmptyDirectory => {
+                    let refused = cluster.try_boot(at).await;
+                    assert!(matches!(refused, Err(ReplicationError::Refused(_))), "{refused:?}");
+                    cluster.network.leave(id);
+                    None
+                }
+                _ => None,
+            }
+        };
+        let (restarted, gap, ()) =
+            tokio::join!(restart, cluster.longest_gap(at, WATCHED), meanwhile(cluster));
+        let seed = self.seed;
+        assert!(gap <= RESUME_WITHIN, "seed {seed}: no write for {gap:?} with {fault:?} on node {id}");
+        let serving = (1..self.members.len()).map(|step| (at + step) % self.members.len());
+        let healthy = serving.filter(|at| self.stays(*at)).map(|at| self.node(at)).next().unwrap();
+        let committed = healthy.ask_for_producer_ids().await;
+        assert!(committed.is_ok(), "seed {seed}: no controller with {fault:?} on node {id}");
+        drop(healthy);
+        if let Some(own) = own {
+            self.members[at] = own;
+        }
+        if restarted.is_some() {
+            self.members[at].node = restarted;
+        }
+    }
+
+    /// Whether a node runs and is not being decommissioned.
+    fn stays(&self, at: usize) -> bool {
+        let Member { id, node, .. } = &self.members[at];
+        node.as_ref().is_some_and(|node| node.metadata().takers().contains(id))
+    }
+
+    /// Ends the faults of disks and links.
+    pub(super) fn end_faults(&self) {
+        self.network.mend();
+        self.slow_down(&[], Duration::ZERO);
+        (0..self.members.len()).for_each(|at| self.set_free_bytes(at, 1 << 40));
+    }
+
+    /// Makes each sync on these nodes take so long, and on no other.
+    pub(super) fn slow_down(&self, nodes: &[i32], sync_takes: Duration) {
+        *lock(&self.slow_disks) = nodes.iter().map(|node| (*node, sync_takes)).collect();
+    }
+
+    /// Ends all faults, and waits until every replica is intact, in sync and a voter.
+    pub(super) async fn recover(&mut self) {
+        self.end_faults();
+        self.heal().await;
+        (0..self.members.len()).for_each(|at| self.scrub(at));
+        for _ in 0..600 {
+            let nodes = || self.members.iter().flat_map(|member| &member.node);
+            let is_well = |node: &Arc<Node>| {
+                let is_in_sync = |(topic, index, partition): &(
+                    Arc<crate::metadata::TopicInfo>,
+                    i32,
+                    Arc<crate::Partition>,
+                )| {
+                    let in_sync = node.leader(topic, *index).map_or(0, |leader| leader.in_sync.len());
+                    topic.is_settled()
+                        && partition.health() == Health::Well
+                        && in_sync == topic.partitions[0].len()
+                };
+                let voters = node.metadata.voters();
+                let is_current =
+                    |voter: &u64| node.place_of(&node.metadata, log_store::ReplicaId(*voter)).is_some();
+                node.disk_stall().is_none()
+                    && voters.iter().all(is_current)
+                    && node.partitions().iter().all(is_in_sync)
+            };
+            if nodes().all(is_well) {
+                return;
+            }
+            pass(100).await;
+        }
+        panic!("seed {}: the cluster has not recovered a minute after all faults", self.seed);
+    }
+
+    /// The names in a node's folder of replicas that were set aside.
+    pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
+        use log_store::disk::Disk;
+        let Member { disk, dir, .. } = &self.members[at];
+        let entries = disk.list(&dir.path().join(UNCLAIMED)).unwrap_or_default();
+        entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
+    }
+
+    /// Writes to every topic for a while, as a client of all nodes but one. Returns the longest time without an acknowledgement.
+    pub(super) async fn longest_gap(&self, faulty: usize, time: Duration) -> Duration {
+        let watch = async |topic: Uuid| {
+            let (begun, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
+            let mut asked = (0..self.members.len()).filter(|at| *at != faulty).cycle();
+            while begun.elapsed() < time {
+                if self.write(asked.next().unwrap(), topic).await.is_some() {
+                    longest = longest.max(last.elapsed());
+                    last = Instant::now();
+                }
+                pass(150).await;
+            }
+            longest.max(last.elapsed())
+        };
+        join_all(self.topics.iter().map(|topic| watch(topic.id))).await.into_iter().max().unwrap()
+    }
+
+    /// Writes one record at the leader that a node names, with the checks of a broker's produce.
+    pub(super) async fn write(&self, asked: usize, topic: Uuid) -> Option<i64> {
+        let partition = {
+            let node = self.members[asked].node.as_ref()?;
+            let leader = node.leader(node.metadata().topics_by_id.get(&topic)?, 0)?;
+            let node = lock(&self.running).get(&leader.node)?.upgrade()?;
+            let is_rejected =
+                |it: &Arc<_>| node.has_withdrawn() || node.may_be_replaced(it) || node.followers_are_full(it);
+            node.partition(topic, 0).filter(|partition| !is_rejected(partition))?
+        };
+        let value = format!("{:?} {}", self.begun.elapsed(), "x".repeat(LARGE_FRAME));
+        let appended =
+            timeout(Duration::from_millis(500), partition.append_committed(batch(&[&value]))).await;
+        let offset = appended.ok()?.ok()?.base_offset;
+        lock(&self.acknowledged).push((topic, offset, value));
+        Some(offset)
+    }
+
+    /// Checks that all replicas are equal, and have what [`Cluster::write`] wrote.
+    pub(super) async fn assert_nothing_lost(&self) {
+        self.agree().await;
+        for topic in &self.topics {
+            let replicas = self.network.replicas(topic.id);
+            let (all, start) = (super::contents(&replicas[0]), replicas[0].log().log_start());
+            assert!(
+                replicas.iter().all(|it| super::contents(it) == all),
+                "seed {}: replicas differ",
+                self.seed
+            );
+            for (_, offset, value) in
+                lock(&self.acknowledged).iter().filter(|it| it.0 == topic.id && it.1 >= start)
+            {
+                let found = all.binary_search_by_key(offset, |(offset, _)| *offset).map(|at| &all[at].1);
+                assert!(found == Ok(value), "seed {}: offset {offset} of {} is lost", self.seed, topic.name);
+            }
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! Faults that last, each with what must come of it: the majority keeps serving, and no last copy is deleted.
+
+use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
+
+use log_store::{data_directory::PROMISES, unclaimed::UNCLAIMED};
+use openraft::ChangeMembers;
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Cluster, Fall, Mutation, contents,
+    faults::{Fault, RESUME_WITHIN, corrupt, segments},
+    on_virtual_time, pass,
+};
+use crate::{
+    metadata::{Configs, MetadataError, NewTopic},
+    partition::Health,
+    placement::Move,
+    tests::batch,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+impl Cluster {
+    /// Three nodes, of which the controller is the preferred leader of every topic. Returns its position, and those of the others.
+    async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
+        let mut cluster = Self::unstarted(seed, 3, Mutation::None);
+        cluster.heal().await;
+        let first = cluster.elected().await.options.broker.id as usize - 1;
+        let order = [first, (first + 1) % 3, (first + 2) % 3];
+        cluster.create_topics(order.map(|at| at as i32 + 1).into()).await;
+        cluster.longest_gap(usize::MAX, 3 * SECOND).await;
+        assert_eq!(cluster.node_of(&*cluster.led(0).await), first);
+        (cluster, order)
+    }
+
+    async fn assert_serves(&self, faulty: usize) {
+        let gap = self.longest_gap(faulty, 10 * SECOND).await;
+        assert!(gap <= RESUME_WITHIN, "no write for {gap:?}");
+    }
+
+    /// The bytes of the segments of `orders` that a node has set aside.
+    fn orders_set_aside(&self, at: usize) -> Vec<u8> {
+        let mut files = segments(&self.members[at].dir.path().join(UNCLAIMED));
+        files.retain(|file| file.to_string_lossy().contains("orders-0"));
+        files.iter().flat_map(|file| fs::read(file).unwrap()).collect()
+    }
+
+    /// One node restores a backup. What it forgot was acknowledged while a follower was down. All nodes are down afterwards.
+    async fn leader_forgets(&mut self, [leader, witness, lagging]: [usize; 3]) {
+        let kept = self.snapshot(leader);
+        self.end_node(lagging, Fall::Killed).await;
+        self.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+        pass(2500).await;
+        self.put_back(leader, &kept).await;
+        self.end_node(witness, Fall::Killed).await;
+    }
+}
+
+fn contains(bytes: &[u8], text: &str) -> bool {
+    bytes.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+/// The faulty node is the controller, and leads every partition.
+fn leader_suffers(faults: &[Fault]) {
+    for (seed, fault) in (60..).zip(faults) {
+        on_virtual_time(async {
+            let (mut cluster, [leader, ..]) = Cluster::led_by_controller(seed).await;
+            cluster.endure(*fault, leader, async |_| {}).await;
+            cluster.recover().await;
+            cluster.assert_nothing_lost().await;
+            cluster.end().await;
+        });
+    }
+}
+
+#[test]
+fn a_leader_with_a_broken_network_is_replaced() {
+    leader_suffers(&[Fault::NoOutbound, Fault::NoInbound, Fault::LargeFramesDropped, Fault::StaleName]);
+}
+
+#[test]
+fn a_leader_with_a_broken_disk_is_replaced() {
+    leader_suffers(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
+}
+
+/// No write arrives that would show the crash to a follower.
+#[test]
+fn crashed_raft_tasks_are_restarted() {
+    leader_suffers(&[Fault::RaftTasksCrash]);
+    on_virtual_time(async {
+        let (cluster, [_, follower, _]) = Cluster::led_by_controller(70).await;
+        let replica = cluster.node(follower).partition(cluster.topics[0].id, 0).unwrap();
+        let core = replica.awake().await.unwrap();
+        core.shutdown().await.unwrap();
+        pass(8000).await;
+        drop(core);
+        assert!(replica.awake().await.unwrap().is_initialized().await.unwrap());
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn disks_that_stall_together_cause_no_election() {
+    on_virtual_time(async {
+        let (cluster, _) = Cluster::led_by_controller(71).await;
+        let leader = cluster.led(0).await;
+        let epoch = leader.offsets().unwrap().epoch;
+        cluster.slow_down(&[1, 2, 3], 4 * SECOND);
+        cluster.longest_gap(usize::MAX, 20 * SECOND).await;
+        cluster.slow_down(&[], Duration::ZERO);
+        cluster.assert_serves(usize::MAX).await;
+        assert_eq!(leader.offsets().unwrap().epoch, epoch);
+        cluster.end().await;
+    });
+}
+
+/// The link between the controller and one node is cut. They reach each other through the third node, and directly again afterwards.
+#[test]
+fn a_cut_link_is_bridged() {
+    on_virtual_time(async {
+        let (cluster, [controller, far, _]) = Cluster::led_by_controller(72).await;
+        let (controller, far) = (cluster.node(controller), cluster.node(far));
+        let ids = [&controller, &far].map(|node| node.options.broker.id);
+        cluster.network.sever(ids[0], ids[1]);
+        let new =
+            NewTopic { name: "new".to_owned(), partitions: vec![vec![ids[0]]], configs: Configs::new() };
+        let topic = controller.create_topics(vec![new], false).await.remove(0).unwrap();
+        pass(4000).await;
+        assert!(far.confirmed_metadata().await.unwrap().topics.contains_key("new"));
+        assert_eq!(far.leader(&topic, 0).map(|leader| leader.node), Some(ids[0]));
+        assert!(controller.is_alive(ids[1]) && controller.leads_metadata());
+        let relay = || far.cluster.as_ref().unwrap().wire.relay_of(&super::address(ids[0]));
+        assert!(relay().is_some());
+        cluster.network.mend();
+        pass(8000).await;
+        assert_eq!(relay(), None);
+        drop((controller, far));
+        cluster.end().await;
+    });
+}
+
+/// Two nodes restart with each other's addresses, and the names follow three seconds later.
+#[test]
+fn stale_names_split_no_cluster() {
+    on_virtual_time(async {
+        let (mut cluster, [_, a, b]) = Cluster::led_by_controller(73).await;
+        let ids = [a, b].map(|at| cluster.members[at].id);
+        cluster.end_node(a, Fall::Killed).await;
+        cluster.end_node(b, Fall::Killed).await;
+        cluster.network.misdirect(ids[0], ids[1]);
+        cluster.network.misdirect(ids[1], ids[0]);
+        let names = async {
+            pass(3000).await;
+            cluster.network.mend();
+        };
+        let started = timeout(20 * SECOND, async { tokio::join!(cluster.boot(a), cluster.boot(b), names) });
+        let (first, second, ()) = started.await.expect("both nodes join");
+        (cluster.members[a].node, cluster.members[b].node) = (Some(first), Some(second));
+        cluster.recover().await;
+        pass(8000).await;
+        for at in 0..3 {
+            let node = cluster.node(at);
+            assert_eq!(node.life_signs().len(), 2);
+            assert!(
+                (1..=3).all(|id| node.cluster.as_ref().unwrap().wire.relay_of(&super::address(id)).is_none())
+            );
+        }
+        cluster.end().await;
+    });
+}
+
+/// A controller that was deposed without knowing it must not conclude that a new topic is gone.
+#[test]
+fn only_a_quorum_confirms_the_metadata() {
+    on_virtual_time(async {
+        let (cluster, [old, a, b]) = Cluster::led_by_controller(74).await;
+        let (old, others) = (cluster.node(old), [a, b].map(|at| cluster.members[at].id));
+        others.iter().for_each(|other| cluster.network.sever(old.options.broker.id, *other));
+        pass(5000).await;
+        let new =
+            NewTopic { name: "new".to_owned(), partitions: vec![others.into()], configs: Configs::new() };
+        let controller =
+            [a, b].map(|at| cluster.node(at)).into_iter().find(|it| it.leads_metadata()).unwrap();
+        controller.create_topics(vec![new], false).await.remove(0).unwrap();
+        assert!(old.leads_metadata() && old.complete_metadata().is_none());
+        assert!(old.confirmed_metadata().await.is_err());
+        cluster.network.mend();
+        pass(8000).await;
+        assert!(old.confirmed_metadata().await.unwrap().topics.contains_key("new"));
+        drop((old, controller));
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_demoted_controller_is_replaced() {
+    on_virtual_time(async {
+        let (cluster, [at, other, _]) = Cluster::led_by_controller(75).await;
+        let metadata = Arc::clone(&cluster.node(at).metadata);
+        let mut voters: BTreeSet<u64> = metadata.voters();
+        voters.remove(&metadata.replica().0);
+        metadata
+            .core()
+            .unwrap()
+            .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
+            .await
+            .unwrap();
+        assert!(cluster.node(other).ask_for_producer_ids().await.is_ok());
+        cluster.end().await;
+    });
+}
+
+/// First the followers' disks are full, then all, and the leader restarts. Records stay readable, and retention frees space.
+#[test]
+fn full_disks_can_be_trimmed() {
+    on_virtual_time(async {
+        let (mut cluster, [first, a, b]) = Cluster::led_by_controller(76).await;
+        let leader = cluster.led(0).await;
+        cluster.fill_disk(a);
+        cluster.fill_disk(b);
+        let accepted = timeout(SECOND, leader.append_committed(batch(&["accepted"]))).await;
+        accepted.expect("what the leader has accepted commits").unwrap();
+        pass(500).await;
+        assert!(cluster.node(first).followers_are_full(&leader));
+        assert_eq!(timeout(SECOND, leader.trim(3)).await.expect("a trim commits").unwrap(), 3);
+        drop(leader);
+        cluster.end_node(first, Fall::Killed).await;
+        pass(3000).await;
+        let leader = cluster.led(0).await;
+        assert_eq!(contents(&leader).last().unwrap().1, "accepted");
+        timeout(SECOND, leader.trim(-1)).await.expect("a trim commits").unwrap();
+        drop(leader);
+        cluster.recover().await;
+        cluster.assert_serves(usize::MAX).await;
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_partition_without_a_quorum_delays_no_other_retention() {
+    on_virtual_time(async {
+        let (mut cluster, [first, _, dead]) = Cluster::led_by_controller(77).await;
+        let node = cluster.node(first);
+        let nodes = [first, dead].map(|at| cluster.members[at].id);
+        let two =
+            NewTopic { name: "two".to_owned(), partitions: vec![nodes.into(); 8], configs: Configs::new() };
+        let two = node.create_topics(vec![two], false).await.remove(0).unwrap();
+        for index in 0..8 {
+            node.partition(two.id, index).unwrap().append_committed(batch(&["x"])).await.unwrap();
+        }
+        let expire = Configs::from([("log.retention.ms".to_owned(), "1".to_owned())]);
+        node.alter_broker(None, |_| Ok::<_, MetadataError>(expire)).await.unwrap();
+        cluster.end_node(dead, Fall::Killed).await;
+        for _ in 0..2 {
+            cluster.longest_gap(dead, SECOND).await;
+            let run = timeout(2 * SECOND, node.retention((node.options.now)() + 1000, i64::MAX));
+            run.await.expect("a run ends");
+            let offsets = cluster.led(0).await.offsets().unwrap();
+            assert_eq!(offsets.log_start, offsets.high_watermark);
+        }
+        drop(node);
+        cluster.end().await;
+    });
+}
+
+/// Moves that would leave no majority wait: one keeps a dead node, the other an offline replica on a node that responds.
+#[test]
+fn a_reassignment_does_not_count_on_a_dead_replica() {
+    for is_node_down in [true, false] {
+        on_virtual_time(async {
+            let (mut cluster, [first, _, dead]) = Cluster::led_by_controller(78).await;
+            let (topic, nodes) = (cluster.topics[0].id, [first, dead].map(|at| cluster.members[at].id));
+            pass(2000).await;
+            match is_node_down {
+                true => cluster.end_node(dead, Fall::Killed).await,
+                false => cluster.node(dead).partition(topic, 0).unwrap().fail("planted"),
+            }
+            let to = Move { topic, partition: 0, to: Some(nodes.into()) };
+            cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
+            pass(4000).await;
+            cluster.assert_serves(dead).await;
+            cluster.end().await;
+        });
+    }
+}
+
+/// The throttle is far below the load. Then the follower that has kept up dies, and commits need the throttled one.
+#[test]
+fn the_throttle_delays_no_commit() {
+    on_virtual_time(async {
+        let (mut cluster, [first, a, b]) = Cluster::led_by_controller(79).await;
+        let leader = cluster.led(0).await;
+        let slow = Configs::from([("leader.replication.throttled.rate".to_owned(), "10000".to_owned())]);
+        cluster.node(first).alter_broker(None, |_| Ok::<_, MetadataError>(slow)).await.unwrap();
+        cluster.end_node(b, Fall::Killed).await;
+        let large = batch(&[&"x".repeat(60_000)]);
+        let appends =
+            futures_util::future::try_join_all((0..150).map(|_| leader.append_committed(large.clone())));
+        timeout(10 * SECOND, appends).await.expect("uncommitted records are not throttled").unwrap();
+        cluster.heal().await;
+        pass(3000).await;
+        assert!(cluster.node(b).partition(leader.topic_id(), 0).unwrap().size() < 4 << 20, "it is throttled");
+        cluster.end_node(a, Fall::Killed).await;
+        let begun = Instant::now();
+        leader.append_committed(batch(&["next"])).await.unwrap();
+        assert!(begun.elapsed() <= RESUME_WITHIN, "{:?}", begun.elapsed());
+        cluster.end().await;
+    });
+}
+
+/// The second corrupt replica leads, and meets its byte while it copies for the successor of the first.
+#[test]
+fn two_corrupt_replicas_are_replaced_in_turn() {
+    on_virtual_time(async {
+        let (mut cluster, [first, second, _]) = Cluster::led_by_controller(80).await;
+        // a checkpoint writes the segments to the disk, and keeps recovery from restoring them
+        for (at, segment) in [(first, 0), (second, 2)] {
+            cluster.node(at).flusher.cover_recovered();
+            pass(1000).await;
+            corrupt(&segments(&cluster.members[at].dir.path().join("orders-0"))[segment]);
+        }
+        let replicas = cluster.topics[0].replicas[0].clone();
+        cluster.scrub(first);
+        let is_set_aside = async {
+            while cluster.set_aside(first).is_empty() {
+                pass(10).await;
+            }
+        };
+        let (gap, kept) =
+            tokio::join!(cluster.longest_gap(usize::MAX, 40 * SECOND), timeout(20 * SECOND, is_set_aside));
+        assert!(gap <= RESUME_WITHIN && kept.is_ok(), "{gap:?}, {kept:?}");
+        cluster.recover().await;
+        let now = cluster.elected().await.metadata().topics["orders"].replicas[0].clone();
+        assert_eq!([0, 1, 2].map(|at| now[at] == replicas[at]), [false, false, true]);
+        cluster.assert_nothing_lost().await;
+        pass(6000).await;
+        assert_eq!([first, second].map(|at| cluster.set_aside(at).len()), [0, 0], "their successors vote");
+        cluster.end().await;
+    });
+}
+
+/// The node has led everything, so it has responded to no Raft request.
+#[test]
+fn a_leader_that_forgot_is_noticed() {
+    on_virtual_time(async {
+        let (mut cluster, order) = Cluster::led_by_controller(81).await;
+        cluster.leader_forgets(order).await;
+        cluster.recover().await;
+        assert_eq!(contents(&*cluster.led(0).await).last().unwrap().1, "forgotten");
+        cluster.assert_nothing_lost().await;
+        cluster.end().await;
+    });
+}
+
+/// The only node that could notice the loss does not, and returns after the others have gone on without its records.
+#[test]
+fn a_replica_that_diverged_keeps_its_files() {
+    on_virtual_time(async {
+        let (mut cluster, order @ [leader, witness, lagging]) = Cluster::led_by_controller(82).await;
+        cluster.node(witness).flusher.cover_recovered();
+        let kept = cluster.snapshot(leader);
+        cluster.end_node(lagging, Fall::Killed).await;
+        cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+        pass(500).await;
+        // the checkpoint has the commit index
+        cluster.node(witness).flusher.cover_recovered();
+        pass(500).await;
+        for at in order {
+            cluster.end_node(at, Fall::PowerCut).await;
+            _ = fs::remove_file(cluster.members[at].dir.path().join(PROMISES));
+        }
+        cluster.put_back(leader, &kept).await;
+        cluster.start_nodes(vec![leader, lagging]).await;
+        cluster.assert_serves(witness).await;
+        cluster.heal().await;
+        pass(2000).await;
+        assert_eq!(
+            cluster.node(witness).partition(cluster.topics[0].id, 0).unwrap().health(),
+            Health::Damaged
+        );
+        cluster.recover().await;
+        pass(20_000).await;
+        assert!(contains(&cluster.orders_set_aside(witness), "forgotten"));
+        cluster.end().await;
+    });
+}
+
+/// The node that forgot has the last intact copy of some records: one other replica is offline, and the third lags.
+#[test]
+fn rejoining_keeps_the_last_copy() {
+    on_virtual_time(async {
+        let (mut cluster, [leader, forgetful, lagging]) = Cluster::led_by_controller(83).await;
+        cluster.end_node(lagging, Fall::Killed).await;
+        cluster.led(0).await.append_committed(batch(&["precious"])).await.unwrap();
+        cluster.node(forgetful).flusher.cover_recovered();
+        pass(1000).await;
+        let kept = cluster.snapshot(forgetful);
+        cluster.longest_gap(lagging, 2 * SECOND).await;
+        cluster.put_back(forgetful, &kept).await;
+        cluster.node(leader).partition(cluster.topics[0].id, 0).unwrap().fail("planted");
+        cluster.start_nodes(vec![lagging]).await;
+        assert!(timeout(30 * SECOND, cluster.try_boot(forgetful)).await.is_err(), "it waits");
+        let files = segments(&cluster.members[forgetful].dir.path().join("orders-0"));
+        assert!(files.iter().any(|file| contains(&fs::read(file).unwrap(), "precious")));
+        assert_eq!(cluster.elected().await.metadata().topics["orders"].replicas, cluster.topics[0].replicas);
+        cluster.end().await;
+    });
+}
