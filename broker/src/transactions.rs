@@ -24,6 +24,7 @@ use consumer_groups::{
     Outcome, Record, Token,
     transactions::{Decision, Request, Response, TransactionConfig, TransactionError},
 };
+use tokio::task::JoinHandle;
 
 pub(crate) use joining::{Joins, add, join, join_here};
 
@@ -218,23 +219,27 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
 
 /// Carries out decisions that no request waits for, as long as the broker exists.
 pub(crate) async fn watch(broker: Weak<Broker>) {
+    // the coordinators that owe a response
+    let mut waiting: Vec<(Weak<Host<Machine>>, JoinHandle<()>)> = Vec::new();
     loop {
         tokio::time::sleep(LOOK).await;
         let Some(broker) = broker.upgrade() else { return };
+        waiting.retain(|(_, task)| !task.is_finished());
         for host in broker.transactions.coordinators.all(&broker) {
             let mut has_decided = false;
             host.read(|machine| has_decided = machine.has_decided());
-            if !has_decided {
+            if !has_decided || waiting.iter().any(|(asked, _)| asked.as_ptr() == Arc::as_ptr(&host)) {
                 continue;
             }
             // The response waits until the decisions are committed. The other coordinators do not wait with it.
             let Ok(answer) = host.ask(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
-            tokio::spawn(async move {
+            let task = tokio::spawn(async move {
                 if let Ok(Response::Decided(decided)) = answer.await {
                     decided.into_iter().for_each(|decision| broker.transactions.carry_out(&broker, decision));
                 }
             });
+            waiting.push((Arc::downgrade(&host), task));
         }
     }
 }
