@@ -185,7 +185,10 @@ impl Node {
         let led = self.replicas.partitions().into_iter().filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            let to = self.successors(&partition, topic).next()?;
+            // Just after a start no heartbeat has shown yet that the others reach this node, and there is no time to wait for one.
+            let willing =
+                self.in_sync_voters(&partition, topic).filter(|(node, _)| self.is_willing_to_lead(*node));
+            let to = self.successors(&partition, topic).chain(willing).next()?;
             Some((partition, to))
         });
         let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.metadata), to));
@@ -209,8 +212,17 @@ impl Node {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
     }
 
-    /// The other replicas of a partition that are in sync, in the order of the placement, each with its node.
+    /// The replicas that may take over a partition's leadership, in the order of the placement, each with its node.
     pub(crate) fn successors<'a>(
+        &'a self,
+        partition: &Partition,
+        topic: &'a TopicInfo,
+    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+        self.in_sync_voters(partition, topic).filter(|(node, _)| self.accepts_leadership(*node))
+    }
+
+    /// The other voters of a partition that are in sync, on nodes that are not in maintenance.
+    fn in_sync_voters<'a>(
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
@@ -226,7 +238,6 @@ impl Node {
                     && *node != own
                     && voters.contains(&replica.0)
                     && image.node_state(*node) == NodeState::Serves
-                    && self.accepts_leadership(*node)
             })
             .map(|(_, placed)| placed)
     }

@@ -11,7 +11,7 @@
 //! replica replaced at a time.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashSet},
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -22,8 +22,14 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    Node, Partition, ReplicationError, cluster::PATIENCE, lock, metadata::TopicInfo, partition::Health,
-    peers::Question, placement::Plan, survey::Survey,
+    Node, Partition, ReplicationError,
+    cluster::PATIENCE,
+    lock,
+    metadata::{MetadataImage, TopicInfo},
+    partition::Health,
+    peers::Question,
+    placement::Plan,
+    survey::Survey,
 };
 
 /// How often damaged replicas are looked for.
@@ -81,6 +87,33 @@ impl Node {
             && !topic.moves.leaving.contains(&lost)
             && electorates.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
             && electorates[0].iter().any(|it| counts(it) && survey.is_intact(*it))
+    }
+
+    /// On a full disk, replaced replicas take the space that their successors need. Returns the partitions with a new replica here whose
+    /// leader, and a majority with it, are on other nodes and confirm that they are intact.
+    async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
+        if self.space.admit().is_ok() {
+            return HashSet::new();
+        }
+        let partitions = self.replicas.partitions();
+        let new = partitions.iter().filter_map(|partition| {
+            let topic = &**image.topics_by_id.get(&partition.topic_id())?;
+            topic.moves.joining.contains(&partition.replica()).then_some((topic, partition.index()))
+        });
+        let new: Vec<_> = new.collect();
+        let survey = self.survey_partitions(&new).await;
+        let is_safe = |(topic, index): &(&TopicInfo, i32)| {
+            let Some(leader) = self.leader(topic, *index) else { return false };
+            let is_intact = |node: &i32| {
+                let replica = topic.replica(*index, *node).filter(|it| !topic.moves.joining.contains(it));
+                *node != self.options.broker.id
+                    && leader.in_sync.contains(node)
+                    && replica.is_some_and(|it| survey.is_intact(it))
+            };
+            let nodes = || topic.counted_nodes(*index);
+            is_intact(&leader.node) && 2 * nodes().filter(is_intact).count() > nodes().count().max(2)
+        };
+        new.into_iter().filter(is_safe).map(|(topic, index)| (topic.id, index)).collect()
     }
 
     /// Asks for new replicas in place of damaged ones.
@@ -160,7 +193,9 @@ pub(crate) async fn mend_replicas(node: Weak<Node>) {
             partition.core().inspect(|core| partition.check(core));
         }
         node.mend().await;
-        node.replicas.delete_replaced(node.metadata()).await;
+        let image = node.metadata();
+        let dispensable = node.dispensable_on_full_disk(&image).await;
+        node.replicas.delete_replaced(image, dispensable).await;
     }
 }
 

@@ -708,6 +708,12 @@ impl Wire {
         Ok(new)
     }
 
+    /// Whether entries for a node wait for bandwidth.
+    pub(crate) fn is_congested(&self, node: i32) -> bool {
+        let Some(address) = self.book.address_of_node(node) else { return false };
+        lock(&self.links).get(&address).is_some_and(|links| links.bulk.is_congested())
+    }
+
     fn dialer(&self, address: &Arc<str>) -> Dialer {
         Dialer { address: Arc::clone(address), book: Arc::clone(&self.book), net: Arc::clone(&self.net) }
     }

@@ -3,7 +3,7 @@
 //! | symptom | what the node does | what the others see |
 //! | --- | --- | --- |
 //! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
-//! | a leader commits nothing for 2.5 s, although it reaches a majority | leaves the partition out of its list of leaders | a partition without a leader |
+//! | a leader commits nothing for 2.5 s, although it reaches a majority without congestion | leaves the partition out of its list of leaders | a partition without a leader |
 //! | the controller has withdrawn, cannot be reached, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
 //! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not

@@ -603,9 +603,9 @@ impl Replicas {
         self.leaving.give_up(partition, fate)
     }
 
-    /// Deletes the files of replaced replicas that `image` shows to be no longer needed.
-    pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>) {
-        self.leaving.delete_replaced(image).await;
+    /// Deletes the files of replaced replicas that `image` shows to be no longer needed, and those of the `dispensable` partitions.
+    pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
+        self.leaving.delete_replaced(image, dispensable).await;
     }
 
     /// Waits until the directories of a deleted topic were renamed.

@@ -229,7 +229,12 @@ impl Node {
     /// Whether another node may be given leadership: it responds, can connect to this one, and has not asked for none.
     pub(crate) fn accepts_leadership(&self, node: i32) -> bool {
         let own = self.options.broker.id;
-        self.says(node, |hears| hears.contains(&own) && !hears.contains(&TAKES_NO_RECORDS))
+        self.is_willing_to_lead(node) && self.says(node, |hears| hears.contains(&own))
+    }
+
+    /// Whether another node responds, and has not asked for no leadership.
+    pub(crate) fn is_willing_to_lead(&self, node: i32) -> bool {
+        self.says(node, |hears| !hears.contains(&TAKES_NO_RECORDS))
     }
 
     /// Whether another node is alive, and `holds` for the IDs and flags of its last heartbeat.
@@ -238,12 +243,14 @@ impl Node {
         cluster.heard().get(&node).is_some_and(|it| it.is_alive() && holds(&it.hears))
     }
 
-    /// Whether this node hears a majority of a partition's nodes, itself among them.
+    /// Whether this node hears a majority of a partition's nodes, itself among them, and its links to them are not congested. Another leader
+    /// would have no more bandwidth, and would truncate the records that were acknowledged with `acks=1`.
     pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
         let image = self.metadata();
+        let is_congested = |node| self.cluster.as_ref().is_some_and(|it| it.wire.is_congested(node));
         image.topics_by_id.get(&partition.topic_id()).is_some_and(|topic| {
-            let (heard, all) = self.heard_among(topic.counted_nodes(partition.index()));
-            2 * heard > all
+            let nodes = || topic.counted_nodes(partition.index());
+            2 * nodes().filter(|node| self.is_alive(*node) && !is_congested(*node)).count() > nodes().count()
         })
     }
 
@@ -255,10 +262,11 @@ impl Node {
         })
     }
 
-    /// Whether this node hears at least two others, and none of them hears it.
+    /// Whether this node hears at least two others, and they hear other nodes but not it. A node that is starting hears nobody yet.
     pub(crate) fn is_unreachable(&self) -> bool {
         let (own, others) = (self.options.broker.id, self.life_signs());
-        others.len() >= 2 && others.iter().all(|it| self.says(*it, |hears| !hears.contains(&own)))
+        let hears_only_others = |hears: &[i32]| !hears.contains(&own) && hears.iter().any(|node| *node >= 0);
+        others.len() >= 2 && others.iter().all(|it| self.says(*it, hears_only_others))
     }
 
     /// Whether at least two other nodes, and most of those that respond, say that their disks work.

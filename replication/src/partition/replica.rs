@@ -653,6 +653,7 @@ impl Partition {
     fn installed(&self, contents: SnapshotContents) {
         let mut marks = lock(&self.marks);
         marks.applied = contents.log_id;
+        marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
         // the leader's log start may lie behind the snapshot: the entry that moved it there is applied later

@@ -38,6 +38,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 const SILENCE: Duration = Duration::from_secs(5);
 /// Most KiB of requests that wait for an answer. One request may be larger.
 const ROOM: usize = 64 << 10;
+/// A link is congested while so many KiB have no response, and the last response is no older than [`FLOWING`].
+const BACKLOG: usize = 256;
+const FLOWING: Duration = Duration::from_secs(2);
 /// Most requests that are written together.
 const TOGETHER: usize = 64;
 
@@ -50,6 +53,7 @@ pub(super) struct Link {
     room: Arc<Semaphore>,
     /// The last try to reach the node failed.
     down: watch::Receiver<bool>,
+    last_response: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -94,7 +98,7 @@ impl Link {
             down: is_down,
         };
         runtime.spawn(connection.run());
-        Self { queue, room: Arc::new(Semaphore::new(ROOM)), down }
+        Self { queue, room: Arc::new(Semaphore::new(ROOM)), down, last_response: Mutex::default() }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -103,6 +107,12 @@ impl Link {
 
     pub(super) fn is_down(&self) -> bool {
         *self.down.borrow()
+    }
+
+    /// Whether requests queue up although responses arrive: the link works, and is too slow for its load.
+    pub(super) fn is_congested(&self) -> bool {
+        ROOM - self.room.available_permits() >= BACKLOG
+            && lock(&self.last_response).is_some_and(|at| at.elapsed() < FLOWING)
     }
 
     /// Waits until the node was reached, or this one stops.
@@ -121,7 +131,9 @@ impl Link {
             let (answer, answered) = oneshot::channel();
             let waiting = Waiting { answer, is_patient: kind == Question::Client.kind(), _room: room };
             self.queue.send(Asked { kind, replica, body, waiting }).map_err(|_| ended())?;
-            answered.await.unwrap_or_else(|_| Err(ended()))
+            let response = answered.await.unwrap_or_else(|_| Err(ended()))?;
+            *lock(&self.last_response) = Some(Instant::now());
+            Ok(response)
         };
         timeout(patience, asked).await.unwrap_or_else(|_| {
             Err(Failure::Unreachable(format!("no answer within {} ms", patience.as_millis())))

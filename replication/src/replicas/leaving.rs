@@ -5,10 +5,10 @@
 //!       at once                       the name is free for another partition ^
 //! ```
 //! Only files of replicas that a durable record deleted are removed. All others are kept ([`log_store::unclaimed`]), those of a replaced
-//! replica until its successor is a voter.
+//! replica until its successor is a voter, or needs the space while a majority of intact replicas is elsewhere.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, HashSet, VecDeque},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
@@ -163,12 +163,14 @@ impl Leaving {
         Ok(())
     }
 
-    /// Deletes the replaced replicas that are obsolete. The node must have joined: its new replica of the metadata is complete then.
-    pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>) {
+    /// Deletes the replaced replicas that are obsolete or `dispensable`. The node must have joined: its new replica of the metadata is complete then.
+    pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
             unclaimed::release(disk, &data_dir, |it| {
-                it.topic_id == METADATA_TOPIC_ID || is_obsolete(&image, it.topic_id, it.partition, it.replica)
+                it.topic_id == METADATA_TOPIC_ID
+                    || dispensable.contains(&(it.topic_id, it.partition))
+                    || is_obsolete(&image, it.topic_id, it.partition, it.replica)
             })
         });
         for directory in released.await.unwrap_or_default() {

@@ -339,6 +339,48 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
     });
 }
 
+#[test]
+fn a_replaced_replica_makes_room_for_its_successor() {
+    on_virtual_time(async {
+        let (mut cluster, [_, second, _]) = Cluster::led_by_controller(84).await;
+        cluster.node(second).flusher.cover_recovered();
+        pass(1000).await;
+        corrupt(&segments(&cluster.members[second].dir.path().join("orders-0"))[0]);
+        let old = cluster.topics[0].replicas[0][1];
+        cluster.fill_disk(second);
+        cluster.scrub(second);
+        pass(20_000).await;
+        let image = cluster.elected().await.metadata();
+        let orders = &image.topics["orders"];
+        assert!(orders.is_moving(0) && orders.replica(0, cluster.members[second].id) != Some(old));
+        assert_eq!(cluster.set_aside(second), [""; 0]);
+        cluster.recover().await;
+        cluster.assert_nothing_lost().await;
+        cluster.end().await;
+    });
+}
+
+/// The partitions share a link, and each waits more than three seconds for its turn.
+#[test]
+fn congestion_causes_no_election() {
+    on_virtual_time(async {
+        let (cluster, _) = Cluster::led_by_controller(85).await;
+        cluster.network.corrupt_no_frames();
+        cluster.network.limit_bandwidth(600_000);
+        let (leaders, large) = ([cluster.led(0).await, cluster.led(1).await], batch(&[&"x".repeat(60_000)]));
+        let epochs = || leaders.each_ref().map(|leader| leader.offsets().map(|it| it.epoch).ok());
+        let before = epochs();
+        let appends = (0..140).map(|at| leaders[at % 2].append_committed(large.clone()));
+        futures_util::future::try_join_all(appends).await.unwrap();
+        assert_eq!(epochs(), before);
+        assert!(cluster.members.iter().flat_map(|it| &it.node).all(|node| {
+            !node.events().iter().any(|event| format!("{event:?}").contains("leaders commit nothing"))
+        }));
+        drop(leaders);
+        cluster.end().await;
+    });
+}
+
 /// The node has led everything, so it has responded to no Raft request.
 #[test]
 fn a_leader_that_forgot_is_noticed() {

@@ -58,6 +58,8 @@ struct State {
     slow: Option<(i32, Duration)>,
     /// How many of a hundred messages get lost.
     lost: u64,
+    /// Bytes per second of each connection.
+    bandwidth: Option<u32>,
     /// Whether no frame gets corrupt.
     is_clean: bool,
     /// How many requests arrived.
@@ -164,6 +166,14 @@ impl Network {
         lock(&self.state).is_clean = true;
     }
 
+    pub(super) fn limit_bandwidth(&self, bytes_per_second: u32) {
+        lock(&self.state).bandwidth = Some(bytes_per_second);
+    }
+
+    pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
+        lock(&self.state).bandwidth.map_or(Duration::ZERO, |rate| Duration::from_secs(bytes as u64) / rate)
+    }
+
     pub(super) fn may_corrupt_frames(&self) -> bool {
         !lock(&self.state).is_clean
     }
@@ -175,6 +185,7 @@ impl Network {
         state.names.clear();
         state.small_frames_only = None;
         state.slow = None;
+        state.bandwidth = None;
         state.lost = 0;
     }
 

@@ -90,7 +90,7 @@ async fn carry(
 ) {
     let mut bytes = vec![0; WINDOW];
     while let Ok(read @ 1..) = source.read(&mut bytes).await {
-        sleep(network.latency()).await;
+        sleep(network.latency() + network.transfer_time(read)).await;
         while network.loses() {
             sleep(SENT_AGAIN).await;
         }
