@@ -491,6 +491,8 @@ impl Log {
         now_ms: i64,
         queue: &mut Vec<QueuedWrite>,
     ) {
+        // The log's lock is taken last. The iterator may take locks under which other threads read the log.
+        let entries = Vec::from_iter(entries);
         let mut state = self.state();
         for entry in entries {
             let log_id = entry.log_id();

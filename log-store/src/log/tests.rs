@@ -436,6 +436,19 @@ fn a_cut_segment_has_another_index() {
     ]);
 }
 
+#[test]
+fn the_entries_of_an_append_are_produced_outside_the_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::new(dir.path(), LogConfig::default());
+    let log_id = LogId { term: 1, index: 0 };
+    let entries = std::iter::once_with(|| {
+        assert!(node.log.state.try_lock().is_ok());
+        Entry::Control { log_id, payload: Bytes::new() }
+    });
+    node.log.append(entries, 0, &mut Vec::new());
+    assert_eq!(node.log.last_log_id(), Some(log_id));
+}
+
 /// A log of several segments, written and stopped cleanly.
 fn stopped(dir: &Path, config: LogConfig, batches: i64) -> Node {
     let mut node = Node::new(dir, config);
