@@ -1,6 +1,6 @@
 //! Every API that is advertised, in every version, each with a valid body and an answer that depends on it (V).
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, sync::OnceLock};
 
 use alluvium::{
     api::APIS,
@@ -71,14 +71,14 @@ use uuid::Uuid;
 
 use super::{
     batches::{now, of_producer, values},
-    groups::{deletes_offsets, groups, join, sync},
+    groups::{deletes_offsets, join, start_for_groups, sync},
     requests::{
         batch, batch_at, create, describe, fetch_all, fetch_from, fresh, named, new_topic, produce,
         produce_to,
     },
     transactions::call_in,
 };
-use crate::support::wire::Wire;
+use crate::support::{broker::Broker, wire::Wire};
 
 /// An API, the versions in which it can be called here, and the call.
 type Calls = (i16, RangeInclusive<i16>, fn(&mut Wire, i16));
@@ -137,12 +137,18 @@ const CALLS: &[Calls] = &[
     }),
 ];
 
+/// Some responses describe the whole broker, so no other test may use it.
+fn own_broker() -> &'static str {
+    static BROKER: OnceLock<Broker> = OnceLock::new();
+    &BROKER.get_or_init(start_for_groups).bootstrap
+}
+
 /// Every API in the dispatch table is called: one that is new in it, or has a new version, has no call here and fails the test.
 ///
 /// Proves: V7.
 #[test]
 fn whatever_is_advertised_is_served() {
-    let mut wire = Wire::open(groups());
+    let mut wire = Wire::open(own_broker());
     // `tests/security` calls these in every version, at a broker with sign-in and ACLs.
     let is_of_security = |name: &str| {
         name.starts_with("Sasl")
@@ -440,7 +446,7 @@ fn finds_coordinators(wire: &mut Wire, version: i16) {
 
 /// Host and port of the broker.
 fn endpoint() -> (&'static str, i32) {
-    let (host, port) = groups().rsplit_once(':').expect("host and port");
+    let (host, port) = own_broker().rsplit_once(':').expect("host and port");
     (host, port.parse().expect("a port"))
 }
 
@@ -498,7 +504,7 @@ fn deletes_groups(wire: &mut Wire, version: i16) {
         group.error_code
     };
     assert_eq!(delete(), 68, "it has a member");
-    live.leave(&mut Wire::open(groups()));
+    live.leave(&mut Wire::open(own_broker()));
     assert_eq!(delete(), 0);
     assert_eq!(delete(), 69);
     assert_eq!(&*live.described(wire).group_state, "Dead");
@@ -966,10 +972,7 @@ fn elects_leaders(wire: &mut Wire, version: i16) {
     let answer = wire.call(&request, version);
     assert_eq!(answer.replica_election_results[0].partition_result[0].error_code, 84);
     let all = ElectLeadersRequest { topic_partitions: None, ..Default::default() };
-    // Other tests share the broker, and a topic that one of them is creating has no leader yet.
-    let results = wire.call(&all, version).replica_election_results;
-    let mut codes = results.iter().flat_map(|it| &it.partition_result).map(|it| it.error_code);
-    assert!(results.iter().all(|it| *it.topic != *topic) && codes.all(|code| code == 80), "{results:?}");
+    assert!(wire.call(&all, version).replica_election_results.is_empty());
 }
 
 fn describes_the_quorum(wire: &mut Wire, version: i16) {

@@ -40,33 +40,35 @@ use crate::support::{
     wire::Wire,
 };
 
-/// A broker whose groups start without delay and may have short sessions, with its coordinators ready.
+/// The broker of [`start_for_groups`] that tests share.
 pub(crate) fn groups() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
-    let start = || {
-        let broker = Broker::ephemeral_until_exit(&[
-            "--set",
-            "group.initial.rebalance.delay.ms=0",
-            "--set",
-            "group.min.session.timeout.ms=100",
-        ]);
-        let mut wire = Wire::open(&broker.bootstrap);
-        let find = FindCoordinatorRequest { key: "any".into(), ..FindCoordinatorRequest::default() };
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while wire.call(&find, 3).error_code != 0 {
-            assert!(Instant::now() < deadline);
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        // Coordinators load in the background and answer 14 meanwhile: these names reach all of them.
-        let names = (0..500).map(|n| Str::from(format!("probe-{n}"))).collect();
-        let describe = DescribeGroupsRequest { groups: names, ..DescribeGroupsRequest::default() };
-        while wire.call(&describe, 5).groups.iter().any(|group| group.error_code != 0) {
-            assert!(Instant::now() < deadline);
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        broker
-    };
-    &BROKER.get_or_init(start).bootstrap
+    &BROKER.get_or_init(start_for_groups).bootstrap
+}
+
+/// A broker whose groups start without delay and may have short sessions, with its coordinators ready.
+pub(super) fn start_for_groups() -> Broker {
+    let broker = Broker::ephemeral_until_exit(&[
+        "--set",
+        "group.initial.rebalance.delay.ms=0",
+        "--set",
+        "group.min.session.timeout.ms=100",
+    ]);
+    let mut wire = Wire::open(&broker.bootstrap);
+    let find = FindCoordinatorRequest { key: "any".into(), ..FindCoordinatorRequest::default() };
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while wire.call(&find, 3).error_code != 0 {
+        assert!(Instant::now() < deadline);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    // Coordinators load in the background and answer 14 meanwhile: these names reach all of them.
+    let names = (0..500).map(|n| Str::from(format!("probe-{n}"))).collect();
+    let describe = DescribeGroupsRequest { groups: names, ..DescribeGroupsRequest::default() };
+    while wire.call(&describe, 5).groups.iter().any(|group| group.error_code != 0) {
+        assert!(Instant::now() < deadline);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    broker
 }
 
 /// A join under these protocols.
