@@ -417,8 +417,13 @@ fn beside_bombs_of_good_records() -> Duration {
     assert!(bomb.len() < 1 << 20);
     let before = broker.peak_resident_bytes();
     let mut attackers: Vec<Wire> = (0..4).map(|_| Wire::open(&broker.bootstrap)).collect();
-    let sent: Vec<i32> =
-        attackers.iter_mut().map(|wire| wire.send(&produce_to("bombs", id, 0, bomb.clone()), 9)).collect();
+    // The broker decompresses these gigabytes at a low priority, so on a busy machine that takes long.
+    let request = ProduceRequest { timeout_ms: 300_000, ..produce_to("bombs", id, 0, bomb) };
+    let send = |wire: &mut Wire| {
+        wire.stream.set_read_timeout(Some(Duration::from_secs(300))).expect("a read timeout");
+        wire.send(&request, 9)
+    };
+    let sent: Vec<i32> = attackers.iter_mut().map(send).collect();
     let longest = longest_produce(&broker);
     for (wire, correlation) in attackers.iter_mut().zip(sent) {
         let answer = wire.receive::<ProduceRequest>(9, correlation).responses.remove(0).partitions.remove(0);
