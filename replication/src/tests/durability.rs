@@ -315,9 +315,11 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         partitions[topic].append(batch(&[&value]), Acks::All, completion);
         acknowledged.push((TOPICS[topic], value));
     }
-    // what is still queued when the held sync ends may be split into two rounds
+    // What is still queued when the held sync ends may be split into two rounds. Less than 64 KiB wakes no thread before that, and
+    // rounds of such batches hold them in any case.
     let flusher = &bench.node.flusher;
-    let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && flusher.queue().is_empty();
+    let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
+    let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
     until("they are in the next round", is_gathered).await;
     bench.disk.release_syncs();
     let mut finished = Vec::new();
