@@ -130,7 +130,10 @@ fn a_lost_broker_ends_a_stream() {
     });
     broker.kill();
     // dozens of batches, whose timeouts in a row would outlast the test
-    input.write_all("0123456789\n".repeat(200_000).as_bytes()).expect("writing");
+    if let Err(error) = input.write_all("0123456789\n".repeat(200_000).as_bytes()) {
+        // on a busy machine the first timeout ends the command before it has read all lines
+        assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
+    }
     drop(input);
     let ran = produce.end();
     assert_eq!(ran.code, 4, "{ran:?}");
