@@ -399,7 +399,7 @@ impl Book {
             if let Some(peer) = &broker.peer {
                 let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
                 if former.is_some_and(|former| former.replica < peer.replica) {
-                    self.promises.forgive(peer.directory);
+                    self.promises.forgive(peer.directory, peer.replica);
                 }
                 let address: Arc<str> = Arc::from(peer.address.as_str());
                 places.nodes.insert(broker.id, Arc::clone(&address));

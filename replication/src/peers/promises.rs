@@ -56,6 +56,8 @@ type Rounds = BTreeMap<Uuid, (u64, u64)>;
 pub(crate) struct Promises {
     rounds: Mutex<Rounds>,
     saved: Mutex<Rounds>,
+    /// The metadata replica that each directory had when its node was last met. Locked after `rounds`.
+    replicas: Mutex<BTreeMap<Uuid, ReplicaId>>,
 }
 
 impl Promises {
@@ -64,7 +66,7 @@ impl Promises {
         let file = disk.open(&data.join(PROMISES), Access::Read);
         let rounds = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
         let rounds = rounds.unwrap_or_default();
-        Self { rounds: Mutex::new(rounds.clone()), saved: Mutex::new(rounds) }
+        Self { rounds: Mutex::new(rounds.clone()), saved: Mutex::new(rounds), replicas: Mutex::default() }
     }
 
     /// Writes to the file what is new.
@@ -93,11 +95,15 @@ impl Promises {
         let mut rounds = lock(&self.rounds);
         let known = rounds.entry(node.directory).or_insert((run.id, run.after));
         *known = (run.id, known.1.max(run.after));
+        lock(&self.replicas).insert(node.directory, node.replica);
     }
 
-    /// Forgets the rounds of a directory whose replicas were replaced.
-    pub(super) fn forgive(&self, directory: Uuid) {
-        lock(&self.rounds).entry(directory).and_modify(|(_, round)| *round = 0);
+    /// Forgets the rounds of a directory that has rejoined with this metadata replica. A run from before that is forgotten too, because its
+    /// last messages may still arrive.
+    pub(super) fn forgive(&self, directory: Uuid, replica: ReplicaId) {
+        let mut rounds = lock(&self.rounds);
+        let is_current = lock(&self.replicas).get(&directory).is_some_and(|met| *met >= replica);
+        rounds.entry(directory).and_modify(|known| *known = (if is_current { known.0 } else { 0 }, 0));
     }
 
     /// Notes that a run made a round durable.
@@ -171,6 +177,27 @@ mod tests {
             assert_eq!(promises.lost(&Hello::default()), None, "an earlier program does not say it");
             promises.met(&node(3, 12));
             assert_eq!(promises.lost(&node(4, 11)), Some(12));
+        }
+    }
+
+    #[test]
+    fn a_rejoined_node_is_judged_by_its_new_run_only() {
+        let rejoined = |id, after| Hello { replica: ReplicaId(5), ..node(id, after) };
+        for is_met_first in [false, true] {
+            let promises = Promises::default();
+            promises.met(&node(1, 5));
+            promises.heard(1, 96);
+            if is_met_first {
+                promises.met(&rejoined(2, 65));
+            }
+            promises.forgive(Uuid::nil(), ReplicaId(5));
+            promises.heard(1, 97);
+            assert_eq!(promises.lost(&rejoined(2, 65)), None, "a late message of the old run");
+            if !is_met_first {
+                promises.met(&rejoined(2, 65));
+            }
+            promises.heard(2, 70);
+            assert_eq!(promises.lost(&rejoined(3, 69)), Some(70));
         }
     }
 
