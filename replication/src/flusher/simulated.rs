@@ -9,6 +9,13 @@ use super::{Flusher, Mutation, Round};
 use crate::lock;
 
 impl Flusher {
+    /// Writes a checkpoint of all rounds so far. It blocks, because the thread that writes it does not run on virtual time.
+    pub(crate) fn checkpoint_now(self: &Arc<Self>) {
+        let mut durable = self.checkpointed(lock(&self.durable));
+        self.begin_checkpoint(&mut durable, true);
+        drop(self.checkpointed(durable));
+    }
+
     /// Runs as a task of the current runtime until the queue ends.
     pub(super) fn simulate(self: &Arc<Self>, sync_takes: Arc<dyn Fn() -> Duration + Send + Sync>) {
         self.files.at_once.store(true, Ordering::Relaxed);

@@ -315,8 +315,7 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
         let (mut cluster, [first, second, _]) = Cluster::led_by_controller(80).await;
         // a checkpoint writes the segments to the disk, and keeps recovery from restoring them
         for (at, segment) in [(first, 0), (second, 2)] {
-            cluster.node(at).flusher.cover_recovered();
-            pass(1000).await;
+            cluster.node(at).flusher.checkpoint_now();
             corrupt(&segments(&cluster.members[at].dir.path().join("orders-0"))[segment]);
         }
         let replicas = cluster.topics[0].replicas[0].clone();
@@ -343,8 +342,7 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
 fn a_replaced_replica_makes_room_for_its_successor() {
     on_virtual_time(async {
         let (mut cluster, [_, second, _]) = Cluster::led_by_controller(84).await;
-        cluster.node(second).flusher.cover_recovered();
-        pass(1000).await;
+        cluster.node(second).flusher.checkpoint_now();
         corrupt(&segments(&cluster.members[second].dir.path().join("orders-0"))[0]);
         let old = cluster.topics[0].replicas[0][1];
         cluster.fill_disk(second);
@@ -399,14 +397,13 @@ fn a_leader_that_forgot_is_noticed() {
 fn a_replica_that_diverged_keeps_its_files() {
     on_virtual_time(async {
         let (mut cluster, order @ [leader, witness, lagging]) = Cluster::led_by_controller(82).await;
-        cluster.node(witness).flusher.cover_recovered();
+        cluster.node(witness).flusher.checkpoint_now();
         let kept = cluster.snapshot(leader);
         cluster.end_node(lagging, Fall::Killed).await;
         cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
         pass(500).await;
         // the checkpoint has the commit index
-        cluster.node(witness).flusher.cover_recovered();
-        pass(500).await;
+        cluster.node(witness).flusher.checkpoint_now();
         for at in order {
             cluster.end_node(at, Fall::PowerCut).await;
             _ = fs::remove_file(cluster.members[at].dir.path().join(PROMISES));
@@ -434,8 +431,7 @@ fn rejoining_keeps_the_last_copy() {
         let (mut cluster, [leader, forgetful, lagging]) = Cluster::led_by_controller(83).await;
         cluster.end_node(lagging, Fall::Killed).await;
         cluster.led(0).await.append_committed(batch(&["precious"])).await.unwrap();
-        cluster.node(forgetful).flusher.cover_recovered();
-        pass(1000).await;
+        cluster.node(forgetful).flusher.checkpoint_now();
         let kept = cluster.snapshot(forgetful);
         cluster.longest_gap(lagging, 2 * SECOND).await;
         cluster.put_back(forgetful, &kept).await;
