@@ -3,10 +3,7 @@
 use std::process::Command;
 
 use super::target::{Target, fresh};
-use crate::support::{
-    cluster::Cluster,
-    toolchain::{self, run_well},
-};
+use crate::support::toolchain::{self, run_well};
 
 /// An idempotent producer with its default pipelining, a cooperative group whose second member gets half of the first one's
 /// partitions while that keeps the rest, admin requests and lag.
@@ -35,17 +32,5 @@ fn records_are_copied_in_transactions() {
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz-in"), &fresh("franz-out"), &fresh("franz-copies")]);
     let printed = run_well(&mut command, "").stdout;
-    assert!(printed.ends_with("ok\n"), "{printed}");
-}
-
-/// Five producers, one for each codec, run transactions back to back on three nodes. A consumer finds what was committed, and reads a
-/// compacted topic past their emptied batches.
-#[test]
-#[ignore = ".ci/run interop"]
-fn concurrent_transactions_on_a_cluster() {
-    let program = toolchain::franz_go();
-    let cluster = Cluster::start(&mut Vec::new);
-    cluster.set_for_all("log.cleaner.backoff.ms", "100");
-    let printed = run_well(Command::new(program).args([&cluster.bootstrap[0], "concurrent"]), "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }

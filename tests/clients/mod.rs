@@ -11,6 +11,7 @@ mod java;
 mod kafkajs;
 mod kcat;
 mod mirror;
+mod on_a_cluster;
 mod python;
 mod queues;
 mod security;

@@ -68,36 +68,38 @@ pub(crate) fn jq() -> PathBuf {
 /// A Python interpreter that has confluent-kafka.
 pub(crate) fn python() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    python_with(&CELL, "confluent-kafka")
+    python_with(&CELL, "confluent-kafka", &[])
 }
 
-/// A Python interpreter that has kafka-python.
+/// A Python interpreter that has kafka-python and its codecs.
 pub(crate) fn kafka_python() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    python_with(&CELL, "kafka-python")
+    python_with(&CELL, "kafka-python", &["python-snappy", "cramjam", "lz4", "zstandard"])
 }
 
 /// A Python interpreter that has requests.
 pub(crate) fn requests() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
-    python_with(&CELL, "requests")
+    python_with(&CELL, "requests", &[])
 }
 
-/// The interpreter of a virtual environment with one package of PyPI.
-fn python_with(cell: &Fetched, package: &str) -> PathBuf {
+/// The interpreter of a virtual environment with one package of PyPI and its `extras`.
+fn python_with(cell: &Fetched, package: &str, extras: &[&str]) -> PathBuf {
     fetched(cell, package, || {
         let wanted = version(package);
         let environment = home().join(format!("{package}-{wanted}"));
         let python = environment.join("bin/python");
-        let installed = || {
+        let packages = [&[package], extras].concat();
+        let has = |package: &&str| {
             let program = format!("import importlib.metadata as m; print(m.version('{package}'))");
             step(Command::new(&python).args(["-c", &program]))
-                .is_ok_and(|output| String::from_utf8_lossy(&output.stdout).trim() == wanted)
+                .is_ok_and(|output| String::from_utf8_lossy(&output.stdout).trim() == version(package))
         };
+        let installed = || packages.iter().all(has);
         if !installed() {
             step(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
-            let package = format!("{package}=={wanted}");
-            step(Command::new(&python).args(["-m", "pip", "install", "--quiet", &package]))?;
+            let pinned = packages.iter().map(|package| format!("{package}=={}", version(package)));
+            step(Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(pinned))?;
         }
         if installed() { Ok(python.clone()) } else { Err("pip installed another version".to_owned()) }
     })
@@ -190,6 +192,16 @@ pub(crate) fn kafka_with(settings: impl FnOnce(u16) -> Vec<String>) -> Kafka {
 pub(crate) fn kafkajs() -> PathBuf {
     static CELL: Fetched = OnceLock::new();
     node_with(&CELL, "kafkajs")
+}
+
+/// Node.js with KafkaJS and the codecs that it lacks.
+pub(crate) fn kafkajs_with_codecs() -> Command {
+    static CELLS: [Fetched; 3] = [const { OnceLock::new() }; 3];
+    let codecs = CELLS.iter().zip(["kafkajs-snappy", "lz4-napi", "@bokuweb/zstd-wasm"]);
+    let folders = codecs.map(|(cell, package)| node_with(cell, package)).chain([kafkajs()]);
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", std::env::join_paths(folders.map(|it| it.join("node_modules"))).expect("paths"));
+    node
 }
 
 /// Node.js with Playwright and axe, and the browser in `CHROMIUM`.

@@ -1,7 +1,7 @@
 // main BOOTSTRAP TOPIC GROUP: producer, cooperative group and admin of franz-go.
 // main BOOTSTRAP TOPIC: what its admin client changes (admin.go).
 // main BOOTSTRAP IN OUT ID: copies a topic in transactions (transactions.go).
-// main BOOTSTRAP concurrent: several transactional producers on a cluster (concurrent.go).
+// main BOOTSTRAP write TRANSACTIONS, main BOOTSTRAP read TOPIC END: several transactional producers on a cluster (concurrent.go).
 package main
 
 import (
@@ -40,8 +40,12 @@ func main() {
 		share(os.Args[3])
 		return
 	}
-	if os.Args[2] == "concurrent" {
-		transactConcurrently()
+	if os.Args[2] == "write" {
+		writeConcurrently(os.Args[3])
+		return
+	}
+	if os.Args[2] == "read" {
+		readCommitted(os.Args[3], os.Args[4])
 		return
 	}
 	switch len(os.Args) {

@@ -1,0 +1,327 @@
+//! Every client's transactions on three nodes, with five producers at once, one for each codec.
+//!
+//! The topic `all` keeps every record and the topic `last` is compacted. A client does two steps, and [`case`] checks them:
+//!
+//! - `write TRANSACTIONS`: each producer runs so many transactions back to back, and aborts the third of every four. In each it sends
+//!   `CODEC ROUND NUMBER` for every partition's number to both topics, always with the key `key`. A header of 300 equal bytes pads
+//!   each record, because most clients compress a batch only if that makes it smaller.
+//! - `read TOPIC END`: a `read_committed` consumer prints every value until it has found `END` in each partition.
+
+use std::{
+    io::Write,
+    process::{Command, Stdio},
+    thread,
+    time::UNIX_EPOCH,
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use kafka_protocol::{
+    messages::InitProducerIdRequest,
+    records::{Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions},
+};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::java;
+use crate::support::{
+    broker::{program, without_test_variables},
+    cluster::Cluster,
+    peer::{self, Connection},
+    toolchain::{self, run_well},
+    wait::{eventually, poll, wait_for},
+};
+
+const PARTITIONS: i32 = 12;
+/// In the order of their numbers in a batch's attributes.
+const CODECS: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
+
+fn commits(round: u32) -> bool {
+    round % 4 != 2
+}
+
+/// A record with the producers' key and 3,000 bytes of padding.
+fn record(value: &str) -> Record {
+    let now = UNIX_EPOCH.elapsed().expect("a time").as_millis().try_into().expect("a timestamp");
+    let mut record = RecordBatchDecoder::decode(&mut peer::batch_at(&[value.to_owned()], now))
+        .expect("a batch")
+        .records
+        .remove(0);
+    record.key = Some("key".into());
+    record.headers.insert("padding".into(), Some(vec![0; 3000].into()));
+    record
+}
+
+/// A replicated topic, seen without the client under test.
+struct Topic {
+    name: &'static str,
+    /// For each partition.
+    leaders: Vec<Connection>,
+}
+
+/// The header of a batch that an idempotent or transactional producer sent.
+struct Batch {
+    codec: usize,
+    records: i32,
+}
+
+impl Topic {
+    fn create(cluster: &Cluster, name: &'static str, configs: &[&str]) -> Self {
+        let brokers = cluster.brokers();
+        let mut create = Command::new(program());
+        without_test_variables(&mut create).args(["-B", &brokers, "--timeout", "60s"]);
+        create.args(["topic", "create", name, "-r", "3", "-p", &PARTITIONS.to_string()]);
+        let created =
+            create.args(configs.iter().flat_map(|config| ["-c", config])).output().expect("alluvium");
+        assert!(created.status.success(), "{created:?}");
+        let leader =
+            |partition| wait_for(|| Connection::open(&peer::leader(&brokers, name, partition).ok()?).ok());
+        Self { name, leaders: (0..PARTITIONS).map(leader).collect() }
+    }
+
+    /// Appends a record to every partition. Two such records do not fit into a segment of `last`.
+    fn append(&mut self, value: &str) {
+        self.produce(record(value), Compression::None);
+    }
+
+    /// Appends the only batch of a new idempotent producer to every partition.
+    fn append_idempotently(&mut self, value: &str, compression: Compression) {
+        let request = InitProducerIdRequest::default().with_transactional_id(None);
+        let producer = wait_for(|| {
+            Some(self.leaders[0].call(&request, 4).expect("an answer")).filter(|it| it.error_code == 0)
+        });
+        let (producer_id, producer_epoch) = (producer.producer_id.0, producer.producer_epoch);
+        self.produce(Record { producer_id, producer_epoch, sequence: 0, ..record(value) }, compression);
+    }
+
+    fn produce(&mut self, record: Record, compression: Compression) {
+        let mut batch = BytesMut::new();
+        let options = RecordEncodeOptions { version: 2, compression };
+        RecordBatchEncoder::encode(&mut batch, &[record], &options).expect("encoding a batch");
+        for (partition, leader) in (0..).zip(&mut self.leaders) {
+            let answer =
+                peer::produce(leader, self.name, partition, batch.clone().freeze()).expect("an answer");
+            assert_eq!(answer.0, 0, "producing to {}-{partition}", self.name);
+        }
+    }
+
+    /// The batches of such producers in all partitions, once no transaction is open.
+    fn batches(&mut self) -> Vec<Batch> {
+        let mut batches = Vec::new();
+        for (partition, leader) in (0..).zip(&mut self.leaders) {
+            let mut offset = 0;
+            loop {
+                let fetched = wait_for(|| {
+                    let mut response = leader
+                        .call(&peer::fetch_request(self.name, partition, offset, 0), 11)
+                        .expect("an answer");
+                    let fetched = response.responses.remove(0).partitions.remove(0);
+                    assert_eq!(fetched.error_code, 0, "fetching {}-{partition}", self.name);
+                    (fetched.last_stable_offset == fetched.high_watermark).then_some(fetched)
+                });
+                if offset >= fetched.high_watermark {
+                    break;
+                }
+                let mut rest: Bytes = fetched.records.unwrap_or_default();
+                assert!(!rest.is_empty(), "no batch at offset {offset} of {}-{partition}", self.name);
+                while !rest.is_empty() {
+                    let batch = rest.split_to(12 + (&rest[8..]).get_u32() as usize);
+                    offset = (&batch[..]).get_i64() + i64::from((&batch[23..]).get_i32()) + 1;
+                    let attributes = usize::from(batch[22]);
+                    let (producer_id, is_marker) = ((&batch[43..]).get_i64(), attributes & 0x20 != 0);
+                    if producer_id >= 0 && !is_marker {
+                        batches.push(Batch { codec: attributes & 7, records: (&batch[57..]).get_i32() });
+                    }
+                }
+            }
+        }
+        batches
+    }
+}
+
+/// Runs a client's steps. `write` gets a bootstrap address; `read` gets that, a topic and the last value, and returns what was printed.
+fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str) -> String) {
+    // KafkaJS can read only in a group.
+    let cluster =
+        Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
+    cluster.set_for_all("log.cleaner.backoff.ms", "100");
+    let bootstrap = &cluster.bootstrap[0];
+    let compacted =
+        ["cleanup.policy=compact", "internal.segment.bytes=4000", "min.cleanable.dirty.ratio=0.01"];
+    let (mut all, mut last) =
+        (Topic::create(&cluster, "all", &[]), Topic::create(&cluster, "last", &compacted));
+    // What the client reads up to a new last record, sorted, without the test's own values, which start with "end".
+    let values = |topic: &mut Topic, end: &str| {
+        topic.append(end);
+        let printed = read(bootstrap, topic.name, end);
+        let ends = printed.lines().filter(|value| *value == end).count();
+        assert_eq!(
+            i32::try_from(ends),
+            Ok(PARTITIONS),
+            "partitions of {} that were read to their end",
+            topic.name
+        );
+        let mut values: Vec<_> =
+            printed.lines().filter(|value| !value.starts_with("end")).map(str::to_owned).collect();
+        values.sort();
+        values
+    };
+
+    write(bootstrap);
+    let mut committed = Vec::new();
+    for codec in CODECS {
+        for round in (0..transactions).filter(|round| commits(*round)) {
+            committed.extend((0..PARTITIONS).map(|number| format!("{codec} {round} {number}")));
+        }
+    }
+    committed.sort();
+    let stored = all.batches();
+    for (number, codec) in CODECS.into_iter().enumerate() {
+        let records: i32 =
+            stored.iter().filter(|batch| batch.codec == number).map(|batch| batch.records).sum();
+        assert_eq!(
+            i64::from(records),
+            i64::from(transactions) * i64::from(PARTITIONS),
+            "records stored as {codec}, with aborted ones"
+        );
+    }
+    assert_eq!(values(&mut all, "end of all"), committed);
+
+    // Wait for the last markers, because kcat stops at the last stable offset.
+    last.batches();
+    let left = values(&mut last, "end during compaction");
+    assert!(
+        left.iter().all(|value| committed.contains(value)) && left.is_sorted_by(|a, b| a < b),
+        "{left:?}"
+    );
+
+    // Compaction keeps a producer's last batch without its records, but not if a marker has raised the epoch since, as every marker of
+    // franz-go and the Java client does. These batches make sure that their consumers meet emptied ones, too.
+    let compressing = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
+    for compression in compressing {
+        last.append_idempotently("end of a producer", compression);
+    }
+    eventually("compaction removes the producers' records", || {
+        last.append("end of a segment");
+        last.batches().iter().all(|batch| batch.records == 0)
+    });
+    assert!(last.batches().len() >= compressing.len() * last.leaders.len(), "emptied batches stay");
+    assert_eq!(values(&mut last, "end after compaction"), [""; 0]);
+}
+
+/// A case whose steps are done by a program, which takes the bootstrap address and then the step as its arguments.
+fn case_of_program(transactions: u32, program: impl Fn() -> Command) {
+    case(
+        transactions,
+        |bootstrap| drop(run_well(program().args([bootstrap, "write", &transactions.to_string()]), "")),
+        |bootstrap, topic, end| run_well(program().args([bootstrap, "read", topic, end]), "").stdout,
+    );
+}
+
+fn script(mut interpreter: Command, path: &str) -> Command {
+    interpreter.arg(toolchain::sources().join(path));
+    interpreter
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn franz_go() {
+    case_of_program(40, || Command::new(toolchain::franz_go()));
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn java_client() {
+    case_of_program(20, || java::program("OnACluster.java", &[]));
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn confluent_kafka() {
+    case_of_program(20, || script(Command::new(toolchain::python()), "python/on_a_cluster.py"));
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn kafka_python() {
+    case_of_program(20, || {
+        script(Command::new(toolchain::kafka_python()), "python/kafka_python_on_a_cluster.py")
+    });
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn kafkajs() {
+    case_of_program(8, || script(toolchain::kafkajs_with_codecs(), "js/on_a_cluster.cjs"));
+}
+
+/// A kcat process runs one transaction on one topic, so each producer is a series of processes with the same transactional id.
+#[test]
+#[ignore = ".ci/run interop"]
+fn kcat() {
+    const TRANSACTIONS: u32 = 4;
+    let write = |bootstrap: &str| {
+        thread::scope(|scope| {
+            for codec in CODECS {
+                scope.spawn(move || {
+                    for round in 0..TRANSACTIONS {
+                        kcat_transaction(bootstrap, "all", codec, round);
+                        kcat_transaction(bootstrap, "last", codec, round);
+                    }
+                });
+            }
+        });
+    };
+    case(TRANSACTIONS, write, |bootstrap, topic, _| {
+        let mut consume = Command::new(toolchain::kcat());
+        consume.args([
+            "-b",
+            bootstrap,
+            "-C",
+            "-t",
+            topic,
+            "-e",
+            "-q",
+            "-X",
+            "isolation.level=read_committed",
+        ]);
+        run_well(&mut consume, "").stdout
+    });
+}
+
+/// kcat commits at the end of its input, and aborts if it was told to terminate before that.
+fn kcat_transaction(bootstrap: &str, topic: &str, codec: &str, round: u32) {
+    let mut command = Command::new(toolchain::kcat());
+    command.args(["-b", bootstrap, "-P", "-t", topic, "-k", "key", "-z", codec, "-m", "60", "-d", "msg"]);
+    command.args(["-H", &format!("padding={}", "0".repeat(300)), "-X", &format!("transactional.id={codec}")]);
+    // kcat cannot choose a partition for each record.
+    command.args(["-X", "partitioner=random", "-X", "sticky.partitioning.linger.ms=0"]);
+    // It reads its input in blocks of 1 KiB, and skips empty lines.
+    let lines: Vec<_> = (0..PARTITIONS).map(|number| format!("{codec} {round} {number}")).collect();
+    let input = lines.join("\n") + &"\n".repeat(2048);
+    if commits(round) {
+        run_well(&mut command, &input);
+        return;
+    }
+
+    let file = tempfile::NamedTempFile::new().expect("a file for the log");
+    let log = || std::fs::read_to_string(file.path()).expect("kcat's log");
+    let mut child =
+        command.stdin(Stdio::piped()).stderr(file.reopen().expect("the log")).spawn().expect("kcat");
+    child.stdin.as_mut().expect("a piped stdin").write_all(input.as_bytes()).expect("writing to kcat");
+    // "MessageSet with 2 message(s) (MsgId 1, BaseSeq 0) delivered"
+    let count = |line: &str| {
+        line.strip_suffix(") delivered")?
+            .split_once("MessageSet with ")?
+            .1
+            .split(' ')
+            .next()?
+            .parse::<i32>()
+            .ok()
+    };
+    let delivered =
+        poll(|| (log().lines().filter_map(count).sum::<i32>() == PARTITIONS).then_some(())).is_some();
+    kill_process(Pid::from_child(&child), if delivered { Signal::TERM } else { Signal::KILL })
+        .expect("signalling kcat");
+    // `wait` closes the input.
+    let status = child.wait().expect("waiting for kcat");
+    assert!(status.success() && log().contains("Aborting transaction"), "{status}\n{}", log());
+}
