@@ -36,6 +36,8 @@ use crate::{ReplicationError, completion::Completion};
 const SENT_BEFORE: Duration = Duration::from_secs(1);
 /// How long the partition waits for a refused first batch to come again.
 const SENT_AGAIN: Duration = Duration::from_secs(30);
+/// A question is kept for at least this long, which is longer than a coordinator may take to respond.
+const QUESTION_KEPT: Duration = Duration::from_secs(60);
 /// Most producers of a partition whose refused first batches are remembered.
 const MOST_REFUSED: usize = 1024;
 
@@ -75,8 +77,10 @@ struct Entries {
     /// The epoch of each producer that has begun a transaction with a batch without sequences, until its marker.
     unnumbered: HashMap<i64, i16>,
     next: u64,
-    /// What `next` was when producers were last looked through.
-    before: u64,
+    /// Questions up to this number may have been dropped without a marker: leadership was lost, or they were old.
+    forgotten: u64,
+    /// When old questions were last dropped, and what `next` was then.
+    swept: Option<(Instant, u64)>,
 }
 
 /// Whether a transaction is open under this epoch, in the log or in flight.
@@ -112,7 +116,11 @@ impl Entries {
         }
         let answered = asked.filter(|asked| self.questions.get(&(producer, epoch)) == Some(&asked.number));
         let Some(asked) = answered.filter(|_| header.is_transactional()) else {
-            return Err(ReplicationError::NotInTransaction { producer });
+            // INVALID_TXN_STATE is fatal to a producer. If only the verification is lost, its retry is verified anew.
+            return Err(match asked.is_some_and(|asked| asked.number <= self.forgotten) {
+                true => ReplicationError::NotLeader,
+                false => ReplicationError::NotInTransaction { producer },
+            });
         };
         let sequence = header.base_sequence;
         if asked.begins_anew && !is_known && sequence != 0 {
@@ -362,6 +370,7 @@ impl Producers {
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
         self.entries.ending.clear();
         self.entries.questions.clear();
+        self.entries.forgotten = self.entries.next;
         self.entries.unnumbered.clear();
         self.in_flight.drain().flat_map(|(_, batches)| batches).flat_map(|batch| batch.joined).collect()
     }
@@ -370,10 +379,12 @@ impl Producers {
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
         self.refused.retain(|_, (_, at)| at.elapsed() < SENT_AGAIN);
-        // nobody waits so long for an answer
-        let Entries { questions, next, before, .. } = &mut self.entries;
-        questions.retain(|_, number| *number > *before);
-        *before = *next;
+        let Entries { questions, next, forgotten, swept, .. } = &mut self.entries;
+        if swept.is_none_or(|(at, _)| at.elapsed() >= QUESTION_KEPT) {
+            let old = swept.replace((Instant::now(), *next)).map_or(0, |(_, number)| number);
+            questions.retain(|_, number| *number > old);
+            *forgotten = old.max(*forgotten);
+        }
     }
 
     /// Starts with the committed state of a recovered log.

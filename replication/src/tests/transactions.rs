@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::{Clock, batch, options, partition, reopened, sequenced};
 use crate::{
     Acks, AppendResult, Completion, Isolation, Node, Partition, Question, ReplicationError, Waiting,
+    producers::{Admission, Producers},
 };
 
 const PRODUCER: i64 = 7;
@@ -162,4 +163,24 @@ async fn a_marker_cancels_only_the_transaction_that_it_ends() {
     ended.unwrap();
     assert!(matches!(late, Err(ReplicationError::NotInTransaction { .. })), "{late:?}");
     node.abandon();
+}
+
+/// Retention runs often while the coordinator responds. A verification that is dropped without a marker gives a retriable error.
+#[tokio::test(start_paused = true)]
+async fn a_lost_verification_is_not_fatal() {
+    let admit = |producers: &mut Producers, producer, asked| {
+        producers.admit(&in_transaction(producer, 0, 0).header(), &mut Completion::Nowhere, asked)
+    };
+    let mut producers = Producers::default();
+    let [slow, old] = [1, 2].map(|producer| producers.question(producer, 0));
+    (0..3).for_each(|_| producers.expire(0));
+    assert_eq!(admit(&mut producers, 1, slow).unwrap(), Admission::New);
+    tokio::time::advance(std::time::Duration::from_secs(61)).await;
+    producers.expire(0);
+    assert!(matches!(admit(&mut producers, 2, old), Err(ReplicationError::NotLeader)));
+    let before_an_election = producers.question(2, 0);
+    producers.lose_in_flight();
+    assert!(matches!(admit(&mut producers, 2, before_an_election), Err(ReplicationError::NotLeader)));
+    let again = producers.question(2, 0);
+    assert_eq!(admit(&mut producers, 2, again).unwrap(), Admission::New);
 }
