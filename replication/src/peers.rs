@@ -454,6 +454,9 @@ pub(crate) struct Wire {
     node: OnceLock<Weak<Node>>,
     listening: Mutex<Option<AbortHandle>>,
     stopped: AtomicBool,
+    /// A simulated fault: this node's metadata stays as it is.
+    #[cfg(test)]
+    pub(crate) drops_metadata: AtomicBool,
 }
 
 impl fmt::Debug for Wire {
@@ -480,6 +483,8 @@ impl Wire {
             node: OnceLock::new(),
             listening: Mutex::default(),
             stopped: AtomicBool::new(false),
+            #[cfg(test)]
+            drops_metadata: AtomicBool::new(false),
         })
     }
 
@@ -645,6 +650,13 @@ impl Wire {
         let mut answer = match kind {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
+                #[cfg(test)]
+                if self.drops_metadata.load(Ordering::Relaxed)
+                    && replica == self.book.own().replica
+                    && !request.entries.is_empty()
+                {
+                    return Err(Failure::Unreachable("planted".to_owned()));
+                }
                 replicas
                     .append(replica, request, |partition| {
                         self.node

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
 //! | a leader commits nothing for 2.5 s, although it reaches a majority without congestion | leaves the partition out of its list of leaders | a partition without a leader |
-//! | the controller has withdrawn, cannot be reached, or is no longer a voter | transfers the metadata group's leadership | a new controller |
+//! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
 //! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
 //! to be given leadership for a while. Times are counted in checks, so that a paused process does not blame its disk.
@@ -144,9 +144,9 @@ impl Node {
 
     /// Transfers the metadata group's leadership if this node holds it and cannot act as the controller. openraft lets a leader that was
     /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if its target does not.
-    fn check_controller(&self, is_unreachable: bool) {
+    fn check_controller(&self, is_stalled: bool) {
         let (own, core) = (self.metadata.replica(), self.metadata.core());
-        let is_unfit = is_unreachable || self.has_withdrawn();
+        let is_unfit = is_stalled || self.has_withdrawn();
         if self.leads_metadata() && !is_unfit {
             return;
         }
@@ -170,6 +170,8 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
     let mut unreachable_checks: u64 = 0;
+    // the last applied entry of a controller with uncommitted ones, and the checks since
+    let mut undecided = (None, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
@@ -183,7 +185,10 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
                 uncommitted = node.check_commits(uncommitted);
             }
             unreachable_checks = if node.is_unreachable() { unreachable_checks + 1 } else { 0 };
-            node.check_controller(unreachable_checks >= UNREACHABLE_CHECKS);
+            let applied = node.metadata.awaits_commit_after().filter(|_| node.other_voters_work());
+            undecided =
+                (applied, if applied.is_some() && applied == undecided.0 { undecided.1 + 1 } else { 0 });
+            node.check_controller(unreachable_checks >= UNREACHABLE_CHECKS || undecided.1 >= STUCK_CHECKS);
         }
     }
 }

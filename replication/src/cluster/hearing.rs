@@ -254,6 +254,16 @@ impl Node {
         })
     }
 
+    /// Whether the other voters of the metadata could commit without this one: a majority responds, with working disks and without congestion.
+    pub(crate) fn other_voters_work(&self) -> bool {
+        let (Some(cluster), voters) = (&self.cluster, self.metadata.voters()) else { return false };
+        let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
+        let works = |node: &i32| {
+            self.says(*node, |hears| !hears.contains(&DISK_IS_SLOW)) && !cluster.wire.is_congested(*node)
+        };
+        2 * nodes.filter(works).count() > voters.len()
+    }
+
     /// Whether another node says that it reaches no majority of these nodes. A leader replicates over the connections that it opens itself,
     /// so it does not help that the others reach it.
     pub(crate) fn is_isolated(&self, node: i32, nodes: &[i32]) -> bool {

@@ -36,6 +36,10 @@ pub(super) enum Fault {
     LargeFramesDropped,
     /// For three seconds after a restart its name leads to the next node.
     StaleName,
+    /// Its name resolves only eight seconds after a restart.
+    LateName,
+    /// It gets no new metadata, and everything else.
+    StaleMetadata,
     HungDisk,
     SlowDisk,
     FullDisk,
@@ -47,7 +51,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 16] = [
         Self::Killed,
         Self::Isolated,
         Self::NoOutbound,
@@ -55,6 +59,8 @@ impl Fault {
         Self::Bridge,
         Self::LargeFramesDropped,
         Self::StaleName,
+        Self::LateName,
+        Self::StaleMetadata,
         Self::HungDisk,
         Self::SlowDisk,
         Self::FullDisk,
@@ -92,6 +98,12 @@ impl Cluster {
         if let (Some(disk), Some(node)) = (&*lock(&self.members[at].limited), &self.members[at].node) {
             disk.set_free(bytes);
             node.space.forget();
+        }
+    }
+
+    fn drop_metadata(&self, at: usize, drops: bool) {
+        if let Some(cluster) = self.members[at].node.as_ref().and_then(|node| node.cluster.as_ref()) {
+            cluster.wire.drops_metadata.store(drops, std::sync::atomic::Ordering::Relaxed);
         }
     }
 
@@ -135,6 +147,11 @@ impl Cluster {
                 self.end_node(at, Fall::Killed).await;
                 self.network.misdirect(id, next);
             }
+            Fault::LateName => {
+                self.end_node(at, Fall::Killed).await;
+                self.network.delay_lookups(Some(id));
+            }
+            Fault::StaleMetadata => self.drop_metadata(at, true),
             Fault::HungDisk => self.slow_down(&[id], WATCHED + Duration::from_secs(5)),
             Fault::SlowDisk => self.slow_down(&[id], Duration::from_millis(900)),
             Fault::FullDisk => self.fill_disk(at),
@@ -171,6 +188,13 @@ impl Cluster {
                         cluster.network.misdirect(id, id);
                     };
                     Some(tokio::join!(cluster.boot(at), expires).0)
+                }
+                Fault::LateName => {
+                    let resolves = async {
+                        pass(8000).await;
+                        cluster.network.delay_lookups(None);
+                    };
+                    Some(tokio::join!(cluster.boot(at), resolves).0)
                 }
                 Fault::CorruptByte | Fault::OldDirectory => Some(cluster.boot(at).await),
                 Fault::EmptyDirectory => {
@@ -209,7 +233,10 @@ impl Cluster {
     pub(super) fn end_faults(&self) {
         self.network.mend();
         self.slow_down(&[], Duration::ZERO);
-        (0..self.members.len()).for_each(|at| self.set_free_bytes(at, 1 << 40));
+        for at in 0..self.members.len() {
+            self.set_free_bytes(at, 1 << 40);
+            self.drop_metadata(at, false);
+        }
     }
 
     /// Makes each sync on these nodes take so long, and on no other.

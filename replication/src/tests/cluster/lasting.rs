@@ -75,7 +75,13 @@ fn leader_suffers(faults: &[Fault]) {
 
 #[test]
 fn a_leader_with_a_broken_network_is_replaced() {
-    leader_suffers(&[Fault::NoOutbound, Fault::NoInbound, Fault::LargeFramesDropped, Fault::StaleName]);
+    leader_suffers(&[
+        Fault::NoOutbound,
+        Fault::NoInbound,
+        Fault::LargeFramesDropped,
+        Fault::StaleName,
+        Fault::LateName,
+    ]);
 }
 
 #[test]
@@ -188,6 +194,29 @@ fn only_a_quorum_confirms_the_metadata() {
         pass(8000).await;
         assert!(old.confirmed_metadata().await.unwrap().topics.contains_key("new"));
         drop((old, controller));
+        cluster.end().await;
+    });
+}
+
+/// Its heartbeats arrive, and a large metadata record does not.
+#[test]
+fn a_controller_that_commits_nothing_is_replaced() {
+    on_virtual_time(async {
+        let (cluster, [at, other, _]) = Cluster::led_by_controller(86).await;
+        cluster.network.corrupt_no_frames();
+        cluster.network.drop_large_frames(cluster.members[at].id);
+        let (old, begun) = (cluster.node(at), Instant::now());
+        let large = NewTopic {
+            name: "large".to_owned(),
+            partitions: vec![vec![1, 2, 3]; 100],
+            configs: Configs::new(),
+        };
+        assert!(timeout(SECOND, old.create_topics(vec![large], false)).await.is_err());
+        while cluster.node(other).ask_for_producer_ids().await.is_err() {
+            assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
+        }
+        assert!(!old.leads_metadata());
+        drop(old);
         cluster.end().await;
     });
 }

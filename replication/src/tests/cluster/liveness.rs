@@ -103,6 +103,7 @@ async fn history(seed: u64) -> String {
             Fault::Killed
                 | Fault::EmptyDirectory
                 | Fault::StaleName
+                | Fault::LateName
                 | Fault::OldDirectory
                 | Fault::CorruptByte
         );

@@ -54,6 +54,8 @@ struct State {
     small_frames_only: Option<i32>,
     /// The node to which the name of another one leads.
     names: BTreeMap<i32, i32>,
+    /// A node whose name does not resolve yet.
+    unresolved: Option<i32>,
     /// A node whose answers take so long.
     slow: Option<(i32, Duration)>,
     /// How many of a hundred messages get lost.
@@ -136,7 +138,15 @@ impl Network {
         lock(&self.state).names.insert(name, to);
     }
 
-    pub(super) fn resolve(&self, name: i32) -> i32 {
+    /// Has lookups of a node's name wait, or none.
+    pub(super) fn delay_lookups(&self, name: Option<i32>) {
+        lock(&self.state).unresolved = name;
+    }
+
+    pub(super) async fn resolve(&self, name: i32) -> i32 {
+        while lock(&self.state).unresolved == Some(name) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         lock(&self.state).names.get(&name).copied().unwrap_or(name)
     }
 
@@ -183,6 +193,7 @@ impl Network {
         state.cut.clear();
         state.blocked.clear();
         state.names.clear();
+        state.unresolved = None;
         state.small_frames_only = None;
         state.slow = None;
         state.bandwidth = None;

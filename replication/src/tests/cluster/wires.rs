@@ -55,7 +55,7 @@ impl Net for Port {
         async move {
             let from = self.node;
             let to = 99 - to.trim_start_matches("node-").trim_end_matches(":1").parse::<i32>().unwrap();
-            let to = self.network.resolve(to);
+            let to = self.network.resolve(to).await;
             sleep(self.network.latency()).await;
             while self.network.is_blocked((from, to))
                 || self.network.is_cut(from, to)
