@@ -248,7 +248,7 @@ fn coordinator(brokers: &str, group: &str) -> io::Result<Connection> {
 
 /// Commits ever higher offsets for a group until `stop`, and reads them back, last of all after everybody has come back. None that was
 /// acknowledged is forgotten.
-pub(crate) fn commit(brokers: &str, group: &str, stop: &AtomicBool) {
+pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicBool) {
     let (mut sent, mut known) = (0, 0);
     let begun = Instant::now();
     let mut stopped = None;
@@ -274,6 +274,7 @@ pub(crate) fn commit(brokers: &str, group: &str, stop: &AtomicBool) {
                     assert!(known > 0, "group {group} never committed in {:?}", begun.elapsed());
                     return;
                 }
+                thread::sleep(2 * pause);
                 let round = sent + 10;
                 while sent < round {
                     sent += 1;

@@ -14,7 +14,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{Disk, clients, history::History, judge, print_outages, random::Random, rounds};
+use super::{Disk, clients, history::History, judge, print_outages, random::Random, rounds, router};
 use crate::support::{
     broker::program,
     cluster::{Cluster, Fall},
@@ -132,7 +132,7 @@ impl Load {
         }
         for group in ["one", "two", "three"] {
             let (brokers, stop) = (brokers.clone(), Arc::clone(&stop));
-            running.push(thread::spawn(move || clients::commit(&brokers, group, &stop)));
+            running.push(thread::spawn(move || clients::commit(&brokers, group, pause, &stop)));
         }
         Self { brokers, seed, history, stop, running, acks }
     }
@@ -235,6 +235,24 @@ fn a_cluster_survives_silent_nodes() {
 #[test]
 fn another_leader_is_there_soon() {
     cluster_run(Disk::Real, Trouble::Leaders);
+}
+
+/// Producers that never pause cause no election.
+#[test]
+#[ignore = ".ci/run timing"]
+fn a_loaded_cluster_holds_no_election() {
+    let (seed, cluster) = (seed(), Cluster::start(&mut Vec::new));
+    let load = Load::start(cluster.brokers(), seed, &mut Random::new(seed), Duration::ZERO);
+    let epochs = || {
+        let topics = router::metadata(&cluster.bootstrap[0]).expect("the metadata").topics;
+        Vec::from_iter(topics.iter().flat_map(|it| &it.partitions).map(|it| it.leader_epoch))
+    };
+    // the offsets topic is created, and leaders are balanced
+    thread::sleep(Duration::from_secs(8));
+    let (before, begun) = (epochs(), Instant::now());
+    thread::sleep(Duration::from_secs(20));
+    assert_eq!(epochs(), before);
+    println!("{} records acknowledged", load.judge(&[(begun, Instant::now())], || {}));
 }
 
 /// Each node in turn hands its leaders over and stops, and gets them back.

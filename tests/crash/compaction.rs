@@ -14,7 +14,7 @@ use std::{
 use kafka_protocol::protocol::StrBytes;
 use log_store::{RecordBatch, batch::BatchBuilder, compression::Codec};
 
-use super::{Disk, random::Random, rounds};
+use super::{Disk, random::Random, rounds, router};
 use crate::support::{
     broker::{http_get, program},
     cluster::{Cluster, Fall},
@@ -23,7 +23,7 @@ use crate::support::{
     seed::seed,
 };
 
-const TOPIC: &str = "state";
+pub(super) const TOPIC: &str = "state";
 const KEYS: u64 = 40;
 
 /// The number that a key has, and its offset if that is known.
@@ -36,12 +36,13 @@ fn alluvium(line: &str, brokers: &str) {
 }
 
 /// Gives keys ever larger numbers. Returns the last acknowledged one of each key.
-fn write(brokers: &str, seed: u64, stop: &AtomicBool) -> Newest {
+pub(super) fn write(brokers: &str, seed: u64, pause: Duration, stop: &AtomicBool) -> Newest {
     let (mut random, mut newest, mut connection) = (Random::new(seed), Newest::new(), None);
     for number in 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
+        thread::sleep(pause);
         let codec = [Codec::None, Codec::Zstd][random.below(2) as usize];
         let mut builder = BatchBuilder::new(codec);
         let keys: Vec<u64> = (0..1 + random.below(5)).map(|_| random.below(KEYS)).collect();
@@ -103,6 +104,33 @@ fn read(broker: &str) -> std::io::Result<(Newest, usize)> {
     }
 }
 
+/// Waits until all replicas are compacted and agree, and checks that they have the newest acknowledged record of each key.
+pub(super) fn judge(broker: &str, written: &Newest) {
+    assert!(written.len() as u64 == KEYS, "{} keys were written: the run showed nothing", written.len());
+
+    let begun = Instant::now();
+    loop {
+        let read: Vec<_> = router::replicas(broker, TOPIC, 0)
+            .unwrap_or_default()
+            .iter()
+            .map(|broker| read(broker))
+            .collect();
+        let all: Vec<_> = read.iter().flatten().collect();
+        let agree = all.len() == 3 && all.iter().all(|(newest, _)| *newest == all[0].0);
+        let is_small = all.iter().all(|(_, count)| *count < 2000);
+        if agree && is_small {
+            for (key, (number, offset)) in written {
+                let (found, at) = all[0].0[key];
+                assert!(found >= *number, "key {key} has {found}, and {number} was acknowledged");
+                assert!(found > *number || at == *offset, "key {key} is at {at:?}, not {offset:?}");
+            }
+            break;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(60), "the replicas have {read:?}");
+        thread::sleep(Duration::from_millis(200));
+    }
+}
+
 fn run(disk: Disk) {
     let seed = seed();
     let mut random = Random::new(seed);
@@ -121,7 +149,7 @@ fn run(disk: Disk) {
     let stop = Arc::new(AtomicBool::new(false));
     let writing = {
         let (brokers, stop, seed) = (brokers.clone(), Arc::clone(&stop), random.next());
-        thread::spawn(move || write(&brokers, seed, &stop))
+        thread::spawn(move || write(&brokers, seed, Duration::ZERO, &stop))
     };
     for round in 0..rounds() {
         thread::sleep(Duration::from_millis(200 + random.below(800)));
@@ -145,31 +173,7 @@ fn run(disk: Disk) {
     thread::sleep(Duration::from_secs(1));
     stop.store(true, Ordering::Relaxed);
     let written = writing.join().expect("the writer");
-    assert!(written.len() as u64 == KEYS, "{} keys were written: the run showed nothing", written.len());
-
-    let begun = Instant::now();
-    loop {
-        let read: Vec<_> = cluster.bootstrap[1..].iter().map(|broker| read(broker)).collect();
-        let all: Vec<_> = read.iter().flatten().collect();
-        let agree = all.len() == 3 && all.iter().all(|(newest, _)| *newest == all[0].0);
-        let is_small = all.iter().all(|(_, count)| *count < 2000);
-        if agree && is_small {
-            for (key, (number, offset)) in &written {
-                let (found, at) = all[0].0[key];
-                assert!(
-                    found >= *number,
-                    "seed {seed}: key {key} has {found}, and {number} was acknowledged"
-                );
-                assert!(
-                    found > *number || at == *offset,
-                    "seed {seed}: key {key} is at {at:?}, not {offset:?}"
-                );
-            }
-            break;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(60), "seed {seed}: the replicas have {read:?}");
-        thread::sleep(Duration::from_millis(200));
-    }
+    judge(&cluster.bootstrap[1], &written);
     let compacted = cluster.nodes.iter().flatten().map(|node| {
         let metrics = http_get(&node.admin, "/metrics");
         let runs = metrics.lines().find_map(|line| line.strip_prefix("alluvium_compaction_runs_total "));

@@ -62,7 +62,7 @@ fn unsettled(cluster: &Cluster) -> Vec<String> {
     unsettled
 }
 
-fn settles(cluster: &Cluster, what: &str) {
+pub(super) fn settles(cluster: &Cluster, what: &str) {
     let begun = Instant::now();
     loop {
         let unsettled = unsettled(cluster);

@@ -4,10 +4,16 @@
 mod clients;
 mod cluster;
 mod compaction;
+mod faults;
 mod growth;
 mod history;
+mod lasting;
+mod probes;
+mod progress;
 mod queues;
 mod random;
+mod router;
+mod transactions;
 
 use std::{
     sync::{Arc, Mutex, atomic::AtomicBool, atomic::Ordering},
@@ -28,7 +34,7 @@ fn rounds() -> u64 {
     std::env::var("ALLUVIUM_CRASH_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(12)
 }
 
-/// How long a run of nodes that come and go lasts: `ALLUVIUM_CRASH_MINUTES`; 0 for a single time.
+/// How long a run with lasting faults, or of nodes that come and go, lasts: `ALLUVIUM_CRASH_MINUTES`; 0 for a single time.
 fn minutes() -> u64 {
     std::env::var("ALLUVIUM_CRASH_MINUTES").ok().and_then(|text| text.parse().ok()).unwrap_or(0)
 }

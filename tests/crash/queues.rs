@@ -20,17 +20,20 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::random::Random;
+use super::{progress::Progress, random::Random, router};
 use crate::support::{
     broker::program,
     cluster::{Cluster, Fall},
-    http::{ask, each, ok, send},
+    http::{ask, each, ok, send_within},
     ports::free_addresses,
     seed::seed,
+    wait::eventually,
     wire::Wire,
 };
 
 const LOCK: Duration = Duration::from_millis(1000);
+/// After this time a client tries another node.
+const TIMEOUT: Duration = Duration::from_secs(3);
 const DELAY: Duration = Duration::from_millis(2500);
 
 /// Such a record ends every reader that gets it, except the command line.
@@ -118,8 +121,12 @@ impl History {
     }
 }
 
-struct Run {
+/// The workload: a producer, and consumers over HTTP and Kafka's protocol.
+pub(super) struct Queue {
     bases: Vec<String>,
+    brokers: Vec<String>,
+    /// Of each partition: a record is produced, delivered and accepted.
+    pub(super) progress: [Progress; 3],
     history: Mutex<History>,
     is_calm: AtomicBool,
     is_over: AtomicBool,
@@ -148,12 +155,108 @@ fn acquired_values(partition: &PartitionData) -> Vec<u64> {
     values
 }
 
-impl Run {
+fn post(base: &str, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
+    send_within(TIMEOUT, base, &format!("POST {path}"), headers, body.as_bytes())
+}
+
+impl Queue {
+    /// Creates the topics and the group. `http` and `brokers` are the addresses of three nodes.
+    pub(super) fn create(http: &[String], brokers: &[String]) -> Self {
+        let bases: Vec<_> = http.iter().map(|address| format!("http://{address}")).collect();
+        let base = &bases[0];
+        ok(base, "POST /v1/topics", json!({"name": "jobs", "partitions": 3}));
+        ok(
+            base,
+            "POST /v1/topics",
+            json!({"name": "dead", "settings": {"errors.deadletterqueue.group.enable": true}}),
+        );
+        let settings = json!({"share.record.lock.duration.ms": 1000, "share.delivery.count.limit": 10, "errors.deadletterqueue.topic.name": "dead"});
+        ok(base, "PATCH /v1/groups/g/settings", settings);
+        ok(base, "POST /v1/queues/g/receive?topic=jobs", Value::Null);
+        let progress = [0, 1, 2].map(|at| Progress::new(format!("queue-{at}")));
+        Self {
+            bases,
+            brokers: brokers.to_vec(),
+            progress,
+            history: Mutex::default(),
+            is_calm: false.into(),
+            is_over: false.into(),
+        }
+    }
+
+    /// Runs the clients beside `faults`, and then until the queue is empty.
+    pub(super) fn run<T>(&self, mut random: Random, faults: impl FnOnce() -> T) -> T {
+        thread::scope(|scope| {
+            let _ending = Ending(self);
+            let producer = scope.spawn(|| self.produce());
+            scope.spawn(|| self.watch_epochs());
+            for own in [(); 3].map(|()| Random::new(random.next())) {
+                scope.spawn(|| self.read(own));
+            }
+            let topics = Wire::open(&self.brokers[0]).call(&MetadataRequest::default(), 12).topics;
+            let topic_id =
+                topics.iter().find(|it| it.name.as_deref() == Some("jobs")).expect("the topic").topic_id;
+            for (node, mut own) in self.brokers.iter().map(|node| (node, Random::new(random.next()))) {
+                scope.spawn(move || {
+                    while !self.is_over.load(Relaxed) {
+                        self.read_in_session(node, topic_id, &mut own);
+                        sleep(Duration::from_millis(20));
+                    }
+                });
+            }
+            let result = faults();
+            // The command line takes poison, too. Some comes after the last of them.
+            let sent = || self.history.lock().expect("the history").sent.len();
+            let enough = sent() + 110;
+            eventually("more records are produced", || sent() >= enough);
+            self.is_calm.store(true, Relaxed);
+            producer.join().expect("the producer");
+            let group = || ask(&self.bases[0], "GET /v1/groups/g", Value::Null).1;
+            let is_empty = |_| {
+                sleep(Duration::from_millis(500));
+                each(&group()["partitions"], "lag") == json!([0, 0, 0])
+            };
+            assert!((0..240).any(is_empty), "{}", group());
+            result
+        })
+    }
+
+    pub(super) fn judge(&self) {
+        let (base, history) = (&self.bases[0], &mut self.history.lock().expect("the history"));
+        let letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
+        history.dead.extend(values(&letters));
+        let at_the_limit = r#"["__dlq.errors.delivery.count","10"]"#;
+        let headers = each(&letters, "headers").to_string();
+        assert_eq!(headers.matches(at_the_limit).count(), values(&letters).len(), "{headers}");
+        assert!(history.in_sessions > 0);
+        let deliveries: usize = history.deliveries.values().map(Vec::len).sum();
+        println!(
+            "{} records, {deliveries} deliveries, {} of them in sessions, {} printed, {} dead",
+            history.sent.len(),
+            history.in_sessions,
+            history.printed.len(),
+            history.dead.len()
+        );
+        assert_eq!((history.check(), history.dead.is_empty()), (Ok(()), false));
+    }
+
+    fn delivered(&self, values: &[u64], delivery: Delivery) {
+        self.note(|history| {
+            for value in values {
+                history.deliveries.entry(*value).or_default().push(delivery);
+                if let (Some(sent), Some(_)) = (history.sent.get(value), delivery.accepted) {
+                    self.progress[*value as usize % 3].succeeded(*sent);
+                }
+            }
+        });
+    }
+
     fn note(&self, note: impl FnOnce(&mut History)) {
         note(&mut self.history.lock().expect("the history"));
     }
 
     fn produce(&self) {
+        let mut preferred = 0;
         for first in (0..).step_by(10).take_while(|_| !self.is_calm.load(Relaxed)) {
             let delay = |value| if is_delayed(value) { DELAY.as_millis() } else { 0 }.to_string();
             let record = |value| json!({"value": value, "partition": value % 3, "headers": {"alluvium-delay": delay(value)}});
@@ -161,9 +264,9 @@ impl Run {
                 json!({"records": Value::from_iter((first..first + 10).map(record))}).to_string(),
                 Instant::now(),
             );
-            if self.bases.iter().cycle().take(30).any(|base| {
-                send(base, "POST /v1/topics/jobs/records", &[("Idempotency-Key", "1")], body.as_bytes()).0
-                    == 200
+            if self.bases.iter().cycle().skip(preferred).take(30).any(|base| {
+                preferred = self.bases.iter().position(|it| it == base).unwrap_or(0);
+                post(base, "/v1/topics/jobs/records", &[("Idempotency-Key", "1")], &body).0 == 200
             }) {
                 self.note(|history| history.sent.extend((first..first + 10).map(|value| (value, sent))));
             }
@@ -174,9 +277,9 @@ impl Run {
     fn read(&self, mut random: Random) {
         while !self.is_over.load(Relaxed) {
             let (base, asked) = (&self.bases[random.below(3) as usize], Instant::now());
-            let records = ask(base, "POST /v1/queues/g/receive?topic=jobs&limit=8&wait=200ms", Value::Null).1
-                ["records"]
-                .clone();
+            let records =
+                post(base, "/v1/queues/g/receive?topic=jobs&limit=8&wait=200ms", &[], "").1["records"]
+                    .clone();
             let (got, values) = (Instant::now(), values(&records));
             sleep(Duration::from_millis(random.below(20)));
             let mut delivery = Delivery {
@@ -189,14 +292,12 @@ impl Run {
             if !values.iter().any(|it| is_poison(*it)) && random.below(30) > 0 {
                 (delivery.had_until, delivery.is_handled) =
                     (delivery.had_until.min(Instant::now()), random.below(30) > 0);
-                let line =
-                    if delivery.is_handled { "POST /v1/queues/g/ack" } else { "POST /v1/queues/g/release" };
-                let (status, _) = ask(base, line, json!({"receipts": each(&records, "receipt")}));
+                let path = if delivery.is_handled { "/v1/queues/g/ack" } else { "/v1/queues/g/release" };
+                let (status, _) =
+                    post(base, path, &[], &json!({"receipts": each(&records, "receipt")}).to_string());
                 delivery.accepted = (delivery.is_handled && status == 200).then(Instant::now);
             }
-            self.note(|history| {
-                values.iter().for_each(|value| history.deliveries.entry(*value).or_default().push(delivery))
-            });
+            self.delivered(&values, delivery);
         }
     }
 
@@ -248,32 +349,35 @@ impl Run {
                 });
             let delivery =
                 Delivery { asked, got, had_until, accepted: is_confirmed.then(Instant::now), is_handled };
-            self.note(|history| {
-                history.in_sessions += values.len();
-                values.iter().for_each(|value| history.deliveries.entry(*value).or_default().push(delivery));
-            });
+            self.note(|history| history.in_sessions += values.len());
+            self.delivered(&values, delivery);
             is_confirmed.then_some(())?;
         }
         Some(())
     }
 
-    /// Lets time pass, and notes the leader epochs.
-    fn watch(&self, node: &str, ms: u64) {
-        for _ in 0..ms / 100 {
-            let topics =
-                Wire::open(node).try_call(&MetadataRequest::default(), 12).unwrap_or_default().topics;
-            let epochs = topics
-                .iter()
-                .find(|it| it.name.as_deref() == Some("jobs"))
-                .map(|topic| topic.partitions.iter().map(|it| it.leader_epoch).collect());
-            self.note(|history| history.epochs.extend(epochs.map(|epochs| (Instant::now(), epochs))));
-            sleep(Duration::from_millis(100));
+    /// Notes the highest leader epochs that any node knows.
+    fn watch_epochs(&self) {
+        while !self.is_over.load(Relaxed) {
+            let mut epochs = vec![0; 3];
+            for topic in self.brokers.iter().flat_map(|it| router::metadata(it)).flat_map(|it| it.topics) {
+                for partition in topic
+                    .partitions
+                    .iter()
+                    .filter(|_| topic.name.as_ref().is_some_and(|it| it.as_str() == "jobs"))
+                {
+                    let epoch = &mut epochs[partition.partition_index as usize];
+                    *epoch = partition.leader_epoch.max(*epoch);
+                }
+            }
+            self.note(|history| history.epochs.push((Instant::now(), epochs)));
+            sleep(Duration::from_millis(200));
         }
     }
 }
 
 /// Ends the clients, also after a panic.
-struct Ending<'a>(&'a Run);
+struct Ending<'a>(&'a Queue);
 
 impl Drop for Ending<'_> {
     fn drop(&mut self) {
@@ -301,98 +405,41 @@ fn a_queue_loses_nothing() {
     };
     let mut first = 0..;
     let mut cluster = Cluster::start(&mut || arguments(first.next().expect("a number")));
-    let bases = addresses.iter().map(|address| format!("http://{address}")).collect();
-    let run = &Run { bases, history: Mutex::default(), is_calm: false.into(), is_over: false.into() };
-    let base = &run.bases[0];
-    ok(base, "POST /v1/topics", json!({"name": "jobs", "partitions": 3}));
-    ok(
-        base,
-        "POST /v1/topics",
-        json!({"name": "dead", "settings": {"errors.deadletterqueue.group.enable": true}}),
-    );
-    let settings = json!({"share.record.lock.duration.ms": 1000, "share.delivery.count.limit": 10, "errors.deadletterqueue.topic.name": "dead"});
-    ok(base, "PATCH /v1/groups/g/settings", settings);
-    ok(base, "POST /v1/queues/g/receive?topic=jobs", Value::Null);
-    thread::scope(|scope| {
-        let _ending = Ending(run);
-        let producer = scope.spawn(|| run.produce());
-        for own in [(); 3].map(|()| Random::new(random.next())) {
-            scope.spawn(|| run.read(own));
-        }
-        let topics = Wire::open(&cluster.bootstrap[0]).call(&MetadataRequest::default(), 12).topics;
-        let topic_id =
-            topics.iter().find(|it| it.name.as_deref() == Some("jobs")).expect("the topic").topic_id;
-        for (node, mut own) in cluster.bootstrap.iter().map(|node| (node.clone(), Random::new(random.next())))
-        {
-            scope.spawn(move || {
-                while !run.is_over.load(Relaxed) {
-                    run.read_in_session(&node, topic_id, &mut own);
-                    sleep(Duration::from_millis(20));
-                }
-            });
-        }
-        for round in
-            0..std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(3, |rounds| rounds.parse().expect("a number"))
-        {
-            let at = random.below(3) as usize;
-            let mut reader = Command::new("timeout");
-            reader.args(["--signal=KILL", &format!("1.{}", random.below(10))]).arg(program());
-            reader
-                .args(["consume", "jobs", "--share-group=g", "-f%v\\n", "-B", &cluster.brokers()])
-                .stdin(Stdio::null());
-            scope.spawn(move || {
-                let printed = reader.output().expect("a reader").stdout;
-                run.note(|history| {
-                    history.printed.extend(
-                        String::from_utf8_lossy(&printed).lines().filter_map(|it| it.parse::<u64>().ok()),
-                    )
+    let run = &Queue::create(&addresses, &cluster.bootstrap);
+    run.run(Random::new(random.next()), || {
+        thread::scope(|scope| {
+            for round in 0..std::env::var("ALLUVIUM_CRASH_ROUNDS")
+                .map_or(3, |rounds| rounds.parse().expect("a number"))
+            {
+                let at = random.below(3) as usize;
+                let mut reader = Command::new("timeout");
+                reader.args(["--signal=KILL", &format!("1.{}", random.below(10))]).arg(program());
+                reader
+                    .args(["consume", "jobs", "--share-group=g", "-f%v\\n", "-B", &cluster.brokers()])
+                    .stdin(Stdio::null());
+                scope.spawn(move || {
+                    let printed = reader.output().expect("a reader").stdout;
+                    run.note(|history| {
+                        history.printed.extend(
+                            String::from_utf8_lossy(&printed).lines().filter_map(|it| it.parse::<u64>().ok()),
+                        )
+                    });
                 });
-            });
-            run.watch(&cluster.bootstrap[at], 500 + random.below(2500));
-            if round % 3 == 2 {
-                // It wakes up, and does not know yet that others lead.
-                cluster.nodes[at].iter().for_each(|node| node.signal(Signal::STOP));
-                run.watch(&cluster.bootstrap[(at + 1) % 3], 1500 + random.below(1500));
-                cluster.nodes[at].iter().for_each(|node| node.signal(Signal::CONT));
-                continue;
+                sleep(Duration::from_millis(500 + random.below(2500)));
+                if round % 3 == 2 {
+                    // It wakes up, and does not know yet that others lead.
+                    cluster.nodes[at].iter().for_each(|node| node.signal(Signal::STOP));
+                    sleep(Duration::from_millis(1500 + random.below(1500)));
+                    cluster.nodes[at].iter().for_each(|node| node.signal(Signal::CONT));
+                    continue;
+                }
+                cluster.end(at, Fall::Killed);
+                sleep(Duration::from_millis(random.below(2500)));
+                cluster.start_all(&mut || arguments(at));
             }
-            cluster.end(at, Fall::Killed);
-            run.watch(&cluster.bootstrap[(at + 1) % 3], random.below(2500));
-            cluster.start_all(&mut || arguments(at));
-        }
-        // The command line takes poison, too. Some comes after the last of them.
-        run.watch(&cluster.bootstrap[0], 2000);
-        let sent = || run.history.lock().expect("the history").sent.len();
-        let enough = sent() + 110;
-        assert!((0..600).any(|_| {
-            run.watch(&cluster.bootstrap[0], 100);
-            sent() >= enough
-        }));
-        run.is_calm.store(true, Relaxed);
-        producer.join().expect("the producer");
-        let is_empty = |_| {
-            run.watch(&cluster.bootstrap[0], 500);
-            each(&ask(base, "GET /v1/groups/g", Value::Null).1["partitions"], "lag") == json!([0, 0, 0])
-        };
-        assert!((0..240).any(is_empty), "{}", ok(base, "GET /v1/groups/g", Value::Null));
+        })
     });
-    run.note(|history| {
-        let letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
-        history.dead.extend(values(&letters));
-        let at_the_limit = r#"["__dlq.errors.delivery.count","10"]"#;
-        let headers = each(&letters, "headers").to_string();
-        assert_eq!(headers.matches(at_the_limit).count(), values(&letters).len(), "{headers}");
-        assert!(history.in_sessions > 0);
-        let deliveries: usize = history.deliveries.values().map(Vec::len).sum();
-        println!(
-            "{} records, {deliveries} deliveries, {} of them in sessions, {} printed, {} dead",
-            history.sent.len(),
-            history.in_sessions,
-            history.printed.len(),
-            history.dead.len()
-        );
-        assert_eq!((history.check(), history.dead.is_empty()), (Ok(()), false));
-    });
+    run.judge();
 }
 
 #[test]

@@ -1,15 +1,16 @@
 //! A port in front of a node's own, through which the others reach it. It can be shut: bytes then wait in both directions, as behind a
-//! cable that was pulled, while the node still reaches the others. Or it can be narrow.
+//! cable that was pulled, while the node still reaches the others. Or it can be narrow, shut for some callers only, or lead to the wrong node.
 
 use std::{
+    fs,
     io::{ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// How soon a change of the gate is seen.
@@ -22,12 +23,17 @@ struct State {
     /// Most bytes a second in each direction of a connection; 0: as many as come.
     rate: AtomicU64,
     gone: AtomicBool,
+    /// The processes whose connections carry nothing.
+    blocked: Mutex<Vec<u32>>,
+    /// Where new connections lead instead, and until when.
+    detour: Mutex<Option<(SocketAddr, Instant)>>,
 }
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Gate {
     state: Arc<State>,
+    node: SocketAddr,
     accepting: Option<thread::JoinHandle<()>>,
 }
 
@@ -37,30 +43,49 @@ impl Gate {
         let listener = TcpListener::bind(address).expect("the gate's port");
         listener.set_nonblocking(true).expect("a listener that does not wait");
         let node: SocketAddr = node.parse().expect("an address");
+        let port = listener.local_addr().expect("an address").port();
         let state = Arc::new(State::default());
         let accepting = thread::spawn({
             let state = Arc::clone(&state);
             move || {
                 while !state.gone.load(Ordering::Relaxed) {
-                    let Ok((near, _)) = listener.accept() else {
+                    let Ok((near, caller)) = listener.accept() else {
                         thread::sleep(LOOK);
                         continue;
                     };
+                    let detour =
+                        state.detour.lock().expect("the detour").filter(|(_, until)| Instant::now() < *until);
                     // nobody behind the gate: the connection ends, as at a closed port
-                    let Ok(far) = TcpStream::connect(node) else { continue };
+                    let Ok(far) = TcpStream::connect(detour.map_or(node, |(other, _)| other)) else {
+                        continue;
+                    };
                     let clone = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
                     for (from, to) in [(clone(&near), clone(&far)), (far, near)] {
                         let state = Arc::clone(&state);
-                        thread::spawn(move || carry(from, to, &state));
+                        thread::spawn(move || carry(from, to, (caller.port(), port), &state));
                     }
                 }
             }
         });
-        Self { state, accepting: Some(accepting) }
+        Self { state, node, accepting: Some(accepting) }
     }
 
     pub(crate) fn shut(&self, shut: bool) {
         self.state.shut.store(shut, Ordering::Relaxed);
+    }
+
+    /// Shuts the gate for the connections that one process opens. What that process relays for others is among them.
+    pub(crate) fn block(&self, pid: u32) {
+        self.state.blocked.lock().expect("the callers").push(pid);
+    }
+
+    pub(crate) fn unblock(&self) {
+        self.state.blocked.lock().expect("the callers").clear();
+    }
+
+    /// Leads new connections to the node of another gate for a time, as a stale name does.
+    pub(crate) fn misdirect(&self, other: &Self, time: Duration) {
+        *self.state.detour.lock().expect("the detour") = Some((other.node, Instant::now() + time));
     }
 
     /// Lets no more than so many bytes a second pass in each direction of a connection; 0: as many as come.
@@ -76,8 +101,25 @@ impl Drop for Gate {
     }
 }
 
-/// Carries bytes in one direction until an end closes or the gate is gone.
-fn carry(mut from: TcpStream, mut to: TcpStream, state: &State) {
+/// Whether a process has the connection from one port to another.
+fn owns(pid: u32, (from, to): (u16, u16)) -> bool {
+    let (from, to) = (format!(":{from:04X}"), format!(":{to:04X}"));
+    let sockets = fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
+    let mut rows = sockets.lines().map(|row| Vec::from_iter(row.split_whitespace()));
+    rows.find(|row| row[1].ends_with(&from) && row[2].ends_with(&to)).is_some_and(|row| {
+        let socket = format!("socket:[{}]", row[9]);
+        let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|target| target.as_os_str() == &*socket))
+    })
+}
+
+/// Carries bytes in one direction until an end closes or the gate is gone. `ports` are those of the caller and the gate.
+fn carry(mut from: TcpStream, mut to: TcpStream, ports: (u16, u16), state: &State) {
+    let mut owners = std::collections::HashMap::new();
+    let mut is_blocked = || {
+        let blocked = state.blocked.lock().expect("the callers").clone();
+        blocked.into_iter().any(|pid| *owners.entry(pid).or_insert_with(|| owns(pid, ports)))
+    };
     let mut buffer = vec![0; 64 << 10];
     drop(from.set_nonblocking(false));
     drop(from.set_read_timeout(Some(Duration::from_millis(100))));
@@ -89,7 +131,7 @@ fn carry(mut from: TcpStream, mut to: TcpStream, state: &State) {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
             Err(_) => break,
         };
-        while state.shut.load(Ordering::Relaxed) && !state.gone.load(Ordering::Relaxed) {
+        while (state.shut.load(Ordering::Relaxed) || is_blocked()) && !state.gone.load(Ordering::Relaxed) {
             thread::sleep(LOOK);
         }
         let rate = state.rate.load(Ordering::Relaxed);

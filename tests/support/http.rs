@@ -1,15 +1,28 @@
 //! A client of `http.listen`.
 
+use std::time::Duration;
+
 use serde_json::Value;
 use ureq::{Agent, http::Request};
 
 /// Sends a request such as `GET /v1/topics`. Returns the status, or 0 without an answer, and the body.
 pub(crate) fn send(base: &str, line: &str, headers: &[(&str, &str)], body: &[u8]) -> (u16, Value) {
+    send_within(Duration::from_secs(90), base, line, headers, body)
+}
+
+/// The same with another timeout.
+pub(crate) fn send_within(
+    timeout: Duration,
+    base: &str,
+    line: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> (u16, Value) {
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let request = Request::builder().method(method).uri(format!("{base}{path}"));
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let agent = Agent::config_builder().proxy(None).http_status_as_error(false);
-    let agent = agent.timeout_global(Some(std::time::Duration::from_secs(90))).build().new_agent();
+    let agent = agent.timeout_global(Some(timeout)).build().new_agent();
     let answer = agent
         .run(request.body(body).expect("a request"))
         .and_then(|mut it| Ok((it.status().as_u16(), it.body_mut().read_to_vec()?)));

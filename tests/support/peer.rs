@@ -39,9 +39,13 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(bootstrap: &str) -> io::Result<Self> {
+        Self::open_with_timeout(bootstrap, READ_LIMIT)
+    }
+
+    pub(crate) fn open_with_timeout(bootstrap: &str, timeout: Duration) -> io::Result<Self> {
         let stream = TcpStream::connect(bootstrap)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(READ_LIMIT))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Self { stream, correlation: 0 })
     }
 
@@ -80,6 +84,18 @@ impl Connection {
         self.send(request, version)?;
         self.receive::<R>(version)
     }
+
+    /// The address of the broker that leads a partition.
+    pub(crate) fn leader(&mut self, topic: &str, partition: i32) -> io::Result<String> {
+        let topics = Some(vec![MetadataRequestTopic::default().with_name(Some(name(topic)))]);
+        let response = self.call(&MetadataRequest::default().with_topics(topics), 9)?;
+        let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+        let leader = partitions.filter(|it| it.partition_index == partition).map(|it| it.leader_id).next();
+        let leader = response.brokers.iter().find(|broker| Some(broker.node_id) == leader);
+        leader
+            .map(|it| format!("{}:{}", it.host, it.port))
+            .ok_or_else(|| io::Error::other("it names no leader"))
+    }
 }
 
 /// Creates a topic; one that exists already is fine.
@@ -94,18 +110,13 @@ pub(crate) fn create_topic(connection: &mut Connection, topic: &str, partitions:
 
 /// The address of the broker that leads a partition, as one of `brokers` names it.
 pub(crate) fn leader(brokers: &str, topic: &str, partition: i32) -> io::Result<String> {
-    let topics = Some(vec![MetadataRequestTopic::default().with_name(Some(name(topic)))]);
-    let request = MetadataRequest::default().with_topics(topics);
-    for broker in brokers.split(',') {
-        let asked = Connection::open(broker).and_then(|mut connection| connection.call(&request, 9));
-        let Ok(response) = asked else { continue };
-        let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        let leader = partitions.filter(|it| it.partition_index == partition).map(|it| it.leader_id).next();
-        if let Some(leader) = response.brokers.iter().find(|broker| Some(broker.node_id) == leader) {
-            return Ok(format!("{}:{}", leader.host, leader.port));
-        }
-    }
-    Err(io::Error::other("no broker names a leader"))
+    let named = |broker| Connection::open(broker).and_then(|mut it| it.leader(topic, partition)).ok();
+    brokers.split(',').find_map(named).ok_or_else(|| io::Error::other("no broker names a leader"))
+}
+
+/// The current time as a record's timestamp.
+pub(crate) fn now_ms() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().expect("a clock after 1970").as_millis() as i64
 }
 
 /// A batch of records with these values.
@@ -158,13 +169,17 @@ pub(crate) fn produce_within(
     batch: Bytes,
     timeout_ms: i32,
 ) -> io::Result<(i16, i64)> {
-    let data = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
-    let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(timeout_ms).with_topic_data(vec![
-        TopicProduceData::default().with_name(name(topic)).with_partition_data(vec![data]),
-    ]);
-    let response = connection.call(&request, 9)?;
+    let response = connection.call(&produce_request(topic, partition, batch, timeout_ms), 9)?;
     let answer = &response.responses[0].partition_responses[0];
     Ok((answer.error_code, answer.base_offset))
+}
+
+/// The request for one batch with acks=all.
+pub(crate) fn produce_request(topic: &str, partition: i32, batch: Bytes, timeout_ms: i32) -> ProduceRequest {
+    let data = PartitionProduceData::default().with_index(partition).with_records(Some(batch));
+    ProduceRequest::default().with_acks(-1).with_timeout_ms(timeout_ms).with_topic_data(vec![
+        TopicProduceData::default().with_name(name(topic)).with_partition_data(vec![data]),
+    ])
 }
 
 /// What one fetch of one partition brought.
@@ -252,11 +267,15 @@ pub(crate) fn coordinator(connection: &mut Connection, group: &str) -> io::Resul
 
 /// Commits an offset of partition 0, as a consumer without a group does; the error code.
 pub(crate) fn commit(connection: &mut Connection, group: &str, topic: &str, offset: i64) -> io::Result<i16> {
+    Ok(connection.call(&commit_request(group, topic, offset), 8)?.topics[0].partitions[0].error_code)
+}
+
+/// The request of [`commit`].
+pub(crate) fn commit_request(group: &str, topic: &str, offset: i64) -> OffsetCommitRequest {
     let partition = OffsetCommitRequestPartition::default().with_committed_offset(offset);
     let topics =
         vec![OffsetCommitRequestTopic::default().with_name(name(topic)).with_partitions(vec![partition])];
-    let request = OffsetCommitRequest::default().with_group_id(group_id(group)).with_topics(topics);
-    Ok(connection.call(&request, 8)?.topics[0].partitions[0].error_code)
+    OffsetCommitRequest::default().with_group_id(group_id(group)).with_topics(topics)
 }
 
 /// The offset committed for partition 0; (error code, offset).

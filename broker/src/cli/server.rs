@@ -77,7 +77,7 @@ pub(super) struct ServerArgs {
     /// For the demo: receive the listening sockets on standard input, which is a Unix socket
     #[arg(long, hide = true)]
     sockets_from_stdin: bool,
-    /// For crash tests: a kill of this process acts as a power cut ("seed=7,fail-sync=40,slow-sync=20", all optional)
+    /// For crash tests: a kill of this process acts as a power cut ("seed=7,fail-sync=40,slow-sync=20,switch=FILE", all optional)
     #[arg(long, hide = true, value_name = "FAULTS", value_parser = OverlayFaults::parse)]
     simulate_power_cuts: Option<OverlayFaults>,
 }

@@ -34,7 +34,7 @@ const PAGE: u64 = 4096;
 const SECTOR: usize = 512;
 
 /// The faults to simulate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OverlayFaults {
     /// With this seed, some unsynced writes reach the disk early; with 0, none do.
     pub write_back_seed: u64,
@@ -42,13 +42,17 @@ pub struct OverlayFaults {
     pub fail_sync: Option<u64>,
     /// This sync, counted in the same way, succeeds but takes [`SLOW_SYNC`].
     pub slow_sync: Option<u64>,
+    /// A file through which a test switches a lasting fault on and off. It holds `hung`, `slow` (every sync), `full` or nothing.
+    pub switch: Option<PathBuf>,
 }
 
 /// Duration of a slow sync.
 pub const SLOW_SYNC: Duration = Duration::from_secs(2);
+/// The free space of a disk that is switched to `full`.
+const NEARLY_FULL: u64 = 2 << 20;
 
 impl OverlayFaults {
-    /// Reads `seed=7,fail-sync=40,slow-sync=20`; each may be left out.
+    /// Reads `seed=7,fail-sync=40,slow-sync=20,switch=FILE`; each may be left out.
     ///
     /// # Errors
     /// The part that is not understood.
@@ -56,12 +60,16 @@ impl OverlayFaults {
         let mut faults = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').ok_or_else(|| format!("'{part}' is no name=number"))?;
+            if name == "switch" {
+                faults.switch = Some(value.into());
+                continue;
+            }
             let number = value.parse().map_err(|_| format!("'{value}' is no number"))?;
             match name {
                 "seed" => faults.write_back_seed = number,
                 "fail-sync" => faults.fail_sync = Some(number),
                 "slow-sync" => faults.slow_sync = Some(number),
-                _ => return Err(format!("'{name}' is neither seed, fail-sync nor slow-sync")),
+                _ => return Err(format!("'{name}' is none of seed, fail-sync, slow-sync and switch")),
             }
         }
         Ok(faults)
@@ -129,6 +137,11 @@ impl OverlayDisk {
             faults,
         };
         Self { state: Arc::new(Mutex::new(state)) }
+    }
+
+    fn is_switched_to(&self, fault: &str) -> bool {
+        let switch = self.state().faults.switch.clone();
+        switch.is_some_and(|path| fs::read(path).is_ok_and(|it| it == fault.as_bytes()))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -552,6 +565,9 @@ impl Disk for OverlayDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        if self.is_switched_to("full") {
+            return Ok(NEARLY_FULL);
+        }
         let mut existing = std::path::absolute(path)?;
         while !existing.exists() && existing.pop() {}
         RealDisk.free_bytes(&existing)
@@ -610,6 +626,12 @@ impl DiskFile for OverlayFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        while self.disk.is_switched_to("hung") {
+            thread::sleep(Duration::from_millis(50));
+        }
+        if self.disk.is_switched_to("slow") {
+            thread::sleep(SLOW_SYNC / 3);
+        }
         let mut state = self.disk.state();
         state.sync(self.node)?;
         let slow = state.faults.slow_sync == Some(state.syncs);

@@ -1,0 +1,300 @@
+//! Faults of one real node that last until they are healed, and an operator who acts meanwhile.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Output},
+    thread::sleep,
+    time::Duration,
+};
+
+use rustix::process::Signal;
+
+use super::{
+    growth::settles,
+    probes::RECENT,
+    random::Random,
+    router::{self, text},
+    transactions::{BALANCES, LEDGER},
+};
+use crate::support::{
+    broker::{Broker, program, try_http_get},
+    cluster::{Cluster, Fall},
+    peer,
+    ports::free_addresses,
+    wait::{eventually, poll},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fault {
+    /// The link between the node and the next one is cut.
+    Bridge,
+    PowerCut,
+    Paused,
+    Isolated,
+    /// Connections that the node opens carry nothing, and those that it accepts work.
+    NoOutbound,
+    NoInbound,
+    /// For three seconds after a restart its address leads to the next node.
+    StaleName,
+    HungDisk,
+    SlowDisk,
+    FullDisk,
+    /// The operator may run `doctor --repair` before the node restarts.
+    CorruptByte,
+    /// It restarts from a backup of its directory.
+    OldDirectory,
+    EmptyDirectory,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 13] = [
+        Self::Bridge,
+        Self::PowerCut,
+        Self::Paused,
+        Self::Isolated,
+        Self::NoOutbound,
+        Self::NoInbound,
+        Self::StaleName,
+        Self::HungDisk,
+        Self::SlowDisk,
+        Self::FullDisk,
+        Self::CorruptByte,
+        Self::OldDirectory,
+        Self::EmptyDirectory,
+    ];
+}
+
+const SETTINGS: [&str; 4] = [
+    "offsets.topic.num.partitions=3",
+    "transaction.state.log.num.partitions=3",
+    "group.share.min.record.lock.duration.ms=1000",
+    "log.retention.check.interval.ms=300",
+];
+
+/// Three nodes, and at times a fourth one. Every kill is a power cut.
+pub(super) struct Nodes {
+    pub(super) cluster: Cluster,
+    /// Each node's `http.listen`.
+    pub(super) http: Vec<String>,
+    /// Holds the files that switch disk faults on, and backups.
+    folder: tempfile::TempDir,
+    fourth: Vec<String>,
+    is_fourth_leaving: bool,
+    /// The segment that has a corrupt byte, and its content.
+    corrupt: Option<(PathBuf, Vec<u8>)>,
+    random: Random,
+}
+
+fn arguments(at: usize, http: &[String], folder: &Path, random: &mut Random) -> Vec<String> {
+    let switch = folder.join(at.to_string());
+    let own = [
+        format!("--set=http.listen={}", http[at]),
+        format!("--simulate-power-cuts=seed={},switch={}", random.next().max(1), switch.display()),
+    ];
+    SETTINGS.iter().map(|it| format!("--set={it}")).chain(own).collect()
+}
+
+fn copy(from: &Path, to: &Path) {
+    _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
+}
+
+impl Nodes {
+    pub(super) fn start(mut random: Random) -> Self {
+        let (http, folder, mut at) = (free_addresses(4), tempfile::tempdir().expect("a folder"), 0..);
+        let cluster = Cluster::behind_gates(&mut || {
+            arguments(at.next().expect("a node"), &http, folder.path(), &mut random)
+        });
+        cluster.ignore_disk_use();
+        cluster.set_for_all("log.cleaner.backoff.ms", "1000");
+        Self {
+            cluster,
+            http,
+            folder,
+            fourth: free_addresses(1),
+            is_fourth_leaving: false,
+            corrupt: None,
+            random,
+        }
+    }
+
+    /// The addresses for clients, that of the fourth node too.
+    pub(super) fn brokers(&self) -> Vec<String> {
+        [&self.cluster.bootstrap[..3], &self.fourth].concat()
+    }
+
+    fn start_all(&mut self) {
+        let Self { cluster, http, folder, random, .. } = self;
+        let mut missing =
+            Vec::from_iter((0..cluster.nodes.len()).filter(|at| cluster.nodes[*at].is_none())).into_iter();
+        cluster.start_all(&mut || arguments(missing.next().expect("a node"), http, folder.path(), random));
+    }
+
+    pub(super) fn restart_all(&mut self) {
+        (0..self.cluster.nodes.len()).for_each(|at| self.cluster.end(at, Fall::Killed));
+        self.start_all();
+    }
+
+    fn node(&self, at: usize) -> &Broker {
+        self.cluster.nodes[at].as_ref().expect("a running node")
+    }
+
+    fn data(&self, at: usize) -> PathBuf {
+        self.cluster.folder.path().join((at + 1).to_string())
+    }
+
+    /// Runs a command line against one node.
+    pub(super) fn command(&self, at: usize, line: &str) -> Output {
+        let mut command = Command::new(program());
+        command
+            .args(line.split(' '))
+            .args(["--brokers", &self.cluster.bootstrap[at]])
+            .output()
+            .expect("the command")
+    }
+
+    fn cut(&self, from: usize, to: usize) {
+        self.cluster.gates[to].block(self.node(from).pid());
+    }
+
+    fn switch_disk(&self, at: usize, fault: &str) {
+        fs::write(self.folder.path().join(at.to_string()), fault).expect("the switch");
+    }
+
+    /// Starts a fault. For those that a node meets at its start, it returns when the node has started.
+    pub(super) fn inflict(&mut self, fault: Fault, at: usize) {
+        let count = self.cluster.nodes.len();
+        let (next, others) = ((at + 1) % count, (0..count).filter(move |other| *other != at));
+        match fault {
+            Fault::Bridge => [(at, next), (next, at)].into_iter().for_each(|(from, to)| self.cut(from, to)),
+            Fault::PowerCut => self.cluster.end(at, Fall::Killed),
+            Fault::Paused => self.node(at).signal(Signal::STOP),
+            Fault::Isolated => {
+                [Fault::NoOutbound, Fault::NoInbound].into_iter().for_each(|it| self.inflict(it, at))
+            }
+            Fault::NoOutbound => others.for_each(|other| self.cut(at, other)),
+            Fault::NoInbound => others.for_each(|other| self.cut(other, at)),
+            Fault::StaleName => {
+                self.cluster.end(at, Fall::Killed);
+                self.cluster.gates[at].misdirect(&self.cluster.gates[next], Duration::from_secs(3));
+                self.start_all();
+            }
+            Fault::HungDisk => self.switch_disk(at, "hung"),
+            Fault::SlowDisk => self.switch_disk(at, "slow"),
+            Fault::FullDisk => self.switch_disk(at, "full"),
+            Fault::CorruptByte => {
+                self.cluster.end(at, Fall::Killed);
+                self.corrupt_a_segment(at);
+                if self.random.below(2) == 0 {
+                    let mut doctor = Command::new(program());
+                    doctor.args(["doctor", "--repair", "--yes", "--data-dir"]).arg(self.data(at));
+                    println!("doctor --repair: {}", doctor.output().expect("the command").status);
+                }
+                self.start_all();
+            }
+            Fault::OldDirectory => {
+                let backup = self.folder.path().join("backup");
+                self.node(at).signal(Signal::STOP);
+                copy(&self.data(at), &backup);
+                self.node(at).signal(Signal::CONT);
+                sleep(Duration::from_secs(3));
+                self.cluster.end(at, Fall::Killed);
+                fs::remove_dir_all(self.data(at)).expect("removing the directory");
+                fs::rename(backup, self.data(at)).expect("restoring the backup");
+                self.start_all();
+            }
+            Fault::EmptyDirectory => {
+                self.cluster.end(at, Fall::Killed);
+                let empty = tempfile::tempdir().expect("a folder");
+                let arguments =
+                    [self.cluster.arguments(at), vec![format!("--data-dir={}", empty.path().display())]]
+                        .concat();
+                let started = Broker::try_start(&Vec::from_iter(arguments.iter().map(String::as_str)));
+                assert_eq!(started.err().map(|it| it.code), Some(Some(1)), "an empty directory is rejected");
+            }
+        }
+    }
+
+    /// Changes the last byte of a closed segment of the ledger, if the node has one.
+    fn corrupt_a_segment(&mut self, at: usize) {
+        let partition = self.data(at).join(format!("{LEDGER}-{}", self.random.below(3)));
+        let files =
+            fs::read_dir(partition).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+        let mut closed: Vec<_> =
+            files.filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
+        closed.sort();
+        closed.pop();
+        if closed.is_empty() {
+            return;
+        }
+        let segment = closed.swap_remove(self.random.below(closed.len() as u64) as usize);
+        let mut bytes = fs::read(&segment).expect("a segment");
+        if let Some(last) = bytes.last_mut() {
+            *last ^= 4;
+            fs::write(&segment, &bytes).expect("writing the segment");
+            self.corrupt = Some((segment, bytes));
+        }
+    }
+
+    /// Reassigns a partition, or decommissions the fourth node, through a node without a fault. The request may fail.
+    pub(super) fn operate(&mut self, faulty: usize) {
+        let count = self.cluster.nodes.len();
+        let line = if count == 4 && faulty < 3 && self.random.below(3) == 0 {
+            self.is_fourth_leaving = true;
+            "cluster decommission 4".to_owned()
+        } else {
+            let topics =
+                [LEDGER, RECENT, "jobs", "crashes", "__consumer_offsets", "__transaction_state", BALANCES];
+            let topic = topics[self.random.below(topics.len() as u64) as usize];
+            let mut nodes = Vec::from_iter(1..=count);
+            let [a, b, c] = [(); 3].map(|()| nodes.remove(self.random.below(nodes.len() as u64) as usize));
+            format!(
+                "cluster reassign {topic} {}:{a},{b},{c}",
+                if topic == BALANCES { 0 } else { self.random.below(3) }
+            )
+        };
+        println!("{line}: {}", self.command((faulty + 2) % 3, &line).status);
+    }
+
+    /// Ends the fault, and waits until every replica is intact and in sync. Now and then the fourth node joins.
+    pub(super) fn heal(&mut self, faulty: usize) {
+        self.cluster.gates.iter().for_each(|gate| gate.unblock());
+        self.switch_disk(faulty, "");
+        self.cluster.nodes.iter().flatten().for_each(|node| node.signal(Signal::CONT));
+        self.start_all();
+        if let Some((segment, bytes)) = self.corrupt.take() {
+            let number =
+                |name: Option<&std::ffi::OsStr>| name?.to_str()?.rsplit('-').next()?.parse::<i64>().ok();
+            let partition = number(segment.parent().and_then(Path::file_name)).expect("a partition");
+            let offset = number(segment.file_stem()).expect("a base offset");
+            let fetch = peer::fetch_request(LEDGER, partition as i32, offset, 0).with_rack_id(text("a"));
+            eventually("a corrupt segment that a consumer reads is replaced", || {
+                _ = router::call(&self.cluster.bootstrap[faulty], &fetch, 11);
+                !fs::read(&segment).is_ok_and(|now| now == bytes)
+            });
+        }
+        if std::mem::take(&mut self.is_fourth_leaving) {
+            // the first request may have failed
+            self.command(0, "cluster decommission 4");
+            let mut fourth = self.cluster.nodes.pop().flatten().expect("the fourth node");
+            eventually("the fourth node leaves", || !fourth.is_running());
+            self.cluster.forget_leavers();
+        } else if self.cluster.nodes.len() == 3 && self.random.below(6) == 0 {
+            let Self { cluster, http, folder, fourth, random, .. } = self;
+            cluster.add(fourth, &mut || arguments(3, http, folder.path(), random));
+        }
+        self.wait_until_healthy();
+    }
+
+    pub(super) fn wait_until_healthy(&self) {
+        settles(&self.cluster, "after a fault");
+        let mut said = Vec::new();
+        let is_healthy = poll(|| {
+            let nodes = self.cluster.nodes.iter().flatten();
+            said = nodes.map(|node| try_http_get(&node.admin, "/healthz").unwrap_or_default()).collect();
+            said.iter().all(|it| it.starts_with("HTTP/1.1 200")).then_some(())
+        });
+        assert!(is_healthy.is_some(), "{said:#?}");
+    }
+}

@@ -1,0 +1,164 @@
+//! The whole broker under faults that last: idempotent producers, transactions, group offsets, a queue, retention and compaction. Each has
+//! to go on while the fault lasts, and each has a checker. The run prints how soon they resumed.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+    thread::{self, sleep},
+    time::{Duration, Instant},
+};
+
+use super::{
+    cluster::Load,
+    compaction,
+    faults::{Fault, Nodes},
+    minutes,
+    probes::{self, RECENT, RETENTION},
+    progress::Progress,
+    queues::Queue,
+    random::Random,
+    transactions::{BALANCES, LEDGER, Producer},
+};
+use crate::support::{seed::seed, wait::poll};
+
+/// Faults of a run without `ALLUVIUM_CRASH_MINUTES`.
+const FAULTS: usize = 3;
+
+/// The workloads that have to go on, and those that only have to stop.
+struct Workloads {
+    produces: [Progress; 3],
+    deletes: [Progress; 3],
+    commits: [Progress; 3],
+    transactions: [Progress; 2],
+    is_stopped: AtomicBool,
+}
+
+impl Workloads {
+    fn new() -> Self {
+        fn named<const N: usize>(name: &str) -> [Progress; N] {
+            std::array::from_fn(|at| Progress::new(format!("{name}-{at}")))
+        }
+        let (produces, deletes, commits) = (named("produce"), named("retention"), named("commit"));
+        Self { produces, deletes, commits, transactions: named("transactions"), is_stopped: false.into() }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Progress> {
+        [&self.produces[..], &self.deletes, &self.commits, &self.transactions].into_iter().flatten()
+    }
+
+    /// Waits until each has completed an operation that began from now on. Returns how long each kind took.
+    fn go_on(&self, queue: &Queue, during: &str) -> BTreeMap<String, Duration> {
+        let (now, mut took) = (Instant::now(), BTreeMap::new());
+        let mut waiting: Vec<_> = self.all().chain(&queue.progress).collect();
+        poll(|| {
+            for done in waiting.extract_if(.., |it| it.is_after(now)) {
+                took.insert(done.name.split('-').next().unwrap_or_default().to_owned(), now.elapsed());
+            }
+            waiting.is_empty().then_some(())
+        });
+        assert!(
+            waiting.is_empty(),
+            "{during}: no progress of {:?}",
+            Vec::from_iter(waiting.iter().map(|it| &it.name))
+        );
+        took
+    }
+}
+
+/// Stops the workloads, also after a panic.
+struct Stopping<'a>(&'a Workloads);
+
+impl Drop for Stopping<'_> {
+    fn drop(&mut self) {
+        self.0.all().for_each(Progress::stop);
+        self.0.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+fn create_topics(nodes: &Nodes) {
+    let compacted = "-c cleanup.policy=compact -c min.cleanable.dirty.ratio=0.1 -c delete.retention.ms=1000";
+    for (topic, settings) in [
+        (LEDGER, "-p 3 -c internal.segment.bytes=20000".to_owned()),
+        (RECENT, format!("-p 3 -c internal.segment.bytes=10000 -c retention.ms={}", RETENTION.as_millis())),
+        (BALANCES, format!("-p 1 -c internal.segment.bytes=5000 {compacted}")),
+        (compaction::TOPIC, format!("-p 1 -c internal.segment.bytes=10000 {compacted}")),
+    ] {
+        let created = nodes.command(0, &format!("topic create {topic} -r 3 {settings}"));
+        assert!(created.status.success(), "{created:?}");
+    }
+}
+
+/// The first fault is a bridge cut. Then every fault comes once in random order, and so on. Returns when each began and ended.
+fn inflict_faults(
+    nodes: &mut Nodes,
+    random: &mut Random,
+    go_on: impl Fn(&str) -> BTreeMap<String, Duration>,
+) -> Vec<(Instant, Instant)> {
+    let (begun, mut times, mut next) = (Instant::now(), Vec::new(), vec![Fault::Bridge]);
+    go_on("before the first fault");
+    while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
+        if next.is_empty() {
+            next = Fault::ALL.into();
+        }
+        let fault = next.swap_remove(random.below(next.len() as u64) as usize);
+        let at = random.below(nodes.cluster.nodes.len() as u64) as usize;
+        let during = format!("{fault:?} on node {} of {}", at + 1, nodes.cluster.nodes.len());
+        nodes.wait_until_healthy();
+        let inflicted = Instant::now();
+        println!("{:.0?}: {during}", begun.elapsed());
+        nodes.inflict(fault, at);
+        println!("resumed after {:.1?}", go_on(&during));
+        if random.below(2) == 0 {
+            nodes.operate(at);
+        }
+        sleep(Duration::from_millis(random.below(4000)));
+        println!("later, within {:.1?}", go_on(&during));
+        nodes.heal(at);
+        times.push((inflicted, Instant::now()));
+        go_on("after the fault");
+    }
+    times
+}
+
+/// Proves: fault D05, fault D08, fault D17, fault D19, fault D24, fault N01, fault T04, fault T07, fault T11.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn every_workload_goes_on_through_lasting_faults() {
+    let seed = seed();
+    let mut random = Random::new(seed);
+    let mut nodes = Nodes::start(Random::new(random.next()));
+    let (brokers, workloads) = (&nodes.brokers(), &Workloads::new());
+    create_topics(&nodes);
+    let load = Load::start(brokers.join(","), seed, &mut random, Duration::from_millis(200));
+    let queue = Queue::create(&nodes.http[..3], &brokers[..3]);
+    let (times, producers, written) = thread::scope(|scope| {
+        let stopping = Stopping(workloads);
+        for at in 0..3 {
+            scope.spawn(move || {
+                probes::produce(brokers, at as i32, &workloads.produces[at], &workloads.deletes[at])
+            });
+            scope.spawn(move || probes::commit(brokers, &workloads.commits[at].name, &workloads.commits[at]));
+        }
+        let producers = [0, 1].map(|at| {
+            let (progress, random) = (&workloads.transactions[at], Random::new(random.next()));
+            scope.spawn(move || Producer::new(progress.name.clone(), at == 1, brokers).run(random, progress))
+        });
+        let (own, pause) = (random.next(), Duration::from_millis(30));
+        let written =
+            scope.spawn(move || compaction::write(&brokers.join(","), own, pause, &workloads.is_stopped));
+        let times = queue.run(Random::new(random.next()), || {
+            inflict_faults(&mut nodes, &mut random, |during| workloads.go_on(&queue, during))
+        });
+        drop(stopping);
+        (times, producers.map(|it| it.join().expect("a producer")), written.join().expect("the writer"))
+    });
+    queue.judge();
+    let acknowledged = load.judge(&times, || nodes.restart_all());
+    nodes.wait_until_healthy();
+    let visible = producers.map(|producer| producer.judge(&brokers[0]));
+    compaction::judge(&brokers[0], &written);
+    println!(
+        "{} faults: {acknowledged} records acknowledged, {visible:?} transactions committed",
+        times.len()
+    );
+}

@@ -1,0 +1,94 @@
+//! A client that finds leaders and coordinators, and gives up on a silent node soon. Its timeouts bound how late it notices a failover.
+
+use std::{collections::HashMap, io, time::Duration};
+
+use kafka_protocol::{
+    messages::{FindCoordinatorRequest, MetadataRequest, MetadataResponse},
+    protocol::{Request, StrBytes},
+};
+
+use crate::support::peer::Connection;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Where a request has to go.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum To {
+    Leader(&'static str, i32),
+    GroupCoordinator(String),
+    TransactionCoordinator(String),
+}
+
+pub(super) fn text(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+/// One request on a connection of its own.
+pub(super) fn call<R: Request>(broker: &str, request: &R, version: i16) -> io::Result<R::Response> {
+    Connection::open_with_timeout(broker, REQUEST_TIMEOUT)?.call(request, version)
+}
+
+/// The metadata of all topics, as one broker has it.
+pub(super) fn metadata(broker: &str) -> io::Result<MetadataResponse> {
+    call(broker, &MetadataRequest::default().with_topics(None), 9)
+}
+
+/// The addresses of a partition's replicas.
+pub(super) fn replicas(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<String>> {
+    let metadata = metadata(broker)?;
+    let topics =
+        metadata.topics.iter().filter(|it| it.name.as_ref().is_some_and(|name| name.as_str() == topic));
+    let partitions = topics.flat_map(|it| &it.partitions).filter(|it| it.partition_index == partition);
+    let nodes: Vec<_> = partitions.flat_map(|it| &it.replica_nodes).collect();
+    let brokers = metadata.brokers.iter().filter(|it| nodes.contains(&&it.node_id));
+    Ok(brokers.map(|it| format!("{}:{}", it.host, it.port)).collect())
+}
+
+pub(super) struct Router {
+    brokers: Vec<String>,
+    connections: HashMap<To, Connection>,
+}
+
+impl Router {
+    pub(super) fn new(brokers: &[String]) -> Self {
+        Self { brokers: brokers.to_vec(), connections: HashMap::new() }
+    }
+
+    /// Sends a request once. After an error, the destination is looked up again.
+    pub(super) fn call<R: Request>(&mut self, to: &To, request: &R, version: i16) -> io::Result<R::Response> {
+        let mut connection = match self.connections.remove(to) {
+            Some(connection) => connection,
+            None => {
+                // the next lookup asks another broker, unless this one leads somewhere
+                let found = self.find(to).and_then(|it| Connection::open_with_timeout(&it, REQUEST_TIMEOUT));
+                found.inspect_err(|_| self.forget(to))?
+            }
+        };
+        let response = connection.call(request, version).inspect_err(|_| self.forget(to))?;
+        self.connections.insert(to.clone(), connection);
+        Ok(response)
+    }
+
+    /// Called after an error code that may mean that the destination has moved.
+    pub(super) fn forget(&mut self, to: &To) {
+        self.connections.remove(to);
+        self.brokers.rotate_left(1);
+        std::thread::sleep(Duration::from_millis(30));
+    }
+
+    fn find(&self, to: &To) -> io::Result<String> {
+        let (key, key_type) = match to {
+            To::Leader(topic, partition) => {
+                let mut connection = Connection::open_with_timeout(&self.brokers[0], REQUEST_TIMEOUT)?;
+                return connection.leader(topic, *partition);
+            }
+            To::GroupCoordinator(group) => (group, 0),
+            To::TransactionCoordinator(id) => (id, 1),
+        };
+        let request = FindCoordinatorRequest::default().with_key(text(key)).with_key_type(key_type);
+        match call(&self.brokers[0], &request, 3)? {
+            found if found.error_code == 0 => Ok(format!("{}:{}", found.host, found.port)),
+            found => Err(io::Error::other(format!("error {}", found.error_code))),
+        }
+    }
+}
