@@ -317,7 +317,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("moves are paused"))));
         }
         if let Some(own) = self.own.upgrade() {
-            if own.is_held_up_by(last) {
+            // openraft pauses up to a second after errors, until a request succeeds. Retention may run twice in that time, so a follower
+            // whose first request was cut off too would get one snapshot after the other, and never an entry.
+            if !may_probe && own.is_held_up_by(last) {
                 let error =
                     AnyError::error(format!("replica {} is behind what is kept", self.target.replica));
                 return Err(RPCError::Unreachable(Unreachable::new(&error)));
