@@ -26,6 +26,7 @@ use crate::{
     cluster::PATIENCE,
     lock,
     metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord},
+    partition::Health,
     peers::Question,
     placement::{NodeState, USUAL_REPLICAS},
 };
@@ -277,11 +278,11 @@ impl Node {
                     }
                 }
                 Ok(ChangeMembers::ReplaceAllVoters(voters))
-                    if !node.majority_is_online(&partition, &voters).await =>
+                    if !node.can_do_with(&partition, &voters).await =>
                 {
                     tracing::debug!(
                         ?partition,
-                        "the voters do not change yet: most of the new ones are offline"
+                        "the voters do not change yet: most of the new ones are offline, or all are corrupt"
                     );
                 }
                 Ok(change) => {
@@ -305,16 +306,20 @@ impl Node {
         None
     }
 
-    /// Whether most of these replicas confirm that they are online. A replica can be offline on a node that responds.
-    async fn majority_is_online(&self, partition: &Partition, voters: &BTreeSet<u64>) -> bool {
+    /// Whether a group can do with these voters: most confirm that they are online, and one that it is intact. A replica can be offline on
+    /// a node that responds.
+    async fn can_do_with(&self, partition: &Partition, voters: &BTreeSet<u64>) -> bool {
         let nodes = voters
             .iter()
             .map(|it| ReplicaId(*it))
             .filter_map(|it| Some((self.place_of(partition, it)?, vec![it])));
         let survey = self.survey(nodes.collect()).await;
-        is_majority(voters, |it| {
-            *it == partition.replica().0 || survey.replicas.contains_key(&ReplicaId(*it))
-        })
+        let own = partition.replica().0;
+        let is_intact = |it: &u64| {
+            if *it == own { partition.health() == Health::Well } else { survey.is_intact(ReplicaId(*it)) }
+        };
+        is_majority(voters, |it| *it == own || survey.replicas.contains_key(&ReplicaId(*it)))
+            && voters.iter().any(is_intact)
     }
 
     /// [`Node::tend`] for a partition whose replicas come or go.
