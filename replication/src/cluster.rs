@@ -201,7 +201,16 @@ impl Node {
                     && let Ok(_one_at_a_time) = cluster.registering.try_lock()
                 {
                     let leader = self.address_of_leader(cluster)?;
-                    return cluster.wire.ask(&leader, question, body, PATIENCE).await;
+                    let response = cluster.wire.ask(&leader, question, body, PATIENCE).await;
+                    if matches!(response, Err(Failure::Refused(_))) {
+                        // If the controller rejects this node's connections, that says nothing about the node that asks.
+                        cluster
+                            .wire
+                            .ask(&leader, Question::Pulse, Bytes::new(), PATIENCE)
+                            .await
+                            .map_err(unreachable)?;
+                    }
+                    return response;
                 }
                 if question == Question::Rejoin {
                     return self.let_rejoin(body).await;

@@ -194,7 +194,8 @@ impl Dialer {
             }
             return Err(Failure::Refused(refusal));
         }
-        self.book.check(&other).map_err(Failure::Refused)?;
+        // the other node accepts this one, so it is the one that does not belong here
+        self.book.check(&other).map_err(Failure::Unreachable)?;
         self.book.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
         let rejoins = (other.is_suspect == Some(true)).then(|| "it waits to rejoin".to_owned());
         if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {

@@ -145,5 +145,6 @@ fn a_healthy_majority_keeps_serving() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn more_seeds_keep_serving() {
-    simulate_all(5..60, "a_healthy_majority_keeps_serving", history);
+    // 202: a node did not start, because it had asked one that was decommissioned and still ran
+    simulate_all((5..60).chain([202]), "a_healthy_majority_keeps_serving", history);
 }
