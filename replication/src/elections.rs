@@ -188,7 +188,7 @@ impl Node {
             // Just after a start no heartbeat has shown yet that the others reach this node, and there is no time to wait for one.
             let willing =
                 self.in_sync_voters(&partition, topic).filter(|(node, _)| self.is_willing_to_lead(*node));
-            let to = self.successors(&partition, topic).chain(willing).next()?;
+            let to = self.any_successors(&partition, topic).chain(willing).next()?;
             Some((partition, to))
         });
         let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.metadata), to));
@@ -219,6 +219,17 @@ impl Node {
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.accepts_leadership(*node))
+    }
+
+    /// For a leader that cannot go on: its [`Node::successors`], and after them those on probation.
+    pub(crate) fn any_successors<'a>(
+        &'a self,
+        partition: &Partition,
+        topic: &'a TopicInfo,
+    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+        let on_probation =
+            self.in_sync_voters(partition, topic).filter(|(node, _)| self.is_only_on_probation(*node));
+        self.successors(partition, topic).chain(on_probation)
     }
 
     /// The other voters of a partition that are in sync, on nodes that are not in maintenance.

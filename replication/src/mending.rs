@@ -123,7 +123,7 @@ impl Node {
         damaged.retain(|partition| partition.health() == Health::Damaged);
         let led = damaged.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            Some((Arc::clone(partition), self.successors(partition, topic).collect()))
+            Some((Arc::clone(partition), self.any_successors(partition, topic).collect()))
         });
         self.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
         damaged.retain(|it| {

@@ -454,9 +454,9 @@ pub(crate) struct Wire {
     node: OnceLock<Weak<Node>>,
     listening: Mutex<Option<AbortHandle>>,
     stopped: AtomicBool,
-    /// A simulated fault: this node's metadata stays as it is.
+    /// A simulated fault: the replica with this ID rejects every append.
     #[cfg(test)]
-    pub(crate) drops_metadata: AtomicBool,
+    pub(crate) rejects_entries_of: std::sync::atomic::AtomicU64,
 }
 
 impl fmt::Debug for Wire {
@@ -484,7 +484,7 @@ impl Wire {
             listening: Mutex::default(),
             stopped: AtomicBool::new(false),
             #[cfg(test)]
-            drops_metadata: AtomicBool::new(false),
+            rejects_entries_of: 0.into(),
         })
     }
 
@@ -651,10 +651,7 @@ impl Wire {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
                 #[cfg(test)]
-                if self.drops_metadata.load(Ordering::Relaxed)
-                    && replica == self.book.own().replica
-                    && !request.entries.is_empty()
-                {
+                if self.rejects_entries_of.load(Ordering::Relaxed) == replica.0 {
                     return Err(Failure::Unreachable("planted".to_owned()));
                 }
                 replicas

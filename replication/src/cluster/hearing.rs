@@ -30,6 +30,8 @@ pub(super) const GONE: Duration = Duration::from_millis(700);
 const TAKES_NO_RECORDS: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
 const DISK_IS_SLOW: i32 = -3;
+/// Probation is its only reason to want no leadership.
+const ONLY_ON_PROBATION: i32 = -4;
 
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,8 +101,10 @@ impl Node {
         out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
         out.put_i64((self.options.now)());
         let (is_full, progress) = (self.space.admit().is_err(), self.replicas.progress());
+        let (cannot_lead, is_on_probation) = (is_full || self.is_leaving(), progress.is_on_probation());
         let flags = [
-            (is_full || self.is_leaving() || progress.is_on_probation()).then_some(TAKES_NO_RECORDS),
+            (cannot_lead || is_on_probation).then_some(TAKES_NO_RECORDS),
+            (is_on_probation && !cannot_lead).then_some(ONLY_ON_PROBATION),
             is_full.then_some(DISK_IS_FULL),
             progress.is_disk_slow().then_some(DISK_IS_SLOW),
         ];
@@ -235,6 +239,11 @@ impl Node {
     /// Whether another node responds, and has not asked for no leadership.
     pub(crate) fn is_willing_to_lead(&self, node: i32) -> bool {
         self.says(node, |hears| !hears.contains(&TAKES_NO_RECORDS))
+    }
+
+    /// Whether another node would accept leadership but for its probation.
+    pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
+        self.says(node, |hears| hears.contains(&ONLY_ON_PROBATION) && hears.contains(&self.options.broker.id))
     }
 
     /// Whether another node is alive, and `holds` for the IDs and flags of its last heartbeat.

@@ -10,14 +10,16 @@ use futures_util::future::join_all;
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::names;
+use super::{ELECTIONS_AT_ONCE, names};
 use crate::{Node, Partition, placement::NodeState};
 
 /// How often leaders that are not the first of their placement are looked for.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The same while there are more of them than move at once, and how soon a disk that has become full is noticed.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-/// Most leaders that a node moves at once.
+/// The same while the disk is full, and the remaining leaders reject produce.
+const URGENT_INTERVAL: Duration = Duration::from_millis(10);
+/// Most leaders that a node moves at once, unless its disk is full.
 const MOVED_AT_ONCE: usize = 50;
 
 /// A partition that is led here, and the replicas that could take it over, each with its node.
@@ -35,7 +37,8 @@ impl Node {
         let moves = candidates.into_iter().filter_map(|(partition, successors)| {
             Some((partition, successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?))
         });
-        let moves: Vec<_> = moves.take(MOVED_AT_ONCE).collect();
+        let moves: Vec<_> =
+            moves.take(if self.space.admit().is_err() { ELECTIONS_AT_ONCE } else { MOVED_AT_ONCE }).collect();
         if !moves.is_empty() {
             self.note(&format!("leaders move: {why}"), names(moves.iter().map(|(partition, _)| partition)));
         }
@@ -46,13 +49,13 @@ impl Node {
 /// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
 /// maintenance, as long as the node exists.
 pub(crate) async fn balance_leaders(node: Weak<Node>) {
-    let (mut due, mut was_full) = (Instant::now() + INTERVAL, false);
+    let (mut due, mut was_full, mut is_urgent) = (Instant::now() + INTERVAL, false, false);
     loop {
-        tokio::time::sleep(BUSY_INTERVAL).await;
+        tokio::time::sleep(if is_urgent { URGENT_INTERVAL } else { BUSY_INTERVAL }).await;
         let Some(node) = node.upgrade() else { return };
         // writes fail from the moment that the disk is full
         let is_full = node.space.admit().is_err();
-        if is_full == std::mem::replace(&mut was_full, is_full) && Instant::now() < due {
+        if is_full == std::mem::replace(&mut was_full, is_full) && !is_urgent && Instant::now() < due {
             continue;
         }
         let image = node.metadata();
@@ -62,8 +65,13 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             let first = *topic.replicas_of(partition.index()).first()?;
             partition.offsets().ok()?;
             let leaves = !serves || is_full && !partition.is_internal();
-            let successors = node.successors(&partition, topic);
-            let successors: Vec<_> = successors.filter(|(_, replica)| leaves || *replica == first).collect();
+            let successors: Vec<_> = match is_full && leaves {
+                true => node.any_successors(&partition, topic).collect(),
+                false => node
+                    .successors(&partition, topic)
+                    .filter(|(_, replica)| leaves || *replica == first)
+                    .collect(),
+            };
             (!successors.is_empty()).then_some((partition, successors))
         });
         let why = match (serves, is_full) {
@@ -72,6 +80,7 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             (true, false) => "the first replica of their placement is in sync",
         };
         let moved = node.transfer_leaders(candidates.collect(), why).await;
-        due = Instant::now() + if moved == MOVED_AT_ONCE { BUSY_INTERVAL } else { INTERVAL };
+        is_urgent = is_full && moved >= MOVED_AT_ONCE;
+        due = Instant::now() + if moved >= MOVED_AT_ONCE { BUSY_INTERVAL } else { INTERVAL };
     }
 }

@@ -103,7 +103,8 @@ impl Cluster {
 
     fn drop_metadata(&self, at: usize, drops: bool) {
         if let Some(cluster) = self.members[at].node.as_ref().and_then(|node| node.cluster.as_ref()) {
-            cluster.wire.drops_metadata.store(drops, std::sync::atomic::Ordering::Relaxed);
+            let replica = if drops { cluster.wire.book.own().replica.0 } else { 0 };
+            cluster.wire.rejects_entries_of.store(replica, std::sync::atomic::Ordering::Relaxed);
         }
     }
 

@@ -1,6 +1,11 @@
 //! Faults that last, each with what must come of it: the majority keeps serving, and no last copy is deleted.
 
-use std::{collections::BTreeSet, fs, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use log_store::{data_directory::PROMISES, unclaimed::UNCLAIMED};
 use openraft::ChangeMembers;
@@ -292,6 +297,45 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
     });
 }
 
+/// Retention runs three times a second, and has deleted what the follower lacks when it takes entries again. By then the leader
+/// waits a second before each attempt.
+#[test]
+fn a_follower_catches_up_although_retention_runs_often() {
+    on_virtual_time(async {
+        let (cluster, [_, away, _]) = Cluster::led_by_controller(87).await;
+        let leader = cluster.led(0).await;
+        let traffic = async {
+            for round in 0.. {
+                pass(100).await;
+                let appended = leader.append_committed(batch(&[&"x".repeat(2000)])).await.unwrap();
+                if round % 3 == 0 {
+                    leader.trim((appended.base_offset - 40).max(0)).await.unwrap();
+                }
+            }
+        };
+        let returns = async {
+            let rejects = |it| {
+                cluster
+                    .node(away)
+                    .cluster
+                    .as_ref()
+                    .unwrap()
+                    .wire
+                    .rejects_entries_of
+                    .store(it, Ordering::Relaxed)
+            };
+            rejects(cluster.topics[0].replicas[0][1].0);
+            pass(8000).await;
+            rejects(0);
+            pass(8000).await;
+            leader.in_sync()
+        };
+        tokio::select! { in_sync = returns => assert_eq!(in_sync, 0b111), () = traffic => {} }
+        drop(leader);
+        cluster.end().await;
+    });
+}
+
 /// Moves that would leave no majority wait: one keeps a dead node, the other an offline replica on a node that responds.
 #[test]
 fn a_reassignment_does_not_count_on_a_dead_replica() {
@@ -363,6 +407,55 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
         cluster.assert_nothing_lost().await;
         pass(6000).await;
         assert_eq!([first, second].map(|at| cluster.set_aside(at).len()), [0, 0], "their successors vote");
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn a_reassignment_keeps_an_intact_replica() {
+    on_virtual_time(async {
+        let (cluster, [first, second, _]) = Cluster::led_by_controller(88).await;
+        let (topic, ids) = (cluster.topics[0].id, [first, second].map(|at| cluster.members[at].id));
+        let reassign = async |to: &[i32]| {
+            let to = Move { topic, partition: 0, to: Some(to.into()) };
+            cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
+            pass(10_000).await;
+        };
+        reassign(&ids).await;
+        cluster.node(first).flusher.checkpoint_now();
+        corrupt(&segments(&cluster.members[first].dir.path().join("orders-0"))[0]);
+        cluster.scrub(first);
+        reassign(&ids[..1]).await;
+        assert!(cluster.node(second).partition(topic, 0).is_some_and(|it| !contents(&it).is_empty()));
+        // the remedy of the manual
+        reassign(&ids[1..]).await;
+        reassign(&ids).await;
+        assert_eq!(cluster.node(first).partition(topic, 0).unwrap().health(), Health::Well);
+        cluster.assert_nothing_lost().await;
+        cluster.end().await;
+    });
+}
+
+/// Both followers are on probation, and the leader has many partitions.
+#[test]
+fn a_full_leader_hands_over_to_nodes_on_probation() {
+    on_virtual_time(async {
+        let (cluster, order @ [leader, a, b]) = Cluster::led_by_controller(89).await;
+        cluster.network.corrupt_no_frames();
+        let partitions = vec![order.map(|at| cluster.members[at].id).into(); 160];
+        let many = NewTopic { name: "many".to_owned(), partitions, configs: Configs::new() };
+        cluster.node(leader).create_topics(vec![many], false).await.remove(0).unwrap();
+        for at in [a, b] {
+            cluster.slow_down(&[cluster.members[at].id], 4 * SECOND);
+            cluster.longest_gap(at, 3 * SECOND).await;
+            cluster.slow_down(&[], Duration::ZERO);
+            cluster.longest_gap(at, 7 * SECOND).await;
+            assert!(cluster.node(at).replicas.progress().is_on_probation());
+        }
+        cluster.fill_disk(leader);
+        pass(2000).await;
+        assert!(cluster.node(leader).replicas.partitions().iter().all(|it| it.offsets().is_err()));
+        cluster.assert_serves(leader).await;
         cluster.end().await;
     });
 }
