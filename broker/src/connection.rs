@@ -83,6 +83,8 @@ const BRAKE_INTERVAL: Duration = Duration::from_millis(2);
 const END: Duration = Duration::from_secs(1);
 /// How long a connection may take after the stop signal to finish its running requests.
 const STOP_GRACE: Duration = Duration::from_secs(2);
+/// How long a broker that is cut off responds to the lookups of one connection.
+const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
 /// Serves one client until it leaves, is closed for what it sent, or the server stops.
 pub(crate) async fn serve(
@@ -185,6 +187,8 @@ struct Connection {
     finished: Vec<(u64, AppendResult)>,
     output: Output,
     greeted: bool,
+    /// When the client first asked for leaders or coordinators since this broker was cut off.
+    misled_since: Option<Instant>,
     ended: bool,
     /// Why the connection will be closed, once the requests before are answered.
     closing: Option<Close>,
@@ -243,6 +247,7 @@ impl Connection {
             finished: Vec::new(),
             output: Output::default(),
             greeted: false,
+            misled_since: None,
             ended: false,
             closing: None,
             last_active: now,
@@ -507,6 +512,9 @@ impl Connection {
             session.check()?;
             self.check_user()?;
         }
+        if api::is_lookup(&frame.body) {
+            self.check_in_touch()?;
+        }
         let number = self.first_produce + self.produces.len() as u64;
         let started = api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
         match started {
@@ -535,6 +543,17 @@ impl Connection {
                 self.running = Some(Running { future, api, started, waits_since: None, share: frame.share });
                 self.poll_running(context)
             }
+        }
+    }
+
+    /// Fails if the client keeps asking a broker whose metadata may be stale. librdkafka asks no other broker while it has a connection.
+    /// The first requests are served, because no other broker may be left.
+    fn check_in_touch(&mut self) -> Result<(), Close> {
+        self.misled_since =
+            self.broker.node.is_out_of_touch().then(|| self.misled_since.unwrap_or_else(Instant::now));
+        match self.misled_since {
+            Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::CutOff),
+            _ => Ok(()),
         }
     }
 

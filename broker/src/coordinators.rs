@@ -57,6 +57,8 @@ const LOAD_BYTES: usize = 1 << 20;
 const REWRITE_ABOVE: u64 = 16 << 20;
 /// How long requests wait for the commit of an append; the default of Kafka's `offsets.commit.timeout.ms`.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often waiting requests check whether another node may have taken over, which ends them sooner.
+const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
 /// How soon a partition that could not be loaded is tried again.
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
 /// The same after a panic in the task that loads or serves it, because each panic is logged.
@@ -208,6 +210,7 @@ impl<M: StateMachine> Coordinators<M> {
         let host = hosts.entry((topic, index)).or_insert_with(|| {
             let host = Arc::new(Host {
                 partition,
+                node: Arc::downgrade(&broker.node),
                 clock: broker.clock.clone(),
                 empty: Arc::clone(&self.empty),
                 state: Mutex::new(State::loading()),
@@ -244,6 +247,7 @@ impl<M: StateMachine> fmt::Debug for Coordinators<M> {
 /// The coordinator of one partition, with its waiting requests and appends.
 pub struct Host<M: StateMachine> {
     partition: Arc<Partition>,
+    node: std::sync::Weak<replication::Node>,
     clock: Clock,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
     state: Mutex<State<M>>,
@@ -368,13 +372,14 @@ impl<M: StateMachine> Active<M> {
         }
     }
 
-    /// Fails the requests whose append is overdue, as on a leader that reaches no majority. Returns the time until the next one is.
-    fn fail_overdue(&mut self) -> Option<Duration> {
+    /// Fails the requests whose append is overdue, as on a leader that reaches no majority. Returns the time until the next check.
+    fn fail_overdue(&mut self, may_be_replaced: impl Fn() -> bool) -> Option<Duration> {
         for append in &mut self.appends {
-            match COMMIT_TIMEOUT.checked_sub(append.begun.elapsed()) {
-                Some(left) => return Some(left),
-                None => (append.answers, append.waiting) = Default::default(),
+            let waited = append.begun.elapsed();
+            if waited < COMMIT_TIMEOUT && (waited < REPLACEMENT_CHECK || !may_be_replaced()) {
+                return Some(REPLACEMENT_CHECK.min(COMMIT_TIMEOUT - waited));
             }
+            (append.answers, append.waiting) = Default::default();
         }
         None
     }
@@ -720,7 +725,12 @@ impl<M: StateMachine> Host<M> {
             #[cfg(test)]
             assert!(!self.panics.swap(false, Ordering::SeqCst), "planted");
             let (next, overdue_in) = match self.state().active() {
-                Some(active) => (active.machine.next_deadline(), active.fail_overdue()),
+                Some(active) => (
+                    active.machine.next_deadline(),
+                    active.fail_overdue(|| {
+                        self.node.upgrade().is_none_or(|node| node.may_be_replaced(&self.partition))
+                    }),
+                ),
                 None => return,
             };
             let wait = next.map_or(Duration::from_secs(3_600), |at| {

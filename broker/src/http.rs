@@ -84,9 +84,10 @@ impl Admin {
         ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < STUCK)
     }
 
-    /// Stores how far recovery is, until the broker serves.
-    pub fn recovering(&self, progress: Progress) {
-        *self.recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
+    /// Returns what stores how far recovery is. The node keeps it, so it must not hold the broker: neither would ever be dropped.
+    pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
+        let recovery = Arc::clone(&self.recovery);
+        move |progress| *recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
     }
 
     /// Recovery in words.
@@ -202,6 +203,10 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
     if let Some(broker) = admin.broker.get() {
         checks.push(partitions(broker));
         checks.extend(unclaimed(broker));
+        let cut_off = || {
+            check("cluster", false, "this broker is cut off from the others, and its metadata may be stale")
+        };
+        checks.extend(broker.node.is_out_of_touch().then(cut_off));
         checks
             .extend(broker.node.metadata_failure().map(|error| check("metadata", false, &error.to_string())));
         // asking a stalled disk for its free space might never return
@@ -278,7 +283,7 @@ fn partitions(broker: &Broker) -> Value {
     }
     let remedy = match broker.node.metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config.data_dir),
-        _ => "The cluster replaces a corrupt replica of three or more by itself; `alluvium doctor` repairs a sole replica".to_owned(),
+        _ => "The cluster replaces a corrupt replica by itself if a majority of the others is in sync; `alluvium doctor` repairs a sole replica".to_owned(),
     };
     check("partitions", false, &format!("{}. {remedy}", offline.join("; ")))
 }
@@ -324,7 +329,7 @@ mod tests {
             (Some(Progress::Syncing), "making it durable"),
         ] {
             if let Some(progress) = progress {
-                admin.recovering(progress);
+                admin.recovery_observer()(progress);
             }
             let (code, body) = told(health(State(admin.clone())).await.into_response()).await;
             let body: Value = serde_json::from_str(&body).unwrap();

@@ -245,7 +245,7 @@ async fn serve(
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
     // Otherwise the ports would stay open while the server stops.
     drop(given);
-    let options = node_options(&config, disk, &clock, &endpoints, admin.clone(), &limits, fsync_seconds);
+    let options = node_options(&config, disk, &clock, &endpoints, &admin, &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
     let gives_up = async {
         asked_to_stop.wait().await;
@@ -375,7 +375,7 @@ pub(crate) fn node_options(
     disk: Arc<dyn Disk>,
     clock: &Clock,
     endpoints: &[Endpoint],
-    admin: Admin,
+    admin: &Admin,
     limits: &Limits,
     fsync_seconds: Histogram,
 ) -> NodeOptions {
@@ -393,7 +393,7 @@ pub(crate) fn node_options(
         now: Arc::new(move || clock.now_ms()),
         monotonic,
         entropy: Arc::new(entropy),
-        progress: Arc::new(move |progress| admin.recovering(progress)),
+        progress: Arc::new(admin.recovery_observer()),
         synced: Arc::new(move |took| fsync_seconds.observe(took.as_secs_f64())),
         broker: BrokerInfo {
             id: config.node_id,

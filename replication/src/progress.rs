@@ -31,6 +31,8 @@ const STALLED_CHECKS: u32 = 4;
 const STUCK_CHECKS: u32 = 5;
 /// A controller gives up after so many checks at which no other node could reach it. Its own connections keep it elected.
 const UNREACHABLE_CHECKS: u64 = 3;
+/// A node is out of touch after so many checks without a majority.
+const CUT_OFF_CHECKS: u32 = 2;
 /// How long a node that failed as a leader asks for no leadership.
 const PROBATION: Duration = Duration::from_secs(30);
 
@@ -40,6 +42,8 @@ pub(crate) struct NodeProgress {
     /// Consecutive checks at which the flusher had work and had completed none.
     disk_checks: AtomicU32,
     has_withdrawn: AtomicBool,
+    /// Consecutive checks at which the node heard no majority, or nobody reached it.
+    cut_off_checks: AtomicU32,
     probation_ends: Mutex<Option<Instant>>,
 }
 
@@ -84,6 +88,12 @@ impl Node {
     /// Whether this node's disk is stalled and it has left its partitions to other nodes. It must accept no records then.
     pub fn has_withdrawn(&self) -> bool {
         self.replicas.progress().has_withdrawn()
+    }
+
+    /// Whether this node has been cut off from the cluster for a while, or has withdrawn. Its metadata may be stale then.
+    pub fn is_out_of_touch(&self) -> bool {
+        self.has_withdrawn()
+            || self.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
     }
 
     fn check_disk(&self, has_waited: bool) {
@@ -185,6 +195,12 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
                 uncommitted = node.check_commits(uncommitted);
             }
             unreachable_checks = if node.is_unreachable() { unreachable_checks + 1 } else { 0 };
+            let cut_off = &node.replicas.progress().cut_off_checks;
+            let is_cut_off = node.is_cut_off() || unreachable_checks > 0;
+            cut_off.store(
+                if is_cut_off { cut_off.load(Ordering::Relaxed).saturating_add(1) } else { 0 },
+                Ordering::Relaxed,
+            );
             let applied = node.metadata.awaits_commit_after().filter(|_| node.other_voters_work());
             undecided =
                 (applied, if applied.is_some() && applied == undecided.0 { undecided.1 + 1 } else { 0 });

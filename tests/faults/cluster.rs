@@ -226,6 +226,11 @@ fn a_leader_without_followers_promises_nothing() {
     );
     let metadata = connection.call(&MetadataRequest::default().with_topics(None), 9).expect("an answer");
     assert_eq!(metadata.brokers.len(), 3, "{metadata:?}");
+    eventually("a client that keeps asking is disconnected", || {
+        connection.leader("orders", 0).is_err_and(|it| it.kind() == std::io::ErrorKind::UnexpectedEof)
+    });
+    let health = http_get(&cluster.nodes[leads].as_ref().expect("a node").admin, "/healthz");
+    assert!(health.starts_with("HTTP/1.1 503") && health.contains("cut off"), "{health}");
     cluster.gates.iter().for_each(|gate| gate.shut(false));
     cluster.end(leads, Fall::Killed);
 }
@@ -423,6 +428,24 @@ fn a_node_that_hears_late_of_its_loss_rejoins() {
         starting.map(|node| Some(node.join().expect("a node")))
     });
     cluster.nodes = nodes.into();
+    assert_rejoined(&mut cluster);
+}
+
+/// The node with the old copy gets ready with a node that knows nothing of the loss. It restarts inside its process when the third one tells it.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_ready_node_that_hears_of_its_loss_rejoins() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let kept = outdate_a_copy(&mut cluster);
+    // what was heard is written down each second
+    thread::sleep(Duration::from_secs(2));
+    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    copy(&kept, &cluster.folder.path().join("3"));
+    fs::remove_file(cluster.folder.path().join("2/promises")).expect("removing what node 2 has heard");
+    cluster.start_from(1, &mut Vec::new);
+    cluster.start_all(&mut Vec::new);
+    let third = cluster.nodes[2].as_ref().expect("the third node");
+    eventually("it is ready a second time", || third.log().matches(" ready ").count() == 2);
     assert_rejoined(&mut cluster);
 }
 

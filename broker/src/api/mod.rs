@@ -356,6 +356,12 @@ pub fn is_produce(frame: &[u8]) -> bool {
     key_and_version(frame).is_some_and(|(key, _)| key == ProduceRequest::KEY)
 }
 
+/// Whether a frame asks for leaders or coordinators.
+pub fn is_lookup(frame: &[u8]) -> bool {
+    key_and_version(frame)
+        .is_some_and(|(key, _)| key == MetadataRequest::KEY || key == FindCoordinatorRequest::KEY)
+}
+
 /// In builds for tests, a request with this client id panics, to test what a panic ends.
 #[cfg(debug_assertions)]
 pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";

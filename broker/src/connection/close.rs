@@ -74,6 +74,9 @@ pub enum Close {
     /// Connections come faster than a quota allows.
     #[error("too many new connections for connection_creation_rate or max.connection.creation.rate")]
     Rate,
+    /// The client keeps asking for leaders or coordinators, and another broker may know them.
+    #[error("this broker is cut off from its cluster: the client should ask another one")]
+    CutOff,
     /// The server stops.
     #[error("the server stops")]
     Stopping,
@@ -97,6 +100,7 @@ impl Close {
             Self::SignIn(_) => ("sign_in", true),
             Self::Credentials => ("credentials", false),
             Self::Rate => ("rate", true),
+            Self::CutOff => ("cut_off", true),
             Self::Stopping => ("stopping", false),
         }
     }

@@ -49,7 +49,7 @@ fn with_broker(patience: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
             Arc::new(RealDisk),
             &clock,
             &[],
-            Admin::new(clock.clone()),
+            &Admin::new(clock.clone()),
             &limits,
             fsync_seconds.clone(),
         );
