@@ -19,7 +19,11 @@ use super::{
     random::Random,
     transactions::{BALANCES, LEDGER, Producer},
 };
-use crate::support::{seed::seed, wait::poll};
+use crate::support::{
+    peer,
+    seed::seed,
+    wait::{poll, wait_for},
+};
 
 /// Faults of a run without `ALLUVIUM_CRASH_MINUTES`.
 const FAULTS: usize = 3;
@@ -101,7 +105,12 @@ fn inflict_faults(
             next = Fault::ALL.into();
         }
         let fault = next.swap_remove(random.below(next.len() as u64) as usize);
-        let at = random.below(nodes.cluster.nodes.len() as u64) as usize;
+        // after some faults a node leads nothing for a while, so the choice is among leaders
+        let topic =
+            [LEDGER, RECENT, "jobs", "__transaction_state", "__consumer_offsets"][random.below(5) as usize];
+        let (brokers, partition) = (nodes.cluster.brokers(), random.below(3) as i32);
+        let leader = wait_for(|| peer::leader(&brokers, topic, partition).ok());
+        let at = nodes.cluster.bootstrap.iter().position(|it| *it == leader).expect("a node");
         let during = format!("{fault:?} on node {} of {}", at + 1, nodes.cluster.nodes.len());
         nodes.wait_until_healthy();
         let inflicted = Instant::now();

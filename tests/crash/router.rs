@@ -1,6 +1,10 @@
 //! A client that finds leaders and coordinators, and gives up on a silent node soon. Its timeouts bound how late it notices a failover.
 
-use std::{collections::HashMap, io, time::Duration};
+use std::{
+    collections::HashMap,
+    io,
+    time::{Duration, Instant},
+};
 
 use kafka_protocol::{
     messages::{FindCoordinatorRequest, MetadataRequest, MetadataResponse},
@@ -10,6 +14,8 @@ use kafka_protocol::{
 use crate::support::peer::Connection;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a broker that timed out is asked for no metadata.
+const BACKOFF: Duration = Duration::from_secs(10);
 
 /// Where a request has to go.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -47,21 +53,24 @@ pub(super) fn replicas(broker: &str, topic: &str, partition: i32) -> io::Result<
 pub(super) struct Router {
     brokers: Vec<String>,
     connections: HashMap<To, Connection>,
+    timed_out: Option<(String, Instant)>,
 }
 
 impl Router {
     pub(super) fn new(brokers: &[String]) -> Self {
-        Self { brokers: brokers.to_vec(), connections: HashMap::new() }
+        Self { brokers: brokers.to_vec(), connections: HashMap::new(), timed_out: None }
     }
 
-    /// Sends a request once. After an error, the destination is looked up again.
+    /// Sends a request once. After an error, the destination is looked up again. `NotConnected`: it was not sent.
     pub(super) fn call<R: Request>(&mut self, to: &To, request: &R, version: i16) -> io::Result<R::Response> {
         let mut connection = match self.connections.remove(to) {
             Some(connection) => connection,
             None => {
-                // the next lookup asks another broker, unless this one leads somewhere
-                let found = self.find(to).and_then(|it| Connection::open_with_timeout(&it, REQUEST_TIMEOUT));
-                found.inspect_err(|_| self.forget(to))?
+                let opened =
+                    self.look_up(to).and_then(|it| Connection::open_with_timeout(&it, REQUEST_TIMEOUT));
+                opened
+                    .inspect_err(|_| self.forget(to))
+                    .map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?
             }
         };
         let response = connection.call(request, version).inspect_err(|_| self.forget(to))?;
@@ -72,8 +81,24 @@ impl Router {
     /// Called after an error code that may mean that the destination has moved.
     pub(super) fn forget(&mut self, to: &To) {
         self.connections.remove(to);
-        self.brokers.rotate_left(1);
         std::thread::sleep(Duration::from_millis(30));
+    }
+
+    /// Asks the next broker.
+    fn look_up(&mut self, to: &To) -> io::Result<String> {
+        self.brokers.rotate_left(1);
+        if self
+            .timed_out
+            .as_ref()
+            .is_some_and(|(broker, at)| *broker == self.brokers[0] && at.elapsed() < BACKOFF)
+        {
+            self.brokers.rotate_left(1);
+        }
+        let found = self.find(to);
+        if found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            self.timed_out = Some((self.brokers[0].clone(), Instant::now()));
+        }
+        found
     }
 
     fn find(&self, to: &To) -> io::Result<String> {

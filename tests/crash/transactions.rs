@@ -91,6 +91,7 @@ impl Producer {
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Fenced> {
         let ended = poll(|| match self.router.call(to, request, version) {
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => None,
             // without an epoch of its own, a late request would count for the next transaction
             Err(_) => (!self.bumps_epoch).then_some(Err(Fenced)),
             Ok(response) => match code(&response) {

@@ -2,11 +2,12 @@
 //! cable that was pulled, while the node still reaches the others. Or it can be narrow, shut for some callers only, or lead to the wrong node.
 
 use std::{
+    collections::HashMap,
     fs,
     io::{ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
@@ -15,6 +16,8 @@ use std::{
 
 /// How soon a change of the gate is seen.
 const LOOK: Duration = Duration::from_millis(5);
+/// A blocked connection is closed after this time. Its caller has given up by then, and its threads would pile up.
+const BLOCKED_FOR: Duration = Duration::from_secs(8);
 
 /// The states of a gate.
 #[derive(Debug, Default)]
@@ -60,9 +63,14 @@ impl Gate {
                         continue;
                     };
                     let clone = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
+                    let caller = Arc::new(Caller {
+                        ports: (caller.port(), port),
+                        socket: OnceLock::new(),
+                        owners: Mutex::default(),
+                    });
                     for (from, to) in [(clone(&near), clone(&far)), (far, near)] {
-                        let state = Arc::clone(&state);
-                        thread::spawn(move || carry(from, to, (caller.port(), port), &state));
+                        let (caller, state) = (Arc::clone(&caller), Arc::clone(&state));
+                        thread::spawn(move || carry(from, to, &caller, &state));
                     }
                 }
             }
@@ -101,25 +109,43 @@ impl Drop for Gate {
     }
 }
 
-/// Whether a process has the connection from one port to another.
-fn owns(pid: u32, (from, to): (u16, u16)) -> bool {
-    let (from, to) = (format!(":{from:04X}"), format!(":{to:04X}"));
-    let sockets = fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
-    let mut rows = sockets.lines().map(|row| Vec::from_iter(row.split_whitespace()));
-    rows.find(|row| row[1].ends_with(&from) && row[2].ends_with(&to)).is_some_and(|row| {
-        let socket = format!("socket:[{}]", row[9]);
-        let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|target| target.as_os_str() == &*socket))
-    })
+/// The end of a connection that its caller has.
+struct Caller {
+    /// Its port, and the gate's.
+    ports: (u16, u16),
+    /// What a descriptor of its socket links to, unless it is closed. Looked up only when needed, because that is slow.
+    socket: OnceLock<Option<String>>,
+    /// Which processes have it.
+    owners: Mutex<HashMap<u32, bool>>,
 }
 
-/// Carries bytes in one direction until an end closes or the gate is gone. `ports` are those of the caller and the gate.
-fn carry(mut from: TcpStream, mut to: TcpStream, ports: (u16, u16), state: &State) {
-    let mut owners = std::collections::HashMap::new();
-    let mut is_blocked = || {
+impl Caller {
+    fn is_blocked(&self, state: &State) -> bool {
         let blocked = state.blocked.lock().expect("the callers").clone();
-        blocked.into_iter().any(|pid| *owners.entry(pid).or_insert_with(|| owns(pid, ports)))
-    };
+        let mut owners = self.owners.lock().expect("the owners");
+        blocked.into_iter().any(|pid| *owners.entry(pid).or_insert_with(|| self.may_be(pid)))
+    }
+
+    fn may_be(&self, pid: u32) -> bool {
+        // a row can be missed while the table changes
+        let socket = self.socket.get_or_init(|| self.find_socket().or_else(|| self.find_socket()));
+        socket.as_deref().is_none_or(|socket| {
+            let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|target| target.as_os_str() == socket))
+        })
+    }
+
+    fn find_socket(&self) -> Option<String> {
+        let (from, to) = (format!("0100007F:{:04X}", self.ports.0), format!("0100007F:{:04X}", self.ports.1));
+        let (sockets, ends) =
+            (fs::read_to_string("/proc/net/tcp").expect("the table of sockets"), format!("{from} {to}"));
+        let inode = sockets.lines().find(|row| row.contains(&ends))?.split_whitespace().nth(9)?;
+        (inode != "0").then(|| format!("socket:[{inode}]"))
+    }
+}
+
+/// Carries bytes in one direction until an end closes or the gate is gone.
+fn carry(mut from: TcpStream, mut to: TcpStream, caller: &Caller, state: &State) {
     let mut buffer = vec![0; 64 << 10];
     drop(from.set_nonblocking(false));
     drop(from.set_read_timeout(Some(Duration::from_millis(100))));
@@ -131,7 +157,14 @@ fn carry(mut from: TcpStream, mut to: TcpStream, ports: (u16, u16), state: &Stat
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
             Err(_) => break,
         };
-        while (state.shut.load(Ordering::Relaxed) || is_blocked()) && !state.gone.load(Ordering::Relaxed) {
+        let arrived = Instant::now();
+        while caller.is_blocked(state) && arrived.elapsed() < BLOCKED_FOR {
+            thread::sleep(20 * LOOK);
+        }
+        if caller.is_blocked(state) {
+            break;
+        }
+        while state.shut.load(Ordering::Relaxed) && !state.gone.load(Ordering::Relaxed) {
             thread::sleep(LOOK);
         }
         let rate = state.rate.load(Ordering::Relaxed);
