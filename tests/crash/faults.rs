@@ -292,7 +292,9 @@ impl Nodes {
         let mut said = Vec::new();
         let is_healthy = poll(|| {
             let nodes = self.cluster.nodes.iter().flatten();
-            said = nodes.map(|node| try_http_get(&node.admin, "/healthz").unwrap_or_default()).collect();
+            said = nodes
+                .map(|node| try_http_get(&node.current_admin(), "/healthz").unwrap_or_default())
+                .collect();
             said.iter().all(|it| it.starts_with("HTTP/1.1 200")).then_some(())
         });
         assert!(is_healthy.is_some(), "{said:#?}");

@@ -228,6 +228,13 @@ impl Broker {
         })
     }
 
+    /// [`Broker::admin`], or the new address if it has restarted inside its process.
+    pub(crate) fn current_admin(&self) -> String {
+        let log = self.log.lock().expect("the log");
+        let last = log.rsplit_once(" admin=\"").and_then(|(_, rest)| rest.split('"').next());
+        last.unwrap_or(&self.admin).to_owned()
+    }
+
     /// The process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()

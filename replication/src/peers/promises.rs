@@ -11,9 +11,11 @@
 //!                        rejoin (`cluster::rejoining`)
 //!
 //!  <data>/promises       "ALVMPROM" | u16 version | u32 count | { directory id 16 | u64 run | u64 round } | u32 CRC-32C
+//!                        | { u64 metadata replica } | u32 CRC-32C        older versions neither read nor write this part
 //! ```
 //! The file is written once a second, if there is something new, and never synced. After a power cut of all nodes it may be old or
-//! garbled, and then a loss may go unnoticed. A node that lost nothing is never refused; one that has just rejoined may have to do so again.
+//! garbled, and then a loss may go unnoticed. A node that lost nothing is never refused. A rejoin gives it a new metadata replica,
+//! and the rounds that it had with the old one no longer count.
 
 use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
@@ -48,16 +50,35 @@ pub(crate) fn former_life(directory: Uuid, replica: ReplicaId) -> Uuid {
     Uuid::from_u128(directory.as_u128() ^ u128::from(replica.0))
 }
 
-/// For each data directory the last run of its node that was met, and the last round that it made durable.
-type Rounds = BTreeMap<Uuid, (u64, u64)>;
+/// What is known of a data directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Known {
+    /// The last run of its node that was met.
+    run: u64,
+    /// The last round that it made durable.
+    round: u64,
+    /// Its metadata replica in that run; 0 if that is unknown.
+    replica: u64,
+}
+
+impl Known {
+    fn is_before_rejoin_of(&self, node: &Hello) -> bool {
+        (1..replica_of(node)).contains(&self.replica)
+    }
+}
+
+/// A node that has not joined yet names a replica that may be another node's.
+fn replica_of(node: &Hello) -> u64 {
+    if node.cluster.is_empty() { 0 } else { node.replica.0 }
+}
+
+type Rounds = BTreeMap<Uuid, Known>;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     rounds: Mutex<Rounds>,
     saved: Mutex<Rounds>,
-    /// The metadata replica that each directory had when its node was last met. Locked after `rounds`.
-    replicas: Mutex<BTreeMap<Uuid, ReplicaId>>,
 }
 
 impl Promises {
@@ -66,7 +87,7 @@ impl Promises {
         let file = disk.open(&data.join(PROMISES), Access::Read);
         let rounds = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
         let rounds = rounds.unwrap_or_default();
-        Self { rounds: Mutex::new(rounds.clone()), saved: Mutex::new(rounds), replicas: Mutex::default() }
+        Self { rounds: Mutex::new(rounds.clone()), saved: Mutex::new(rounds) }
     }
 
     /// Writes to the file what is new.
@@ -85,32 +106,33 @@ impl Promises {
     /// The round that a node had made durable, if its recovery did not find it.
     pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
-        let (last, round) = lock(&self.rounds).get(&node.directory).copied()?;
-        (last != run.id && round > run.after).then_some(round)
+        let known = lock(&self.rounds).get(&node.directory).copied()?;
+        (known.run != run.id && known.round > run.after && !known.is_before_rejoin_of(node))
+            .then_some(known.round)
     }
 
     /// Notes that a node was met which lost nothing.
     pub(super) fn met(&self, node: &Hello) {
         let Some(run) = node.run else { return };
         let mut rounds = lock(&self.rounds);
-        let known = rounds.entry(node.directory).or_insert((run.id, run.after));
-        *known = (run.id, known.1.max(run.after));
-        lock(&self.replicas).insert(node.directory, node.replica);
+        let known = rounds.entry(node.directory).or_default();
+        let round = if known.is_before_rejoin_of(node) { run.after } else { known.round.max(run.after) };
+        *known = Known { run: run.id, round, replica: replica_of(node) };
     }
 
     /// Forgets the rounds of a directory that has rejoined with this metadata replica. A run from before that is forgotten too, because its
     /// last messages may still arrive.
     pub(super) fn forgive(&self, directory: Uuid, replica: ReplicaId) {
-        let mut rounds = lock(&self.rounds);
-        let is_current = lock(&self.replicas).get(&directory).is_some_and(|met| *met >= replica);
-        rounds.entry(directory).and_modify(|known| *known = (if is_current { known.0 } else { 0 }, 0));
+        if let Some(known) = lock(&self.rounds).get_mut(&directory) {
+            *known = if known.replica < replica.0 { Known::default() } else { Known { round: 0, ..*known } };
+        }
     }
 
     /// Notes that a run made a round durable.
     pub(super) fn heard(&self, run: u64, round: u64) {
         let mut rounds = lock(&self.rounds);
-        if let Some((_, known)) = rounds.values_mut().find(|(id, _)| *id == run) {
-            *known = round.max(*known);
+        if let Some(known) = rounds.values_mut().find(|known| known.run == run) {
+            known.round = round.max(known.round);
         }
     }
 }
@@ -120,29 +142,37 @@ fn encode(rounds: &Rounds) -> Vec<u8> {
     bytes.put_slice(MAGIC);
     bytes.put_u16(VERSION);
     bytes.put_u32(rounds.len() as u32);
-    for (directory, (run, round)) in rounds {
+    for (directory, Known { run, round, .. }) in rounds {
         bytes.put_slice(directory.as_bytes());
         bytes.put_u64(*run);
         bytes.put_u64(*round);
     }
     let crc = crc32c(&bytes);
     bytes.put_u32(crc);
+    rounds.values().for_each(|known| bytes.put_u64(known.replica));
+    bytes.put_u32(crc32c(&bytes));
     bytes
 }
 
-/// Reads the file; what stands behind the checksum is left from a time with more nodes.
+/// Reads the file; what stands behind the checksums is left from a time with more nodes.
 fn decode(bytes: &[u8]) -> Option<Rounds> {
     let mut fields = bytes.strip_prefix(MAGIC)?;
     let (version, count) = (fields.try_get_u16().ok()?, fields.try_get_u32().ok()? as usize);
     if version != VERSION || count > fields.len() / ENTRY {
         return None;
     }
-    let (mut entries, mut crc) = fields.split_at(count * ENTRY);
-    let summed = bytes.len() - crc.len();
-    if crc.try_get_u32().ok()? != crc32c(&bytes[..summed]) {
+    let (mut entries, mut rest) = fields.split_at(count * ENTRY);
+    let summed = bytes.len() - rest.len();
+    if rest.try_get_u32().ok()? != crc32c(&bytes[..summed]) {
         return None;
     }
-    let entry = |_| (Uuid::from_u128(entries.get_u128()), (entries.get_u64(), entries.get_u64()));
+    let summed = summed + 4 + 8 * count;
+    let is_whole =
+        bytes.get(summed..summed + 4).is_some_and(|it| it == crc32c(&bytes[..summed]).to_be_bytes());
+    let entry = |_| {
+        let (directory, run, round) = (entries.get_u128(), entries.get_u64(), entries.get_u64());
+        (Uuid::from_u128(directory), Known { run, round, replica: if is_whole { rest.get_u64() } else { 0 } })
+    };
     Some((0..count).map(entry).collect())
 }
 
@@ -154,7 +184,12 @@ mod tests {
     use super::*;
 
     fn node(id: u64, after: u64) -> Hello {
-        Hello { run: Some(Run { id, after }), ..Hello::default() }
+        Hello {
+            cluster: "c".to_owned(),
+            replica: ReplicaId(2),
+            run: Some(Run { id, after }),
+            ..Hello::default()
+        }
     }
 
     /// A node is refused once it lacks what it had, also after this one was started again, and not while it runs.
@@ -201,17 +236,35 @@ mod tests {
         }
     }
 
+    /// A power cut leaves the file as it was before another node rejoined.
+    #[test]
+    fn an_old_file_makes_no_node_rejoin_twice() {
+        let dir = tempfile::tempdir().unwrap();
+        let promises = Promises::default();
+        promises.met(&node(1, 96));
+        promises.save(&RealDisk, dir.path());
+        let (promises, rejoined) =
+            (Promises::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
+        assert_eq!((promises.lost(&node(2, 65)), promises.lost(&rejoined)), (Some(96), None));
+        promises.met(&rejoined);
+        assert_eq!(promises.lost(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
+    }
+
     proptest! {
         #[test]
         fn promises_survive_the_file(
-            rounds in btree_map(any::<u128>(), any::<(u64, u64)>(), 0..5),
+            rounds in btree_map(any::<u128>(), any::<(u64, u64, u64)>(), 0..5),
             at in any::<proptest::sample::Index>(),
             noise in proptest::collection::vec(any::<u8>(), 0..80),
         ) {
-            let rounds: Rounds = rounds.into_iter().map(|(id, run)| (Uuid::from_u128(id), run)).collect();
+            let rounds: Rounds = rounds.into_iter().map(|(id, (run, round, replica))| (Uuid::from_u128(id), Known { run, round, replica })).collect();
             let mut bytes = encode(&rounds);
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(rounds));
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(rounds.clone()));
             let _ = decode(&[MAGIC, &noise].concat());
+            // as an older version writes it
+            bytes.truncate(bytes.len() - 4 - 8 * rounds.len());
+            let without = rounds.into_iter().map(|(id, known)| (id, Known { replica: 0, ..known })).collect();
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(without));
             let at = at.index(bytes.len());
             bytes[at] ^= 1;
             prop_assert_eq!(decode(&bytes), None);
