@@ -138,8 +138,8 @@ fn every_workload_goes_on_through_lasting_faults() {
     let mut nodes = Nodes::start(Random::new(random.next()));
     let (brokers, workloads) = (&nodes.brokers(), &Workloads::new());
     create_topics(&nodes);
-    let load = Load::start(brokers.join(","), seed, &mut random, Duration::from_millis(200));
-    let queue = Queue::create(&nodes.http[..3], &brokers[..3]);
+    let load = Load::start(brokers.join(","), seed, &mut random, Duration::from_millis(300));
+    let queue = Queue::create(&nodes.http[..3], &brokers[..3], Duration::from_millis(250));
     let (times, producers, written) = thread::scope(|scope| {
         let stopping = Stopping(workloads);
         for at in 0..3 {
@@ -152,7 +152,7 @@ fn every_workload_goes_on_through_lasting_faults() {
             let (progress, random) = (&workloads.transactions[at], Random::new(random.next()));
             scope.spawn(move || Producer::new(progress.name.clone(), at == 1, brokers).run(random, progress))
         });
-        let (own, pause) = (random.next(), Duration::from_millis(30));
+        let (own, pause) = (random.next(), Duration::from_millis(60));
         let written =
             scope.spawn(move || compaction::write(&brokers.join(","), own, pause, &workloads.is_stopped));
         let times = queue.run(Random::new(random.next()), || {

@@ -27,7 +27,7 @@ use crate::support::{
     http::{ask, each, ok, send_within},
     ports::free_addresses,
     seed::seed,
-    wait::eventually,
+    wait::{DEADLINE, eventually},
     wire::Wire,
 };
 
@@ -125,6 +125,8 @@ impl History {
 pub(super) struct Queue {
     bases: Vec<String>,
     brokers: Vec<String>,
+    /// Between two batches of ten records.
+    pause: Duration,
     /// Of each partition: a record is produced, delivered and accepted.
     pub(super) progress: [Progress; 3],
     history: Mutex<History>,
@@ -161,7 +163,7 @@ fn post(base: &str, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, V
 
 impl Queue {
     /// Creates the topics and the group. `http` and `brokers` are the addresses of three nodes.
-    pub(super) fn create(http: &[String], brokers: &[String]) -> Self {
+    pub(super) fn create(http: &[String], brokers: &[String], pause: Duration) -> Self {
         let bases: Vec<_> = http.iter().map(|address| format!("http://{address}")).collect();
         let base = &bases[0];
         ok(base, "POST /v1/topics", json!({"name": "jobs", "partitions": 3}));
@@ -177,6 +179,7 @@ impl Queue {
         Self {
             bases,
             brokers: brokers.to_vec(),
+            pause,
             progress,
             history: Mutex::default(),
             is_calm: false.into(),
@@ -270,17 +273,24 @@ impl Queue {
             }) {
                 self.note(|history| history.sent.extend((first..first + 10).map(|value| (value, sent))));
             }
-            sleep(Duration::from_millis(60));
+            sleep(self.pause);
         }
     }
 
     fn read(&self, mut random: Random) {
+        let mut silent = None;
         while !self.is_over.load(Relaxed) {
             let (base, asked) = (&self.bases[random.below(3) as usize], Instant::now());
-            let records =
-                post(base, "/v1/queues/g/receive?topic=jobs&limit=8&wait=200ms", &[], "").1["records"]
-                    .clone();
-            let (got, values) = (Instant::now(), values(&records));
+            if silent.is_some_and(|(node, until)| node == base && asked < until) {
+                continue;
+            }
+            let (status, response) =
+                post(base, "/v1/queues/g/receive?topic=jobs&limit=8&wait=200ms", &[], "");
+            if status == 0 {
+                silent = Some((base, Instant::now() + 2 * TIMEOUT));
+            }
+            let records = &response["records"];
+            let (got, values) = (Instant::now(), values(records));
             sleep(Duration::from_millis(random.below(20)));
             let mut delivery = Delivery {
                 asked,
@@ -294,7 +304,7 @@ impl Queue {
                     (delivery.had_until.min(Instant::now()), random.below(30) > 0);
                 let path = if delivery.is_handled { "/v1/queues/g/ack" } else { "/v1/queues/g/release" };
                 let (status, _) =
-                    post(base, path, &[], &json!({"receipts": each(&records, "receipt")}).to_string());
+                    post(base, path, &[], &json!({"receipts": each(records, "receipt")}).to_string());
                 delivery.accepted = (delivery.is_handled && status == 200).then(Instant::now);
             }
             self.delivered(&values, delivery);
@@ -304,6 +314,8 @@ impl Queue {
     /// One session of Kafka's protocol, which ends with its first poison record or error.
     fn read_in_session(&self, node: &str, topic_id: Uuid, random: &mut Random) -> Option<()> {
         let mut wire = Wire::try_open(node)?;
+        // the node may be paused
+        wire.stream.set_read_timeout(Some(3 * DEADLINE)).expect("a read timeout");
         let member_id = Some(format!("reader-{}", random.next()).into());
         let request = |share_session_epoch, topics| ShareFetchRequest {
             group_id: Some("g".into()),
@@ -405,7 +417,7 @@ fn a_queue_loses_nothing() {
     };
     let mut first = 0..;
     let mut cluster = Cluster::start(&mut || arguments(first.next().expect("a number")));
-    let run = &Queue::create(&addresses, &cluster.bootstrap);
+    let run = &Queue::create(&addresses, &cluster.bootstrap, Duration::from_millis(60));
     run.run(Random::new(random.next()), || {
         thread::scope(|scope| {
             for round in 0..std::env::var("ALLUVIUM_CRASH_ROUNDS")
