@@ -161,7 +161,9 @@ impl<M: StateMachine> Coordinators<M> {
     pub fn at(&self, broker: &Broker, index: i32) -> Result<Arc<Host<M>>, Refusal> {
         let topic = broker.partitions.topic(self.topic).ok_or(Refusal::Elsewhere)?;
         match broker.partitions.partition(&topic, index) {
-            Lookup::Here(partition) if !partition.is_led_elsewhere() => {
+            Lookup::Here(partition)
+                if !partition.is_led_elsewhere() && !broker.node.may_be_replaced(&partition) =>
+            {
                 Ok(self.host(broker, topic.info.id, index, partition))
             }
             Lookup::Here(_) | Lookup::Elsewhere | Lookup::Unknown => Err(Refusal::Elsewhere),
@@ -441,6 +443,36 @@ impl<M: StateMachine> Host<M> {
         request: M::Request,
         asked: Option<Question>,
     ) -> Result<oneshot::Receiver<M::Response>, Refusal> {
+        self.submit(request, asked).map(|(answer, _)| answer)
+    }
+
+    /// [`Host::ask`] for responses that must not come from a coordinator that was replaced. Committed records prove that it was not. If the
+    /// request appends none, the other replicas confirm the leadership, unless the response `is_retriable`.
+    ///
+    /// # Errors
+    /// As [`Host::ask`]; [`Refusal::Elsewhere`] if another coordinator may have taken over.
+    pub async fn ask_confirmed(
+        &self,
+        request: M::Request,
+        is_retriable: fn(&M::Response) -> bool,
+    ) -> Result<M::Response, Refusal> {
+        let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
+        let (before, (answer, has_appended)) = (epoch(), self.submit(request, None)?);
+        // the sender is dropped when the state is thrown away
+        let response = answer.await.map_err(|_| Refusal::Elsewhere)?;
+        if has_appended || is_retriable(&response) {
+            return Ok(response);
+        }
+        self.confirm().await?;
+        if epoch() == before { Ok(response) } else { Err(Refusal::Elsewhere) }
+    }
+
+    /// Also returns whether the request has appended records.
+    fn submit(
+        &self,
+        request: M::Request,
+        asked: Option<Question>,
+    ) -> Result<(oneshot::Receiver<M::Response>, bool), Refusal> {
         let mut state = self.current_state();
         let active = self.serving(&mut state)?;
         let token = Token(active.next_token);
@@ -449,10 +481,11 @@ impl<M: StateMachine> Host<M> {
         active.askers.insert(token, asker);
         let now_ms = active.now_ms(&self.clock);
         let outcome = active.machine.handle(request, token, now_ms);
+        let has_appended = !outcome.records.is_empty();
         active.take(self, outcome, asked);
         drop(state);
         self.changed.notify_one();
-        Ok(answer)
+        Ok((answer, has_appended))
     }
 
     /// Calls `act` with the state and the time. Returns its result once all records up to its own are committed.

@@ -86,8 +86,19 @@ impl Transactions {
         }
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(PATIENCE).await;
-        // the sender is dropped when the state is thrown away
-        host.ask(request)?.await.map_err(|_| TransactionError::NotCoordinator)
+        // A replaced coordinator would take the commit of a new transaction for a retry of the last one that it knows.
+        let is_retriable = |response: &Response| {
+            use TransactionError::Ending;
+            matches!(
+                response,
+                Response::Begin(Err(Ending))
+                    | Response::Add(Err(Ending))
+                    | Response::Find(Err(Ending))
+                    | Response::End(Err(Ending))
+                    | Response::Decided(_)
+            )
+        };
+        Ok(host.ask_confirmed(request, is_retriable).await?)
     }
 
     /// Asks all coordinators of this node. An error stands for a partition that is being loaded.

@@ -3,6 +3,7 @@
 
 mod any_file;
 mod cluster;
+mod coordinators;
 mod damage;
 mod doctor;
 mod doctor_in_cluster;
