@@ -65,12 +65,11 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             let first = *topic.replicas_of(partition.index()).first()?;
             partition.offsets().ok()?;
             let leaves = !serves || is_full && !partition.is_internal();
-            let successors: Vec<_> = match is_full && leaves {
+            let successors: Vec<_> = match leaves {
                 true => node.any_successors(&partition, topic).collect(),
-                false => node
-                    .successors(&partition, topic)
-                    .filter(|(_, replica)| leaves || *replica == first)
-                    .collect(),
+                false => {
+                    node.successors(&partition, topic).filter(|(_, replica)| *replica == first).collect()
+                }
             };
             (!successors.is_empty()).then_some((partition, successors))
         });
