@@ -1,8 +1,8 @@
 //! The connection over which this node asks another one.
 //!
 //! It is made when it is needed. A node that cannot be reached is tried again after [`PAUSE`]; requests until then fail at
-//! once. A node that owes an answer and says nothing for [`SILENCE`] counts as gone: the connection ends, and with it
-//! everything that waits.
+//! once. If a node owes a response and sends nothing for [`SILENCE`], or [`HEARTBEAT_SILENCE`], the connection ends, and
+//! with it everything that waits.
 
 use std::{
     collections::HashMap,
@@ -36,6 +36,10 @@ const CONNECT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a node may owe an answer and say nothing.
 const SILENCE: Duration = Duration::from_secs(5);
+/// The same for the response to a heartbeat, which waits for nothing. A new connection may work where one has stopped carrying bytes.
+const HEARTBEAT_SILENCE: Duration = Duration::from_millis(1500);
+/// How often a silent connection is checked.
+const SILENCE_CHECK: Duration = Duration::from_millis(250);
 /// Most KiB of requests that wait for an answer. One request may be larger.
 const ROOM: usize = 64 << 10;
 /// A link is congested while so many KiB have no response, and the last response is no older than [`FLOWING`].
@@ -68,12 +72,17 @@ struct Asked {
 #[derive(Debug)]
 struct Waiting {
     answer: oneshot::Sender<Answer>,
-    /// Whether the answer may take longer than [`SILENCE`]: a client wants a change of the cluster.
-    is_patient: bool,
+    /// For how long the node may be silent after it was asked. No limit if a client wants a change of the cluster.
+    silence: Option<Duration>,
+    asked: Instant,
     _room: OwnedSemaphorePermit,
 }
 
 impl Waiting {
+    fn is_overdue(&self, silent: Duration) -> bool {
+        self.silence.is_some_and(|limit| silent.min(self.asked.elapsed()) >= limit)
+    }
+
     fn fail(self, failure: &Failure) {
         // the caller may have given up
         let _ = self.answer.send(Err(failure.clone()));
@@ -129,7 +138,12 @@ impl Link {
             let ended = || Failure::Unreachable("this node is stopping".to_owned());
             let room = Arc::clone(&self.room).acquire_many_owned(kib).await.map_err(|_| ended())?;
             let (answer, answered) = oneshot::channel();
-            let waiting = Waiting { answer, is_patient: kind == Question::Client.kind(), _room: room };
+            let silence = match Question::of(kind) {
+                Some(Question::Client) => None,
+                Some(Question::Pulse) => Some(HEARTBEAT_SILENCE),
+                _ => Some(SILENCE),
+            };
+            let waiting = Waiting { answer, silence, asked: Instant::now(), _room: room };
             self.queue.send(Asked { kind, replica, body, waiting }).map_err(|_| ended())?;
             let response = answered.await.unwrap_or_else(|_| Err(ended()))?;
             *lock(&self.last_response) = Some(Instant::now());
@@ -280,14 +294,19 @@ impl Connection {
         };
         let receive = async {
             let mut messages = Messages::default();
+            let mut silent = Duration::ZERO;
             loop {
-                let Ok(message) = timeout(SILENCE, messages.next(&mut from)).await else {
-                    lock(waiting).retain(|_, waiting| !waiting.answer.is_closed());
-                    match lock(waiting).values().all(|waiting| waiting.is_patient) {
-                        true => continue,
-                        false => return Err(io::Error::other("it owes an answer and says nothing")),
+                let Ok(message) = timeout(SILENCE_CHECK, messages.next(&mut from)).await else {
+                    // counted in checks, so that a process that was paused does not blame the other node
+                    silent += SILENCE_CHECK;
+                    let mut waiting = lock(waiting);
+                    if waiting.values().any(|it| it.is_overdue(silent)) {
+                        return Err(io::Error::other("it owes an answer and says nothing"));
                     }
+                    waiting.retain(|_, it| it.silence.is_some() || !it.answer.is_closed());
+                    continue;
                 };
+                silent = Duration::ZERO;
                 let Some(message) = message? else {
                     return Err(io::Error::other("it closed the connection"));
                 };

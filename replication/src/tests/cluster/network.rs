@@ -15,6 +15,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
     type_config::alias::{SnapshotOf, VoteOf},
 };
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{Chance, wires::Arriving};
@@ -50,6 +51,8 @@ struct State {
     cut: BTreeSet<(i32, i32)>,
     /// Caller and called node of connections that carry nothing.
     blocked: BTreeSet<(i32, i32)>,
+    /// Connections that were opened before this time carry nothing.
+    silenced: Option<Instant>,
     /// A node whose large frames never arrive.
     small_frames_only: Option<i32>,
     /// The node to which the name of another one leads.
@@ -123,6 +126,15 @@ impl Network {
 
     pub(super) fn is_blocked(&self, call: (i32, i32)) -> bool {
         lock(&self.state).blocked.contains(&call)
+    }
+
+    /// Silences every open connection for good, as a firewall does that has lost its state. New ones work.
+    pub(super) fn silence_connections(&self) {
+        lock(&self.state).silenced = Some(Instant::now());
+    }
+
+    pub(super) fn is_silenced(&self, opened: Instant) -> bool {
+        lock(&self.state).silenced.is_some_and(|at| opened <= at)
     }
 
     pub(super) fn drop_large_frames(&self, from: i32) {

@@ -7,7 +7,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split},
     sync::{Mutex, mpsc},
-    time::{Duration, sleep},
+    time::{Duration, Instant, sleep},
 };
 
 use super::{faults::LARGE_FRAME, network::Network};
@@ -88,8 +88,11 @@ async fn carry(
     mut source: ReadHalf<DuplexStream>,
     mut sink: WriteHalf<DuplexStream>,
 ) {
-    let mut bytes = vec![0; WINDOW];
+    let (mut bytes, opened) = (vec![0; WINDOW], Instant::now());
     while let Ok(read @ 1..) = source.read(&mut bytes).await {
+        if network.is_silenced(opened) {
+            continue;
+        }
         sleep(network.latency() + network.transfer_time(read)).await;
         while network.loses() {
             sleep(SENT_AGAIN).await;
