@@ -9,7 +9,7 @@
 //!   <data>/<topic>-<n>/partition.metadata   Kafka's: the topic id
 //!   <data>/<topic>-<n>/producers.raft       a cache: the producers' state as of a checkpoint
 //!   <data>/last-round  what the write-ahead log must reach, see `last_round`
-//!   <data>/promises    in a cluster: how much other nodes have said that they wrote
+//!   <data>/promises    in a cluster: how much other nodes have said that they wrote, and what was committed
 //!   <data>/unclaimed/  directories that no durable record names, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last. A directory without it contains nothing that was ever acknowledged: an

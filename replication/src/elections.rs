@@ -69,7 +69,7 @@ impl Partition {
     }
 
     /// Gives up its lead and stands for election.
-    async fn lead_anew(self: &Arc<Self>) {
+    pub(crate) async fn lead_anew(self: &Arc<Self>) {
         let (Some(core), Some(vote)) = (self.core(), self.vote()) else { return };
         // openraft lets no leader stand: a vote for nobody in the next term ends its lead. Replicas vote only for those that have no
         // fewer entries, and an entry of that term comes after all of this log.

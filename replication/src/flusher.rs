@@ -438,6 +438,11 @@ impl Flusher {
         lock(&self.partitions).get(&replica).cloned()
     }
 
+    /// Every replica that is open, including that of the metadata.
+    pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
+        lock(&self.partitions).values().cloned().collect()
+    }
+
     /// Removes a partition that was deleted.
     pub(crate) fn remove_partition(&self, replica: ReplicaId) {
         lock(&self.partitions).remove(&replica);

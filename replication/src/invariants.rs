@@ -93,8 +93,19 @@ pub enum Violation {
     Diverged {
         /// The last committed entry here.
         committed: LogId,
-        /// An entry of the leader at or before its index.
+        /// An entry of the leader that cannot be in one log with it.
         leaders: LogId,
+    },
+    /// A term has a second leader, so its entries may differ although their IDs are equal.
+    #[error(
+        "the leader lacks acknowledged records: replica {leader} leads in the epoch in which another one committed {committed:?}; this \
+         replica's files are kept"
+    )]
+    SecondLeader {
+        /// The last committed entry here.
+        committed: LogId,
+        /// The replica that leads now.
+        leader: u64,
     },
     /// Log start, high watermark and log end are not in order.
     #[error("log start {log_start} <= high watermark {high_watermark} <= log end {log_end} does not hold")]

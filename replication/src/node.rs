@@ -199,6 +199,7 @@ impl Node {
             Arc::clone(&space),
             transport,
             revive,
+            cluster.as_ref().map(|it| it.wire.book.promises.saved_commits()).unwrap_or_default(),
         )?;
         if let Some(cluster) = &cluster {
             cluster.wire.book.learn(&Arc::new(known));

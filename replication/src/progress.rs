@@ -22,7 +22,7 @@ use futures_util::FutureExt;
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
-use crate::{Node, Partition, lock, partition::Commits};
+use crate::{Node, Partition, cluster::NO_REPLICA, lock, partition::Commits};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A disk is stalled after so many checks without a round.
@@ -123,7 +123,8 @@ impl Node {
         }
         let (mut now, mut stuck) = (HashMap::new(), Vec::new());
         for partition in self.replicas.partitions() {
-            let Some(applied) = partition.awaits_commit_after() else {
+            // one that does not serve yet is in no list of leaders anyway
+            let Some(applied) = partition.awaits_commit_after().filter(|_| !partition.is_waiting()) else {
                 partition.set_commits(Commits::Timely);
                 continue;
             };
@@ -153,7 +154,7 @@ impl Node {
     }
 
     /// Transfers the metadata group's leadership if this node holds it and cannot act as the controller. openraft lets a leader that was
-    /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if its target does not.
+    /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if it names nobody.
     fn check_controller(&self, is_stalled: bool) {
         let (own, core) = (self.metadata.replica(), self.metadata.core());
         let is_unfit = is_stalled || self.has_withdrawn();
@@ -167,7 +168,10 @@ impl Node {
         }
         let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
         let is_alive = |replica| self.place_of(&self.metadata, replica).is_some_and(|it| self.is_alive(it));
-        if let Some((to, _)) = candidates.max_by_key(|(replica, index)| (is_alive(*replica), *index)) {
+        if let Some((best, index)) = candidates.max_by_key(|(replica, index)| (is_alive(*replica), *index)) {
+            // A target that lacks entries would wait for them, and reject other candidates meanwhile.
+            let is_caught_up = self.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
+            let to = if is_caught_up { best } else { NO_REPLICA };
             // If the Raft task's queue is full, the next check tries again.
             let _ = core.trigger().transfer_leader(to.0).now_or_never();
         }

@@ -29,7 +29,7 @@ use std::{
 use futures_util::future::join_all;
 use imbl::ordmap::DiffItem;
 use log_store::{
-    GroupState, Log, ReplicaId, config::LogConfig, recovery::RecoveredGroup, segment::SegmentPool,
+    GroupState, Log, LogId, ReplicaId, config::LogConfig, recovery::RecoveredGroup, segment::SegmentPool,
     wal::WalRecord,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -50,6 +50,7 @@ use crate::{
     lock,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     partition::PartitionSetup,
+    peers::promises::LastCommits,
     progress::NodeProgress,
     space::Space,
     transport::{Peers, Throttle, Transport},
@@ -83,6 +84,8 @@ pub(crate) struct Replicas {
     partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
+    /// What the replicas knew to be committed when the node's last run ended. A checkpoint has that too, but may be much older.
+    committed_before: HashMap<ReplicaId, LogId>,
 }
 
 #[derive(Default)]
@@ -159,6 +162,7 @@ impl Replicas {
         space: Arc<Space>,
         transport: Arc<dyn Transport>,
         revive: mpsc::UnboundedSender<ReplicaId>,
+        committed_before: LastCommits,
     ) -> Result<Arc<Self>, ReplicationError> {
         let start = |runtime: &tokio::runtime::Handle| {
             flusher.add_lane(|number| Lane::start(number, runtime.clone(), Arc::clone(flusher.queue())))
@@ -192,6 +196,7 @@ impl Replicas {
             found: Mutex::default(),
             partitions: RwLock::default(),
             progress: NodeProgress::default(),
+            committed_before: committed_before.into_iter().collect(),
         }))
     }
 
@@ -233,6 +238,17 @@ impl Replicas {
     /// All partitions with a replica on this node.
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
         read(&self.partitions).values().cloned().collect()
+    }
+
+    /// The last entry that a replica has known to be committed, in this run or an earlier one.
+    fn last_commit(&self, partition: &Partition) -> Option<LogId> {
+        partition.committed().max(self.committed_before.get(&partition.replica()).copied())
+    }
+
+    /// [`Replicas::last_commit`] of each replica that may get another leader.
+    pub(crate) fn last_commits(&self) -> LastCommits {
+        let shared = self.flusher.partitions().into_iter().filter(|it| !it.is_alone());
+        shared.filter_map(|it| Some((it.replica(), self.last_commit(&it)?))).collect()
     }
 
     /// Number of partitions with a replica on this node.

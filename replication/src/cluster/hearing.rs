@@ -469,7 +469,10 @@ pub(super) async fn take_pulses(node: Weak<Node>) {
                 let Some(cluster) = &node.cluster else { return };
                 // on the worker, so that a disk that stands still does not stop the thread that serves clients
                 let (book, data) = (Arc::clone(&cluster.wire.book), node.options.data_dir.clone());
-                node.flusher.files().add(Job::Run(Box::new(move |disk| book.promises.save(disk, &data))));
+                let commits = node.replicas.last_commits();
+                node.flusher
+                    .files()
+                    .add(Job::Run(Box::new(move |disk| book.promises.save(disk, &data, commits))));
                 cluster.wire.book.others()
             }
             None => return,

@@ -1,13 +1,14 @@
 //! What a replica knows in any role, leader or not: who leads, and what was applied here.
 
 use std::{
+    cmp,
     collections::BTreeSet,
     ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use log_store::{LogId, LogSlice, RecordBatch, ReplicaId, log::Waiting};
+use log_store::{LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
 use openraft::{Instant, ReadPolicy, async_runtime::WatchReceiver};
 use tokio::{sync::oneshot, time::timeout};
 
@@ -131,10 +132,10 @@ impl Partition {
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
-    /// For a leader with other voters whose log has uncommitted entries: the last applied one.
+    /// For a leader with other voters whose log has uncommitted entries, if only the first of its epoch: the last applied one.
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
-        let leads = matches!(marks.role, Role::Serving) && !marks.alone;
+        let leads = marks.leading.is_some() && !marks.alone;
         (leads && marks.applied < self.log().last_log_id()).then_some(marks.applied)
     }
 
@@ -161,21 +162,43 @@ impl Partition {
         self.open_log().is_some_and(|log| lock(&self.marks).durable < log.last_log_id())
     }
 
-    /// Checks the entries that the leader of `term` names against what is committed here. A leader has every committed entry, unless
+    /// Checks the entries that a leader names against a committed one. A leader has every committed entry, unless
     /// it, or a replica that voted for it, lost acknowledged writes unnoticed.
     pub(crate) fn check_leader(
         &self,
-        term: u64,
+        leader: Vote,
+        committed: LogId,
         mut named: impl Iterator<Item = LogId>,
     ) -> Result<(), Violation> {
-        let marks = lock(&self.marks);
+        let own = self.vote();
         // a deposed leader may have other entries
-        let is_current = marks.vote.is_none_or(|vote| vote.term <= term);
-        let Some(committed) = marks.committed.filter(|_| is_current) else { return Ok(()) };
-        match named.find(|it| it.index <= committed.index && it.term > committed.term) {
-            Some(leaders) => Err(Violation::Diverged { committed, leaders }),
-            None => Ok(()),
+        if leader.term < own.map_or(0, |own| own.term).max(committed.term) {
+            return Ok(());
         }
+        if leader.term == committed.term
+            && own.is_some_and(|own| own.term == leader.term && own.committed && own.node != leader.node)
+        {
+            return Err(Violation::SecondLeader { committed, leader: leader.node });
+        }
+        let contradicts = |entry: &LogId| match entry.term.cmp(&committed.term) {
+            cmp::Ordering::Equal => false,
+            cmp::Ordering::Greater => entry.index <= committed.index,
+            cmp::Ordering::Less if entry.index >= committed.index => true,
+            // after a power cut the log may end in entries that the committed one was about to replace
+            cmp::Ordering::Less => {
+                self.term_at(committed.index) == Some(committed.term)
+                    && self.term_at(entry.index).is_some_and(|own| own != entry.term)
+            }
+        };
+        named.find(contradicts).map_or(Ok(()), |leaders| Err(Violation::Diverged { committed, leaders }))
+    }
+
+    /// The term of an entry, if the log has it.
+    fn term_at(&self, index: u64) -> Option<u64> {
+        let log = self.open_log()?;
+        let is_held =
+            log.floor().is_none_or(|floor| floor.index < index) && index <= log.last_log_id()?.index;
+        log.terms().iter().rfind(|it| is_held && it.first_index <= index).map(|it| it.term)
     }
 
     /// For the leader: about how many bytes of batches each other replica lacks, by its id.

@@ -9,10 +9,15 @@
 //!  the others            remember the highest one, also in the file `promises`
 //!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and has to
 //!                        rejoin (`cluster::rejoining`)
+//!  each replica          has its last committed entry in the same file. If the loss went unnoticed while its node was down, it lets
+//!                        no leader truncate that entry (`Partition::check_leader`)
 //!
 //!  <data>/promises       "ALVMPROM" | u16 version | u32 count | { directory id 16 | u64 run | u64 round } | u32 CRC-32C
-//!                        | { u64 metadata replica } | u32 CRC-32C        older versions neither read nor write this part
+//!                        | { u64 metadata replica } | u32 CRC-32C
+//!                        | u32 count | { u64 replica | u64 term | u64 index } | u32 CRC-32C
 //! ```
+//! Each checksum covers all bytes before it. Older versions neither read nor write the last one or two parts.
+//!
 //! The file is written once a second, if there is something new, and never synced. After a power cut of all nodes it may be old or
 //! garbled, and then a loss may go unnoticed. A node that lost nothing is never refused. A rejoin gives it a new metadata replica,
 //! and the rounds that it had with the old one no longer count.
@@ -21,7 +26,7 @@ use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
 use bytes::{Buf, BufMut};
 use log_store::{
-    ReplicaId,
+    LogId, ReplicaId,
     batch::crc32c,
     data_directory::PROMISES,
     disk::{Access, Disk},
@@ -35,6 +40,8 @@ const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;
 /// Bytes of each node in the file.
 const ENTRY: usize = 32;
+/// Bytes of each replica in the file.
+const COMMIT: usize = 24;
 
 /// The time from a node's start to its end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,31 +81,40 @@ fn replica_of(node: &Hello) -> u64 {
 
 type Rounds = BTreeMap<Uuid, Known>;
 
+/// The last committed entry of each replica on this node.
+pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     rounds: Mutex<Rounds>,
-    saved: Mutex<Rounds>,
+    saved: Mutex<(Rounds, LastCommits)>,
 }
 
 impl Promises {
     /// What this node heard of the others before it was started.
     pub(crate) fn read(disk: &dyn Disk, data: &Path) -> Self {
         let file = disk.open(&data.join(PROMISES), Access::Read);
-        let rounds = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
-        let rounds = rounds.unwrap_or_default();
-        Self { rounds: Mutex::new(rounds.clone()), saved: Mutex::new(rounds) }
+        let saved = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
+        let saved = saved.unwrap_or_default();
+        Self { rounds: Mutex::new(saved.0.clone()), saved: Mutex::new(saved) }
+    }
+
+    /// The commits that the file has.
+    pub(crate) fn saved_commits(&self) -> LastCommits {
+        lock(&self.saved).1.clone()
     }
 
     /// Writes to the file what is new.
-    pub(crate) fn save(&self, disk: &dyn Disk, data: &Path) {
-        let (rounds, mut saved) = (lock(&self.rounds).clone(), lock(&self.saved));
-        if rounds == *saved {
+    pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: LastCommits) {
+        let now = (lock(&self.rounds).clone(), commits);
+        let mut saved = lock(&self.saved);
+        if now == *saved {
             return;
         }
         let file = disk.open(&data.join(PROMISES), Access::Write);
-        match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&rounds))], 0)) {
-            Ok(()) => *saved = rounds,
+        match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&now.0, &now.1))], 0)) {
+            Ok(()) => *saved = now,
             Err(error) => tracing::debug!(%error, "what other nodes have written is not noted yet"),
         }
     }
@@ -137,8 +153,8 @@ impl Promises {
     }
 }
 
-fn encode(rounds: &Rounds) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(18 + ENTRY * rounds.len());
+fn encode(rounds: &Rounds, commits: &LastCommits) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(30 + (ENTRY + 8) * rounds.len() + COMMIT * commits.len());
     bytes.put_slice(MAGIC);
     bytes.put_u16(VERSION);
     bytes.put_u32(rounds.len() as u32);
@@ -151,11 +167,21 @@ fn encode(rounds: &Rounds) -> Vec<u8> {
     bytes.put_u32(crc);
     rounds.values().for_each(|known| bytes.put_u64(known.replica));
     bytes.put_u32(crc32c(&bytes));
+    bytes.put_u32(commits.len() as u32);
+    for (replica, LogId { term, index }) in commits {
+        [replica.0, *term, *index].into_iter().for_each(|number| bytes.put_u64(number));
+    }
+    bytes.put_u32(crc32c(&bytes));
     bytes
 }
 
+/// Whether the bytes before a position are followed by their checksum.
+fn is_intact(bytes: &[u8], end: usize) -> bool {
+    bytes.get(end..end + 4).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
+}
+
 /// Reads the file; what stands behind the checksums is left from a time with more nodes.
-fn decode(bytes: &[u8]) -> Option<Rounds> {
+fn decode(bytes: &[u8]) -> Option<(Rounds, LastCommits)> {
     let mut fields = bytes.strip_prefix(MAGIC)?;
     let (version, count) = (fields.try_get_u16().ok()?, fields.try_get_u32().ok()? as usize);
     if version != VERSION || count > fields.len() / ENTRY {
@@ -167,13 +193,20 @@ fn decode(bytes: &[u8]) -> Option<Rounds> {
         return None;
     }
     let summed = summed + 4 + 8 * count;
-    let is_whole =
-        bytes.get(summed..summed + 4).is_some_and(|it| it == crc32c(&bytes[..summed]).to_be_bytes());
+    let is_whole = is_intact(bytes, summed);
     let entry = |_| {
         let (directory, run, round) = (entries.get_u128(), entries.get_u64(), entries.get_u64());
         (Uuid::from_u128(directory), Known { run, round, replica: if is_whole { rest.get_u64() } else { 0 } })
     };
-    Some((0..count).map(entry).collect())
+    let commits = decode_commits(bytes, summed + 4).filter(|_| is_whole);
+    Some(((0..count).map(entry).collect(), commits.unwrap_or_default()))
+}
+
+fn decode_commits(bytes: &[u8], start: usize) -> Option<LastCommits> {
+    let mut fields = bytes.get(start..)?;
+    let count = fields.try_get_u32().ok()? as usize;
+    let commit = |_| (ReplicaId(fields.get_u64()), LogId { term: fields.get_u64(), index: fields.get_u64() });
+    is_intact(bytes, start + 4 + COMMIT * count).then(|| (0..count).map(commit).collect())
 }
 
 #[cfg(test)]
@@ -205,7 +238,7 @@ mod tests {
         promises.heard(1, 8);
         promises.heard(2, 100);
         assert_eq!(promises.lost(&node(1, 5)), None, "it still runs");
-        promises.save(&RealDisk, dir.path());
+        promises.save(&RealDisk, dir.path(), Vec::new());
         for promises in [promises, Promises::read(&RealDisk, dir.path())] {
             assert_eq!(promises.lost(&node(3, 8)), Some(9));
             assert_eq!(promises.lost(&node(3, 9)), None);
@@ -242,7 +275,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let promises = Promises::default();
         promises.met(&node(1, 96));
-        promises.save(&RealDisk, dir.path());
+        promises.save(&RealDisk, dir.path(), Vec::new());
         let (promises, rejoined) =
             (Promises::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
         assert_eq!((promises.lost(&node(2, 65)), promises.lost(&rejoined)), (Some(96), None));
@@ -254,17 +287,21 @@ mod tests {
         #[test]
         fn promises_survive_the_file(
             rounds in btree_map(any::<u128>(), any::<(u64, u64, u64)>(), 0..5),
+            commits in proptest::collection::vec(any::<(u64, u64, u64)>(), 0..5),
             at in any::<proptest::sample::Index>(),
             noise in proptest::collection::vec(any::<u8>(), 0..80),
         ) {
             let rounds: Rounds = rounds.into_iter().map(|(id, (run, round, replica))| (Uuid::from_u128(id), Known { run, round, replica })).collect();
-            let mut bytes = encode(&rounds);
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(rounds.clone()));
+            let commits: LastCommits = commits.into_iter().map(|(id, term, index)| (ReplicaId(id), LogId { term, index })).collect();
+            let mut bytes = encode(&rounds, &commits);
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), commits.clone())));
             let _ = decode(&[MAGIC, &noise].concat());
-            // as an older version writes it
+            // as older versions write it
+            bytes.truncate(bytes.len() - 8 - COMMIT * commits.len());
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), Vec::new())));
             bytes.truncate(bytes.len() - 4 - 8 * rounds.len());
             let without = rounds.into_iter().map(|(id, known)| (id, Known { replica: 0, ..known })).collect();
-            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some(without));
+            prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((without, Vec::new())));
             let at = at.index(bytes.len());
             bytes[at] ^= 1;
             prop_assert_eq!(decode(&bytes), None);

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
-use log_store::ReplicaId;
+use log_store::{LogId, ReplicaId};
 use openraft::{
     AnyError,
     errors::Unreachable,
@@ -16,7 +16,7 @@ use openraft::{
 use super::Replicas;
 use crate::{
     Partition,
-    entry::{TypeConfig, from_raft, to_raft, vote_to_raft},
+    entry::{TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
     lock,
     partition::rest::Awake,
     snapshot::SnapshotContents,
@@ -36,10 +36,7 @@ impl Replicas {
         self.wait_for(replica).await;
         let partition = self.asked(replica, &request.vote)?;
         let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
-        if let Err(violation) = partition.check_leader(request.vote.leader_id.term, named.map(from_raft)) {
-            partition.diverge(&violation);
-            return Err(ended(violation));
-        }
+        self.check_leader(&partition, &request.vote, named.map(from_raft))?;
         if self.progress.has_withdrawn() && !request.entries.is_empty() {
             return Err(refused("the disk is stalled".to_owned()));
         }
@@ -89,7 +86,21 @@ impl Replicas {
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> Reply<SnapshotResponse<TypeConfig>> {
-        core(&self.asked(replica, &vote)?).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
+        let partition = self.asked(replica, &vote)?;
+        self.check_leader(&partition, &vote, snapshot.meta.last_log_id.iter().map(from_raft))?;
+        core(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
+    }
+
+    /// Takes a replica offline if a leader names entries that contradict its committed ones.
+    fn check_leader(
+        &self,
+        partition: &Partition,
+        vote: &VoteOf<TypeConfig>,
+        named: impl Iterator<Item = LogId>,
+    ) -> Reply<()> {
+        let Some(committed) = self.last_commit(partition) else { return Ok(()) };
+        let checked = partition.check_leader(vote_from_raft(vote), committed, named);
+        checked.inspect_err(|violation| partition.diverge(violation)).map_err(ended)
     }
 
     /// Hands this replica the leadership, or notes that another one gets it.

@@ -38,7 +38,10 @@ use log_store::{
     disk::overlay::{OverlayDisk, OverlayFaults},
 };
 use tokio::{sync::oneshot, time::Instant};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{
+    EnvFilter,
+    fmt::{format::Writer, time::FormatTime},
+};
 use uuid::Uuid;
 
 use self::{
@@ -809,11 +812,20 @@ fn a_seed_repeats_its_history() {
     }
 }
 
+/// Begins each log line with the simulated time.
+struct VirtualTime(Instant);
+
+impl FormatTime for VirtualTime {
+    fn format_time(&self, line: &mut Writer<'_>) -> std::fmt::Result {
+        write!(line, "{:.3}", self.0.elapsed().as_secs_f64())
+    }
+}
+
 fn on_virtual_time<T>(run: impl Future<Output = T>) -> T {
     if std::env::var_os("RUST_LOG").is_some() {
         let lines = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env());
         // another test may have set it up
-        let _ = lines.with_ansi(false).without_time().try_init();
+        let _ = lines.with_ansi(false).with_timer(VirtualTime(Instant::now())).try_init();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(run)

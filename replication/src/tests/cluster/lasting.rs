@@ -38,6 +38,12 @@ impl Cluster {
         (cluster, order)
     }
 
+    async fn move_controller(&self, from: usize, to: usize) {
+        let successor = (self.members[to].id, self.node(to).metadata.replica());
+        self.node(from).hand_over(Arc::clone(&self.node(from).metadata), successor).await;
+        pass(500).await;
+    }
+
     async fn assert_serves(&self, faulty: usize) {
         let gap = self.longest_gap(faulty, 10 * SECOND).await;
         assert!(gap <= RESUME_WITHIN, "no write for {gap:?}");
@@ -121,6 +127,22 @@ fn disks_that_stall_together_cause_no_election() {
         cluster.slow_down(&[], Duration::ZERO);
         cluster.assert_serves(usize::MAX).await;
         assert_eq!(leader.offsets().unwrap().epoch, epoch);
+        cluster.end().await;
+    });
+}
+
+/// With one node down, no relay can take the place of a silent connection.
+#[test]
+fn a_silent_connection_is_replaced() {
+    on_virtual_time(async {
+        let (mut cluster, [leader, follower, down]) = Cluster::led_by_controller(89).await;
+        cluster.end_node(down, Fall::Killed).await;
+        cluster.network.silence_connections();
+        let hears = || cluster.node(leader).is_alive(cluster.members[follower].id);
+        pass(1000).await;
+        assert!(!hears());
+        pass(1500).await;
+        assert!(hears());
         cluster.end().await;
     });
 }
@@ -222,6 +244,26 @@ fn a_controller_that_commits_nothing_is_replaced() {
         }
         assert!(!old.leads_metadata());
         drop(old);
+        cluster.end().await;
+    });
+}
+
+/// The first entry of its epoch travels with a large one, so it is elected and never serves.
+#[test]
+fn a_controller_that_cannot_begin_is_replaced() {
+    on_virtual_time(async {
+        let (cluster, [at, next, other]) = Cluster::led_by_controller(90).await;
+        cluster.network.corrupt_no_frames();
+        let large = NewTopic {
+            name: "large".to_owned(),
+            partitions: vec![vec![1, 2, 3]; 100],
+            configs: Configs::new(),
+        };
+        cluster.node(at).create_topics(vec![large], false).await.remove(0).unwrap();
+        cluster.network.drop_large_frames(cluster.members[next].id);
+        cluster.move_controller(at, next).await;
+        assert!(cluster.node(next).metadata.is_elected() && !cluster.node(next).leads_metadata());
+        assert!(cluster.node(other).ask_for_producer_ids().await.is_ok());
         cluster.end().await;
     });
 }
@@ -544,6 +586,45 @@ fn a_replica_that_diverged_keeps_its_files() {
         assert!(contains(&cluster.orders_set_aside(witness), "forgotten"));
         cluster.end().await;
     });
+}
+
+/// No checkpoint of the witness covers the record. The new leader has a later entry at its index, or an older one, or was elected in the
+/// epoch in which the record was written.
+#[test]
+fn a_killed_replica_remembers_what_was_committed() {
+    for (stale_entries, has_new_epoch) in [(0, true), (5, true), (5, false)] {
+        on_virtual_time(async {
+            let (mut cluster, [lagging, restored, witness]) = Cluster::led_by_controller(91).await;
+            cluster.move_controller(lagging, witness).await;
+            let kept = cluster.snapshot(restored);
+            let id = |at: usize| at as i32 + 1;
+            [restored, witness].into_iter().for_each(|at| cluster.network.sever(id(lagging), id(at)));
+            let deposed = cluster.led(0).await;
+            for _ in 0..stale_entries {
+                timeout(SECOND / 100, deposed.append_committed(batch(&["stale"]))).await.unwrap_err();
+            }
+            drop(deposed);
+            cluster.end_node(lagging, Fall::Killed).await;
+            cluster.network.mend();
+            cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+            pass(2500).await;
+            cluster.put_back(restored, &kept).await;
+            cluster.end_node(witness, Fall::Killed).await;
+            cluster.start_nodes(vec![lagging, restored]).await;
+            if has_new_epoch {
+                cluster.led(0).await.lead_anew().await;
+            }
+            cluster.assert_serves(witness).await;
+            cluster.end_node(restored, Fall::Killed).await;
+            cluster.start_nodes(vec![witness]).await;
+            pass(10_000).await;
+            let replica = cluster.node(witness).partition(cluster.topics[0].id, 0).unwrap();
+            assert!(replica.has_diverged(), "{stale_entries} stale entries, new epoch: {has_new_epoch}");
+            assert!(contents(&replica).iter().any(|(_, value)| value == "forgotten"));
+            drop(replica);
+            cluster.end().await;
+        });
+    }
 }
 
 /// The node that forgot has the last intact copy of some records: one other replica is offline, and the third lags.

@@ -78,6 +78,7 @@ fn shuffle(nodes: &mut [i32], chance: &mut Chance) {
 
 async fn history(seed: u64) -> String {
     let mut cluster = Cluster::unstarted(seed, 3 + (seed % 3) as i32, Mutation::None);
+    cluster.network.corrupt_no_frames();
     cluster.heal().await;
     cluster.create_topics(vec![1, 2, 3]).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -146,5 +147,6 @@ fn a_healthy_majority_keeps_serving() {
 #[ignore = ".ci/run cluster"]
 fn more_seeds_keep_serving() {
     // 202: a node did not start, because it had asked one that was decommissioned and still ran
-    simulate_all((5..60).chain([202]), "a_healthy_majority_keeps_serving", history);
+    // 3110: a new controller could not commit its first entry, and stayed
+    simulate_all((5..60).chain([202, 3110]), "a_healthy_majority_keeps_serving", history);
 }
