@@ -19,7 +19,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, program, try_http_get},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, Fall, copy},
     peer,
     ports::free_addresses,
     wait::{eventually, poll},
@@ -93,11 +93,6 @@ fn arguments(at: usize, http: &[String], folder: &Path, random: &mut Random) -> 
         format!("--simulate-power-cuts=seed={},switch={}", random.next().max(1), switch.display()),
     ];
     SETTINGS.iter().map(|it| format!("--set={it}")).chain(own).collect()
-}
-
-fn copy(from: &Path, to: &Path) {
-    _ = fs::remove_dir_all(to);
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
 }
 
 impl Nodes {

@@ -73,7 +73,11 @@ impl Router {
                     .map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?
             }
         };
-        let response = connection.call(request, version).inspect_err(|_| self.forget(to))?;
+        let response = connection.call(request, version).inspect_err(|_| {
+            // others may lead to the same broker, and would each time out in turn
+            self.connections.clear();
+            self.forget(to);
+        })?;
         self.connections.insert(to.clone(), connection);
         Ok(response)
     }

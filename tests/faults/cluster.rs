@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{connect, fill, values};
 use crate::support::{
     broker::{Broker, http_get, program},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, Fall, copy},
     peer,
     ports::free_addresses,
     wait::eventually,
@@ -355,11 +355,6 @@ fn outdate_a_copy(cluster: &mut Cluster) -> PathBuf {
     }
     run(cluster, "cluster health --wait");
     kept
-}
-
-fn copy(from: &Path, to: &Path) {
-    _ = fs::remove_dir_all(to);
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
 }
 
 fn run(cluster: &Cluster, line: &str) -> String {

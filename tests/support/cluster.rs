@@ -1,7 +1,9 @@
 //! Three brokers as processes that make a cluster.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
+    process::Command,
     thread,
 };
 
@@ -39,6 +41,12 @@ pub(crate) enum Fall {
     Killed,
     /// SIGTERM.
     Stopped,
+}
+
+/// Copies a data directory in place of another one.
+pub(crate) fn copy(from: &Path, to: &Path) {
+    _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
 }
 
 impl Cluster {
