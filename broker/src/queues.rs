@@ -7,7 +7,8 @@
 //! ```
 //! A queue is loaded when somebody first asks for it. It ends with its leader epoch, or when nobody has asked for a while.
 //!
-//! Invariants: an acknowledgement succeeds only after it is stored; a record is finished only after its dead letter is committed.
+//! Invariants: an acknowledgement succeeds only after it is stored; a record is finished only after its dead letter is committed; records are
+//! delivered only after a majority has confirmed the leader.
 
 pub(crate) mod calls;
 pub(crate) mod dead_letters;

@@ -1,4 +1,6 @@
-//! A coordinator that others may have replaced does not respond from its own state.
+//! A coordinator, or the leader of a queue, that others may have replaced does not respond from its own state.
+
+use std::time::{Duration, Instant};
 
 use kafka_protocol::{
     messages::{
@@ -7,8 +9,29 @@ use kafka_protocol::{
     protocol::StrBytes,
 };
 use rustix::process::Signal;
+use serde_json::{Value, json};
 
-use crate::support::{cluster::Cluster, peer::Connection, wait::wait_for};
+use crate::support::{
+    cluster::Cluster,
+    http::{ok, send_within},
+    peer::{self, Connection},
+    ports::free_addresses,
+    wait::{DEADLINE, wait_for},
+};
+
+fn find_coordinator(cluster: &Cluster, key: &'static str, key_type: i8) -> Option<(i32, Connection)> {
+    let find =
+        FindCoordinatorRequest::default().with_key(StrBytes::from_static_str(key)).with_key_type(key_type);
+    let found =
+        Connection::open(&cluster.bootstrap[0]).ok()?.call(&find, 3).ok().filter(|it| it.error_code == 0)?;
+    Some((found.node_id.0, Connection::open(&format!("{}:{}", found.host, found.port)).ok()?))
+}
+
+fn pause_all_but(cluster: &Cluster, node: i32) {
+    for (_, other) in (1..).zip(cluster.nodes.iter().flatten()).filter(|(other, _)| *other != node) {
+        other.signal(Signal::STOP);
+    }
+}
 
 /// Before Kafka 4 all transactions of a producer have one epoch. The commit of a later one, which began at another coordinator, looks like a
 /// retry here. A success would lose that transaction.
@@ -20,13 +43,7 @@ fn a_coordinator_without_a_majority_confirms_no_commit() {
     let cluster = Cluster::start(&mut || vec!["--set=transaction.state.log.num.partitions=1".to_owned()]);
     let id = || StrBytes::from_static_str("writer");
     let (node, mut coordinator, commit) = wait_for(|| {
-        let find = FindCoordinatorRequest::default().with_key(id()).with_key_type(1);
-        let found = Connection::open(&cluster.bootstrap[0])
-            .ok()?
-            .call(&find, 3)
-            .ok()
-            .filter(|it| it.error_code == 0)?;
-        let mut coordinator = Connection::open(&format!("{}:{}", found.host, found.port)).ok()?;
+        let (node, mut coordinator) = find_coordinator(&cluster, "writer", 1)?;
         let init = InitProducerIdRequest::default()
             .with_transactional_id(Some(id().into()))
             .with_transaction_timeout_ms(60_000)
@@ -51,10 +68,52 @@ fn a_coordinator_without_a_majority_confirms_no_commit() {
             });
             (code == 0).then_some(())?;
         }
-        Some((found.node_id.0, coordinator, commit))
+        Some((node, coordinator, commit))
     });
-    for (_, other) in (1..).zip(cluster.nodes.iter().flatten()).filter(|(other, _)| *other != node) {
-        other.signal(Signal::STOP);
-    }
+    pause_all_but(&cluster, node);
     assert_eq!(coordinator.call(&commit, 3).expect("a response").error_code, 16);
+}
+
+/// A request would otherwise wait for its commit for 5 seconds, while another coordinator may serve already.
+#[test]
+#[ignore = ".ci/run timing"]
+fn a_coordinator_without_a_majority_fails_requests_soon() {
+    let cluster = Cluster::start(&mut || vec!["--set=offsets.topic.num.partitions=1".to_owned()]);
+    let mut first = Connection::open(&cluster.bootstrap[0]).expect("a connection");
+    assert_eq!(peer::create_topic(&mut first, "orders", 1).expect("a response"), 0);
+    let commit = |coordinator: &mut Connection, offset| {
+        let response = coordinator.call(&peer::commit_request("readers", "orders", offset), 8);
+        response.expect("a response").topics[0].partitions[0].error_code
+    };
+    let (node, mut coordinator) = wait_for(|| {
+        let (node, mut coordinator) = find_coordinator(&cluster, "readers", 0)?;
+        (commit(&mut coordinator, 1) == 0).then_some((node, coordinator))
+    });
+    pause_all_but(&cluster, node);
+    let begun = Instant::now();
+    assert_eq!(commit(&mut coordinator, 2), 16);
+    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+}
+
+/// Consumers may have accepted its ready records at another leader.
+///
+/// Proves: S16.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_queue_without_a_majority_delivers_nothing() {
+    let (addresses, mut at) = (free_addresses(3), 0..);
+    let cluster = Cluster::start(&mut || {
+        let http = format!("--set=http.listen={}", addresses[at.next().expect("a node")]);
+        vec![http, "--set=offsets.topic.num.partitions=1".to_owned()]
+    });
+    let base = |at: usize| format!("http://{}", addresses[at]);
+    ok(&base(0), "POST /v1/topics", json!({"name": "jobs", "partitions": 1}));
+    ok(&base(0), "POST /v1/topics/jobs/records", json!({"records": [{"value": "a"}, {"value": "b"}]}));
+    let leader = wait_for(|| peer::leader(&cluster.brokers(), "jobs", 0).ok());
+    let at = cluster.bootstrap.iter().position(|it| *it == leader).expect("a node");
+    let line = "POST /v1/queues/g/receive?topic=jobs&limit=1";
+    let receive = |timeout| send_within(timeout, &base(at), line, &[], &[]).1["records"][0].clone();
+    wait_for(|| Some(receive(DEADLINE)).filter(|record| record["value"] == "a"));
+    pause_all_but(&cluster, at as i32 + 1);
+    assert_eq!(receive(Duration::from_secs(2)), Value::Null);
 }

@@ -207,18 +207,16 @@ impl Hosted {
         let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), room, now_ms))?;
         let Some(mut records) = records.filter(|records| !records.is_empty()) else { return Ok(None) };
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
-        let (batches, gone) =
-            match reading::aside(&self.partition, move |partition| reading::batches_of(partition, &wanted))
-                .await
-            {
-                Ok(read) => read,
-                Err(refused) => {
-                    self.change(broker, |queue, _, now_ms| {
-                        queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
-                    })?;
-                    return Err(refused);
-                }
-            };
+        let read = reading::aside(&self.partition, move |partition| reading::batches_of(partition, &wanted));
+        let (batches, gone) = match tokio::try_join!(read, self.confirm_leadership()) {
+            Ok((read, ())) => read,
+            Err(refused) => {
+                self.change(broker, |queue, _, now_ms| {
+                    queue.give_back(member, records.iter().map(|(it, _)| it.offset), now_ms)
+                })?;
+                return Err(refused);
+            }
+        };
         if !gone.is_empty() {
             let verdicts: Vec<_> = gone.iter().map(|offset| (*offset..=*offset, Verdict::Accept)).collect();
             self.change(broker, |queue, _, now_ms| queue.acknowledge(member, &verdicts, now_ms))?;
@@ -226,6 +224,12 @@ impl Hosted {
         }
         broker.metrics.queue_deliveries.inc_by(records.len() as u64);
         Ok(Some(Taken { records, batches }))
+    }
+
+    /// A leader that was replaced without knowing it would deliver records that consumers have accepted at its successor.
+    async fn confirm_leadership(&self) -> Result<(), Refused> {
+        self.partition.confirm_leadership().await?;
+        self.offsets().map(drop)
     }
 
     /// Changes the queue; `None` while it is being loaded.
