@@ -9,8 +9,10 @@
 //! A leader that is to leave the group hands its lead to another member first. The leader works out each step from the group's
 //! present members and the wanted ones. A new leader can therefore go on where the last one stopped, even in the middle of a change.
 
+mod safety;
+
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -19,6 +21,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
 use log_store::{EntryHead, ReplicaId};
 use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
@@ -26,7 +29,6 @@ use crate::{
     cluster::PATIENCE,
     lock,
     metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord},
-    partition::Health,
     peers::Question,
     placement::{NodeState, USUAL_REPLICAS},
 };
@@ -37,9 +39,13 @@ const GROUPS_AT_ONCE: usize = 16;
 /// How long a change may take before another group's comes first. It is tried again.
 const CHANGE: Duration = Duration::from_secs(10);
 
-/// Groups whose members this node is changing.
 #[derive(Debug, Default)]
-pub(crate) struct Changing(Mutex<HashSet<ReplicaId>>);
+pub(crate) struct Changing {
+    /// Groups whose members this node is changing.
+    groups: Mutex<HashSet<ReplicaId>>,
+    /// When replicas here were last read through and found intact (`safety`).
+    verified: Mutex<HashMap<ReplicaId, Instant>>,
+}
 
 /// What a group is, as its leader knows it.
 #[derive(Clone, Debug)]
@@ -78,6 +84,10 @@ enum Step {
 }
 
 impl Members {
+    fn is_ready(&self, replica: &u64) -> bool {
+        self.up_to_date.contains(replica) && !self.offline.contains(replica)
+    }
+
     fn step(&self, wanted: &Wanted) -> Step {
         if self.is_joint {
             return Step::Change(ChangeMembers::AddVoterIds(BTreeSet::new()));
@@ -97,7 +107,7 @@ impl Members {
                 false => Step::Change(ChangeMembers::RemoveNodes(extra)),
             };
         }
-        let is_ready = |it: &u64| self.up_to_date.contains(it) && !self.offline.contains(it);
+        let is_ready = |it: &u64| self.is_ready(it);
         let mut new = wanted.voters.difference(&self.voters).copied();
         // a joint configuration commits nothing without a majority of the wanted voters, not even its own reversal
         if !new.clone().all(|it| is_ready(&it)) || !is_majority(&wanted.voters, is_ready) {
@@ -216,7 +226,7 @@ impl Node {
     ) -> Option<BTreeSet<u64>> {
         let replica = partition.replica();
         // a change that is under way may not be in the group's log yet
-        if lock(&self.changing.0).contains(&replica) {
+        if lock(&self.changing.groups).contains(&replica) {
             return None;
         }
         let core = partition.core()?;
@@ -248,7 +258,8 @@ impl Node {
             };
             (members, is_committed)
         };
-        let step = members.step(&wanted(&members));
+        let wanted = wanted(&members);
+        let step = members.step(&wanted);
         let change = match step {
             // until then, those that leave may still be needed for an election
             Step::Done => return is_committed.then_some(members.voters),
@@ -257,7 +268,7 @@ impl Node {
             Step::Change(change) => Ok(change),
         };
         {
-            let mut changing = lock(&self.changing.0);
+            let mut changing = lock(&self.changing.groups);
             // nodes that come are needed by all other groups
             let has_room = changing.len() < GROUPS_AT_ONCE || replica == self.metadata.replica();
             if !has_room || !changing.insert(replica) {
@@ -273,8 +284,10 @@ impl Node {
             tracing::debug!(?partition, ?change, "the group's members change");
             match change {
                 Err(heir) => {
-                    if let Some(at) = node.place_of(&partition, heir) {
-                        node.hand_over(Arc::clone(&partition), (at, heir)).await;
+                    let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
+                    let heirs = [heir].into_iter().chain(others.map(ReplicaId)).collect();
+                    if let Some(to) = node.intact_heir(&partition, heirs).await {
+                        node.hand_over(Arc::clone(&partition), to).await;
                     }
                 }
                 Ok(ChangeMembers::ReplaceAllVoters(voters))
@@ -282,7 +295,7 @@ impl Node {
                 {
                     tracing::debug!(
                         ?partition,
-                        "the voters do not change yet: most of the new ones are offline, or all are corrupt"
+                        "the voters do not change yet: most of the new ones are offline, or none is known to be intact"
                     );
                 }
                 Ok(change) => {
@@ -301,25 +314,9 @@ impl Node {
                     }
                 }
             }
-            lock(&node.changing.0).remove(&replica);
+            lock(&node.changing.groups).remove(&replica);
         });
         None
-    }
-
-    /// Whether a group can do with these voters: most confirm that they are online, and one that it is intact. A replica can be offline on
-    /// a node that responds.
-    async fn can_do_with(&self, partition: &Partition, voters: &BTreeSet<u64>) -> bool {
-        let nodes = voters
-            .iter()
-            .map(|it| ReplicaId(*it))
-            .filter_map(|it| Some((self.place_of(partition, it)?, vec![it])));
-        let survey = self.survey(nodes.collect()).await;
-        let own = partition.replica().0;
-        let is_intact = |it: &u64| {
-            if *it == own { partition.health() == Health::Well } else { survey.is_intact(ReplicaId(*it)) }
-        };
-        is_majority(voters, |it| *it == own || survey.replicas.contains_key(&ReplicaId(*it)))
-            && voters.iter().any(is_intact)
     }
 
     /// [`Node::tend`] for a partition whose replicas come or go.
