@@ -710,8 +710,8 @@ impl Wire {
         if let Some(links) = links.get(address).filter(|it| it.hurried.is_running() && it.bulk.is_running()) {
             return Ok(Arc::clone(links));
         }
-        let relay = watch::Sender::default();
-        let new = || Link::new(self.dialer(address), relay.subscribe(), &self.runtime);
+        let (relay, silenced) = (watch::Sender::default(), Arc::default());
+        let new = || Link::new(self.dialer(address), relay.subscribe(), Arc::clone(&silenced), &self.runtime);
         let new = Arc::new(Links { hurried: new(), bulk: new(), relay });
         links.insert(Arc::clone(address), Arc::clone(&new));
         Ok(new)

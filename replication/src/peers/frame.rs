@@ -210,6 +210,11 @@ async fn read_short(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> 
 pub(super) struct Messages(BytesMut);
 
 impl Messages {
+    /// Bytes that have arrived of the next messages.
+    pub(super) fn buffered(&self) -> usize {
+        self.0.len()
+    }
+
     /// The next message, without its length; `None` at the end of the connection. Nothing is lost if the caller stops
     /// waiting.
     pub(super) async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {

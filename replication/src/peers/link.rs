@@ -2,7 +2,7 @@
 //!
 //! It is made when it is needed. A node that cannot be reached is tried again after [`PAUSE`]; requests until then fail at
 //! once. If a node owes a response and sends nothing for [`SILENCE`], or [`HEARTBEAT_SILENCE`], the connection ends, and
-//! with it everything that waits.
+//! with it everything that waits. A quiet connection is pinged, so that a dead one is found before it is needed.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use log_store::ReplicaId;
 use tokio::{
     io::AsyncWriteExt,
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -38,8 +38,14 @@ const PAUSE: Duration = Duration::from_millis(100);
 const SILENCE: Duration = Duration::from_secs(5);
 /// The same for the response to a heartbeat, which waits for nothing. A new connection may work where one has stopped carrying bytes.
 const HEARTBEAT_SILENCE: Duration = Duration::from_millis(1500);
+/// A connection is pinged after so much silence.
+const PING_AFTER: Duration = Duration::from_millis(500);
+/// A ping behind fewer KiB of requests has the limit of a heartbeat.
+const SMALL_BACKLOG: usize = 64;
 /// How often a silent connection is checked.
 const SILENCE_CHECK: Duration = Duration::from_millis(250);
+/// So many new bytes between two checks are a large response on its way. Fewer may be small ones behind a corrupt length.
+const RECEIVING_BYTES: usize = 16 << 10;
 /// Most KiB of requests that wait for an answer. One request may be larger.
 const ROOM: usize = 64 << 10;
 /// A link is congested while so many KiB have no response, and the last response is no older than [`FLOWING`].
@@ -68,6 +74,16 @@ struct Asked {
     waiting: Waiting,
 }
 
+impl Asked {
+    /// A heartbeat request whose response nobody reads, behind these requests.
+    fn ping<'a>(before: impl Iterator<Item = &'a Waiting>) -> Self {
+        let kib: usize = before.flat_map(|it| &it.room).map(OwnedSemaphorePermit::num_permits).sum();
+        let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_SILENCE } else { SILENCE });
+        let waiting = Waiting { answer: oneshot::channel().0, silence, asked: Instant::now(), room: None };
+        Self { kind: Question::Pulse.kind(), replica: ReplicaId(0), body: Vec::new(), waiting }
+    }
+}
+
 /// A request without an answer, and its part of [`ROOM`].
 #[derive(Debug)]
 struct Waiting {
@@ -75,10 +91,15 @@ struct Waiting {
     /// For how long the node may be silent after it was asked. No limit if a client wants a change of the cluster.
     silence: Option<Duration>,
     asked: Instant,
-    _room: OwnedSemaphorePermit,
+    room: Option<OwnedSemaphorePermit>,
 }
 
 impl Waiting {
+    /// A ping is none: it may wait behind a request that never arrives, while heartbeats pass.
+    fn is_heartbeat(&self) -> bool {
+        self.silence == Some(HEARTBEAT_SILENCE) && self.room.is_some()
+    }
+
     fn is_overdue(&self, silent: Duration) -> bool {
         self.silence.is_some_and(|limit| silent.min(self.asked.elapsed()) >= limit)
     }
@@ -90,10 +111,11 @@ impl Waiting {
 }
 
 impl Link {
-    /// A link that connects through the node that `relay` names, if any.
+    /// A link that connects through the node that `relay` names, if any. The links that share `silenced` all reconnect if a heartbeat is overdue.
     pub(super) fn new(
         dialer: Dialer,
         relay: watch::Receiver<Option<Arc<str>>>,
+        silenced: Arc<Notify>,
         runtime: &tokio::runtime::Handle,
     ) -> Self {
         let (queue, asked) = mpsc::unbounded_channel();
@@ -101,6 +123,7 @@ impl Link {
         let connection = Connection {
             dialer,
             relay,
+            silenced,
             asked,
             next: AtomicU64::new(0),
             waiting: Mutex::default(),
@@ -143,7 +166,7 @@ impl Link {
                 Some(Question::Pulse) => Some(HEARTBEAT_SILENCE),
                 _ => Some(SILENCE),
             };
-            let waiting = Waiting { answer, silence, asked: Instant::now(), _room: room };
+            let waiting = Waiting { answer, silence, asked: Instant::now(), room: Some(room) };
             self.queue.send(Asked { kind, replica, body, waiting }).map_err(|_| ended())?;
             let response = answered.await.unwrap_or_else(|_| Err(ended()))?;
             *lock(&self.last_response) = Some(Instant::now());
@@ -228,6 +251,7 @@ fn unreachable(error: io::Error) -> Failure {
 struct Connection {
     dialer: Dialer,
     relay: watch::Receiver<Option<Arc<str>>>,
+    silenced: Arc<Notify>,
     asked: mpsc::UnboundedReceiver<Asked>,
     next: AtomicU64,
     waiting: Mutex<HashMap<u64, Waiting>>,
@@ -273,7 +297,8 @@ impl Connection {
 
     /// Sends requests and takes in answers. Ends without an error when this node stops.
     async fn carry(&mut self, stream: Box<dyn Stream>, first: Asked) -> io::Result<()> {
-        let Self { asked, next, waiting, .. } = self;
+        let Self { asked, next, waiting, silenced, .. } = self;
+        let (is_quiet, silence) = (Notify::new(), || io::Error::other("it owes an answer and says nothing"));
         let (mut from, mut to) = tokio::io::split(stream);
         let send = async {
             let mut batch = vec![first];
@@ -287,8 +312,12 @@ impl Connection {
                 }
                 to.write_all_buf(&mut outgoing).await?;
                 to.flush().await?;
-                if asked.recv_many(&mut batch, TOGETHER).await == 0 {
-                    return Ok(());
+                tokio::select! {
+                    biased;
+                    () = is_quiet.notified() => batch.push(Asked::ping(lock(waiting).values())),
+                    count = asked.recv_many(&mut batch, TOGETHER) => if count == 0 {
+                        return Ok(());
+                    },
                 }
             }
         };
@@ -296,12 +325,21 @@ impl Connection {
             let mut messages = Messages::default();
             let mut silent = Duration::ZERO;
             loop {
+                let buffered = messages.buffered();
                 let Ok(message) = timeout(SILENCE_CHECK, messages.next(&mut from)).await else {
                     // counted in checks, so that a process that was paused does not blame the other node
-                    silent += SILENCE_CHECK;
+                    let is_receiving = messages.buffered() >= buffered + RECEIVING_BYTES;
+                    silent = if is_receiving { Duration::ZERO } else { silent + SILENCE_CHECK };
+                    if silent == PING_AFTER {
+                        is_quiet.notify_one();
+                    }
                     let mut waiting = lock(waiting);
-                    if waiting.values().any(|it| it.is_overdue(silent)) {
-                        return Err(io::Error::other("it owes an answer and says nothing"));
+                    let mut overdue = waiting.values().filter(|it| it.is_overdue(silent)).peekable();
+                    if overdue.peek().is_some() {
+                        if overdue.any(Waiting::is_heartbeat) {
+                            silenced.notify_waiters();
+                        }
+                        return Err(silence());
                     }
                     waiting.retain(|_, it| it.silence.is_some() || !it.answer.is_closed());
                     continue;
@@ -325,6 +363,7 @@ impl Connection {
         tokio::select! {
             sent = send => sent,
             received = receive => received,
+            () = silenced.notified() => Err(silence()),
         }
     }
 }
