@@ -173,7 +173,11 @@ impl Node {
         // those that are about to stop stand last
         living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
         let place = living.iter().position(|node| **node == self.options.broker.id)?;
-        let place = if progress.is_on_probation() { place + living.len() } else { place };
+        let place = if progress.is_on_probation() || self.space.admit().is_err() {
+            place + living.len()
+        } else {
+            place
+        };
         (2 * living.len() > nodes.len()).then_some(place as u32)
     }
 

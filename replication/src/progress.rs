@@ -74,8 +74,14 @@ impl NodeProgress {
 struct Uncommitted {
     partition: Weak<Partition>,
     applied: Option<LogId>,
-    /// Consecutive checks with the same `applied` at which a majority was reachable.
+    /// See [`count`].
     checks: u32,
+}
+
+/// Counts the checks without a commit at which the leader could have committed. Other checks do not restart the count, because a bad link
+/// may fail and reconnect in turn, but a leader is stuck only while the others can take over.
+fn count(checks: u32, could_commit: bool) -> u32 {
+    if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
 }
 
 impl Node {
@@ -129,8 +135,7 @@ impl Node {
                 continue;
             };
             let unchanged = before.get(&partition.replica()).filter(|it| it.applied == applied);
-            let counts = unchanged.filter(|_| self.reaches_majority(&partition));
-            let checks = counts.map_or(0, |it| it.checks + 1);
+            let checks = unchanged.map_or(0, |it| count(it.checks, self.reaches_majority(&partition)));
             partition.set_commits(match unchanged {
                 None => Commits::Timely,
                 Some(_) if checks < STUCK_CHECKS => Commits::Late,
@@ -205,9 +210,10 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
                 if is_cut_off { cut_off.load(Ordering::Relaxed).saturating_add(1) } else { 0 },
                 Ordering::Relaxed,
             );
-            let applied = node.metadata.awaits_commit_after().filter(|_| node.other_voters_work());
+            let applied = node.metadata.awaits_commit_after();
+            let is_unchanged = applied.is_some() && applied == undecided.0;
             undecided =
-                (applied, if applied.is_some() && applied == undecided.0 { undecided.1 + 1 } else { 0 });
+                (applied, if is_unchanged { count(undecided.1, node.other_voters_work()) } else { 0 });
             node.check_controller(unreachable_checks >= UNREACHABLE_CHECKS || undecided.1 >= STUCK_CHECKS);
         }
     }

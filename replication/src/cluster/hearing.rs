@@ -200,11 +200,16 @@ impl Node {
         node == self.options.broker.id || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
     }
 
-    /// Whether this node hears too few others to say how the cluster is: they may go on without it.
+    /// Whether this node hears neither most nodes nor most voters of the metadata: the others may go on without it.
     pub fn is_cut_off(&self) -> bool {
         let image = self.metadata();
         let (heard, all) = self.heard_among(image.brokers.keys().copied());
-        self.cluster.is_some() && 2 * heard <= all
+        let hears_quorum = || {
+            let voters = self.metadata.voters();
+            let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
+            2 * self.heard_among(nodes).0 > voters.len()
+        };
+        self.cluster.is_some() && 2 * heard <= all && !hears_quorum()
     }
 
     /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority,

@@ -15,9 +15,9 @@ use crate::{Node, Partition, placement::NodeState};
 
 /// How often leaders that are not the first of their placement are looked for.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The same while there are more of them than move at once, and how soon a disk that has become full is noticed.
+/// The same while there are more of them than move at once, or the disk is full.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-/// The same while the disk is full, and the remaining leaders reject produce.
+/// The same while both hold.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 /// Most leaders that a node moves at once, unless its disk is full.
 const MOVED_AT_ONCE: usize = 50;
@@ -49,13 +49,13 @@ impl Node {
 /// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
 /// maintenance, as long as the node exists.
 pub(crate) async fn balance_leaders(node: Weak<Node>) {
-    let (mut due, mut was_full, mut is_urgent) = (Instant::now() + INTERVAL, false, false);
+    let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
     loop {
         tokio::time::sleep(if is_urgent { URGENT_INTERVAL } else { BUSY_INTERVAL }).await;
         let Some(node) = node.upgrade() else { return };
-        // writes fail from the moment that the disk is full
+        // each leader on a full disk rejects writes, a new one too
         let is_full = node.space.admit().is_err();
-        if is_full == std::mem::replace(&mut was_full, is_full) && !is_urgent && Instant::now() < due {
+        if !is_full && !is_urgent && Instant::now() < due {
             continue;
         }
         let image = node.metadata();

@@ -7,12 +7,13 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use log_store::{data_directory::PROMISES, unclaimed::UNCLAIMED};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Cluster, Fall, Mutation, contents,
+    Cluster, Fall, Member, Mutation, contents,
     faults::{Fault, RESUME_WITHIN, corrupt, segments},
     on_virtual_time, pass,
 };
@@ -135,14 +136,52 @@ fn disks_that_stall_together_cause_no_election() {
 #[test]
 fn a_silent_connection_is_replaced() {
     on_virtual_time(async {
-        let (mut cluster, [leader, follower, down]) = Cluster::led_by_controller(89).await;
+        let (mut cluster, [.., down]) = Cluster::led_by_controller(89).await;
         cluster.end_node(down, Fall::Killed).await;
-        cluster.network.silence_connections();
-        let hears = || cluster.node(leader).is_alive(cluster.members[follower].id);
-        pass(1000).await;
-        assert!(!hears());
-        pass(1500).await;
-        assert!(hears());
+        cluster.network.silence_connections(Duration::ZERO);
+        let gap = cluster.longest_gap(down, 10 * SECOND).await;
+        assert!(SECOND < gap && gap < 3 * SECOND, "no write for {gap:?}");
+        cluster.end().await;
+    });
+}
+
+/// Heartbeats go on, and the other connection carries only forwarded requests, whose responses may take any time.
+#[test]
+fn a_silent_connection_for_forwarded_requests_is_replaced() {
+    on_virtual_time(async {
+        let (cluster, [controller, other, _]) = Cluster::led_by_controller(92).await;
+        cluster.network.corrupt_no_frames();
+        let id = cluster.members[controller].id;
+        cluster.node(controller).answer_clients(Arc::new(|request| async { Some(request) }.boxed()));
+        let forward = async || cluster.node(other).ask_node(id, "request".into(), SECOND / 5).await.is_ok();
+        assert!(forward().await);
+        pass(300).await;
+        cluster.network.silence_connections(SECOND / 4);
+        assert!(!forward().await);
+        let begun = Instant::now();
+        while !forward().await {
+            assert!(begun.elapsed() < 3 * SECOND);
+            pass(50).await;
+        }
+        cluster.end().await;
+    });
+}
+
+#[test]
+fn nodes_that_hear_the_metadata_quorum_are_not_cut_off() {
+    on_virtual_time(async {
+        let (mut cluster, _) = Cluster::led_by_controller(93).await;
+        cluster.members.push(Member::new(4));
+        cluster.heal().await;
+        pass(2000).await;
+        for at in [3, 2] {
+            cluster.end_node(at, Fall::Killed).await;
+        }
+        pass(5000).await;
+        assert!(!cluster.node(0).is_out_of_touch());
+        cluster.end_node(1, Fall::Killed).await;
+        pass(3000).await;
+        assert!(cluster.node(0).is_out_of_touch());
         cluster.end().await;
     });
 }
@@ -248,7 +287,7 @@ fn a_controller_that_commits_nothing_is_replaced() {
     });
 }
 
-/// The first entry of its epoch travels with a large one, so it is elected and never serves.
+/// The first entry of its epoch travels with a large one, so it is elected and never serves. Its links fail and reconnect in turn.
 #[test]
 fn a_controller_that_cannot_begin_is_replaced() {
     on_virtual_time(async {
@@ -263,7 +302,10 @@ fn a_controller_that_cannot_begin_is_replaced() {
         cluster.network.drop_large_frames(cluster.members[next].id);
         cluster.move_controller(at, next).await;
         assert!(cluster.node(next).metadata.is_elected() && !cluster.node(next).leads_metadata());
-        assert!(cluster.node(other).ask_for_producer_ids().await.is_ok());
+        let begun = Instant::now();
+        while cluster.node(other).ask_for_producer_ids().await.is_err() {
+            assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
+        }
         cluster.end().await;
     });
 }
@@ -453,25 +495,32 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
     });
 }
 
+/// Nobody knows of the corruption when the reassignment begins, and the corrupt replica's node restarts while it waits.
 #[test]
 fn a_reassignment_keeps_an_intact_replica() {
     on_virtual_time(async {
-        let (cluster, [first, second, _]) = Cluster::led_by_controller(88).await;
+        let (mut cluster, [first, second, _]) = Cluster::led_by_controller(88).await;
         let (topic, ids) = (cluster.topics[0].id, [first, second].map(|at| cluster.members[at].id));
-        let reassign = async |to: &[i32]| {
+        let reassign = async |cluster: &Cluster, to: &[i32]| {
             let to = Move { topic, partition: 0, to: Some(to.into()) };
-            cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
+            cluster.elected().await.reassign(vec![to]).await.remove(0).unwrap();
             pass(10_000).await;
         };
-        reassign(&ids).await;
+        reassign(&cluster, &ids).await;
         cluster.node(first).flusher.checkpoint_now();
         corrupt(&segments(&cluster.members[first].dir.path().join("orders-0"))[0]);
-        cluster.scrub(first);
-        reassign(&ids[..1]).await;
-        assert!(cluster.node(second).partition(topic, 0).is_some_and(|it| !contents(&it).is_empty()));
+        reassign(&cluster, &ids[..1]).await;
+        cluster.end_node(first, Fall::Killed).await;
+        cluster.heal().await;
+        pass(15_000).await;
+        let intact = cluster.node(second).partition(topic, 0).expect("the intact replica is kept");
+        let epoch = intact.offsets().expect("it leads").epoch;
+        pass(10_000).await;
+        assert_eq!(intact.offsets().unwrap().epoch, epoch, "it goes on leading");
+        drop(intact);
         // the remedy of the manual
-        reassign(&ids[1..]).await;
-        reassign(&ids).await;
+        reassign(&cluster, &ids[1..]).await;
+        reassign(&cluster, &ids).await;
         assert_eq!(cluster.node(first).partition(topic, 0).unwrap().health(), Health::Well);
         cluster.assert_nothing_lost().await;
         cluster.end().await;
@@ -498,6 +547,14 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
         pass(2000).await;
         assert!(cluster.node(leader).replicas.partitions().iter().all(|it| it.offsets().is_err()));
         cluster.assert_serves(leader).await;
+        let partitions = vec![order.map(|at| cluster.members[at].id).into()];
+        for name in ["new", "newer"] {
+            let new =
+                NewTopic { name: name.to_owned(), partitions: partitions.clone(), configs: Configs::new() };
+            let topic = cluster.elected().await.create_topics(vec![new], false).await.remove(0).unwrap();
+            pass(1500).await;
+            assert!(cluster.write(a, topic.id).await.is_some(), "a new partition leaves the full disk too");
+        }
         cluster.end().await;
     });
 }

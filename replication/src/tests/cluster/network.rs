@@ -51,7 +51,7 @@ struct State {
     cut: BTreeSet<(i32, i32)>,
     /// Caller and called node of connections that carry nothing.
     blocked: BTreeSet<(i32, i32)>,
-    /// Connections that were opened before this time carry nothing.
+    /// Connections that were last used before this time carry nothing.
     silenced: Option<Instant>,
     /// A node whose large frames never arrive.
     small_frames_only: Option<i32>,
@@ -128,13 +128,13 @@ impl Network {
         lock(&self.state).blocked.contains(&call)
     }
 
-    /// Silences every open connection for good, as a firewall does that has lost its state. New ones work.
-    pub(super) fn silence_connections(&self) {
-        lock(&self.state).silenced = Some(Instant::now());
+    /// Silences for good the connections that have been idle for so long, as a firewall does that forgets them. New ones work.
+    pub(super) fn silence_connections(&self, idle: Duration) {
+        lock(&self.state).silenced = Some(Instant::now() - idle);
     }
 
-    pub(super) fn is_silenced(&self, opened: Instant) -> bool {
-        lock(&self.state).silenced.is_some_and(|at| opened <= at)
+    pub(super) fn is_silenced(&self, last_used: Instant) -> bool {
+        lock(&self.state).silenced.is_some_and(|at| last_used <= at)
     }
 
     pub(super) fn drop_large_frames(&self, from: i32) {

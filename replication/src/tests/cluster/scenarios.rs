@@ -487,7 +487,7 @@ fn a_cluster_moves_to_other_nodes() {
                     cluster.network.cut(id, other, true);
                     cluster.network.cut(other, id, true);
                 }
-                while cluster.controller().is_none_or(|other| other.metadata().brokers.contains_key(&id)) {
+                while cluster.node(3).metadata().brokers.contains_key(&id) {
                     pass(100).await;
                 }
                 cluster.network.mend();

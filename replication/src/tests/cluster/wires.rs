@@ -88,11 +88,12 @@ async fn carry(
     mut source: ReadHalf<DuplexStream>,
     mut sink: WriteHalf<DuplexStream>,
 ) {
-    let (mut bytes, opened) = (vec![0; WINDOW], Instant::now());
+    let (mut bytes, mut last_used) = (vec![0; WINDOW], Instant::now());
     while let Ok(read @ 1..) = source.read(&mut bytes).await {
-        if network.is_silenced(opened) {
+        if network.is_silenced(last_used) {
             continue;
         }
+        last_used = Instant::now();
         sleep(network.latency() + network.transfer_time(read)).await;
         while network.loses() {
             sleep(SENT_AGAIN).await;
