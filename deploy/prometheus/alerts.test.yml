@@ -9,7 +9,9 @@ tests:
         alertname: AlluviumDown
         exp_alerts:
           - exp_labels: {job: "alluvium", instance: "a", severity: "page"}
-            exp_annotations: {summary: "a does not answer"}
+            exp_annotations:
+              summary: "a is down"
+              runbook: RUNBOOKS.md#alluviumdown
   - interval: 1m
     input_series:
       - {series: 'kafka_controller_kafkacontroller_activecontrollercount{instance="a"}', values: '0x10'}
@@ -18,7 +20,9 @@ tests:
         alertname: AlluviumNoController
         exp_alerts:
           - exp_labels: {severity: "page"}
-            exp_annotations: {summary: "0 brokers decide about the cluster, not one: topics cannot be made or changed"}
+            exp_annotations:
+              summary: "0 active controllers instead of one: topics cannot be created or changed"
+              runbook: RUNBOOKS.md#alluviumnocontroller
   - interval: 1m
     input_series:
       - {series: 'kafka_controller_kafkacontroller_offlinepartitionscount{instance="a"}', values: '3x10'}
@@ -27,7 +31,9 @@ tests:
         alertname: AlluviumOfflinePartitions
         exp_alerts:
           - exp_labels: {severity: "page"}
-            exp_annotations: {summary: "3 partitions have no leader: nobody reads or writes them"}
+            exp_annotations:
+              summary: "3 partitions have no leader: produce and fetch fail"
+              runbook: RUNBOOKS.md#alluviumofflinepartitions
   - interval: 1m
     input_series:
       - {series: 'kafka_server_replicamanager_underminisrpartitioncount{instance="a"}', values: '2x10'}
@@ -36,7 +42,9 @@ tests:
         alertname: AlluviumTooFewCopies
         exp_alerts:
           - exp_labels: {severity: "page"}
-            exp_annotations: {summary: "2 partitions have fewer copies in sync than min.insync.replicas: acks=all is refused"}
+            exp_annotations:
+              summary: "2 partitions have fewer in-sync replicas than min.insync.replicas: acks=all is rejected"
+              runbook: RUNBOOKS.md#alluviumtoofewcopies
   - interval: 1m
     input_series:
       - {series: 'kafka_server_replicamanager_underreplicatedpartitions{instance="a"}', values: '2x30'}
@@ -45,7 +53,9 @@ tests:
         alertname: AlluviumMissingCopies
         exp_alerts:
           - exp_labels: {severity: "ticket"}
-            exp_annotations: {summary: "2 partitions lack a copy that is in sync"}
+            exp_annotations:
+              summary: "2 partitions are under-replicated"
+              runbook: RUNBOOKS.md#alluviummissingcopies
   - interval: 1m
     input_series:
       - {series: 'alluvium_replication_bytes_behind{instance="a",node="2"}', values: '2147483648x30'}
@@ -54,7 +64,9 @@ tests:
         alertname: AlluviumBehind
         exp_alerts:
           - exp_labels: {node: "2", severity: "ticket"}
-            exp_annotations: {summary: "node 2 lacks 2GiB"}
+            exp_annotations:
+              summary: "node 2 lacks 2GiB"
+              runbook: RUNBOOKS.md#alluviumbehind
   - interval: 1m
     input_series:
       - {series: 'alluvium_storage_free_bytes{instance="a"}', values: '1048576x10'}
@@ -63,7 +75,9 @@ tests:
         alertname: AlluviumDiskFull
         exp_alerts:
           - exp_labels: {instance: "a", severity: "page"}
-            exp_annotations: {summary: "a may write 1MiB more"}
+            exp_annotations:
+              summary: "a may write 1MiB more"
+              runbook: RUNBOOKS.md#alluviumdiskfull
   - interval: 1m
     input_series:
       - {series: 'alluvium_storage_free_bytes{instance="a"}', values: '100e9-100e6x700'}
@@ -72,7 +86,9 @@ tests:
         alertname: AlluviumDiskFullSoon
         exp_alerts:
           - exp_labels: {instance: "a", severity: "ticket"}
-            exp_annotations: {summary: "the disk of a is full within a day"}
+            exp_annotations:
+              summary: "the disk of a is full within a day"
+              runbook: RUNBOOKS.md#alluviumdiskfullsoon
   - interval: 1m
     input_series:
       - {series: 'alluvium_fsync_seconds_bucket{instance="a",le="0.05"}', values: '0+10x30'}
@@ -83,7 +99,9 @@ tests:
         alertname: AlluviumSlowDisk
         exp_alerts:
           - exp_labels: {instance: "a", severity: "ticket"}
-            exp_annotations: {summary: "one in a hundred syncs of a takes 99.44ms"}
+            exp_annotations:
+              summary: "one in a hundred syncs of a takes 99.44ms"
+              runbook: RUNBOOKS.md#alluviumslowdisk
   - interval: 1m
     input_series:
       - {series: 'kafka_consumergroup_lag_sum{instance="a",consumergroup="g",topic="t"}', values: '2000000x30'}
@@ -92,7 +110,9 @@ tests:
         alertname: AlluviumGroupBehind
         exp_alerts:
           - exp_labels: {consumergroup: "g", severity: "ticket"}
-            exp_annotations: {summary: "group g has 2e+06 records to read"}
+            exp_annotations:
+              summary: "group g has 2e+06 records to read"
+              runbook: RUNBOOKS.md#alluviumgroupbehind
   - interval: 1m
     input_series:
       - {series: 'process_start_time_seconds{job="alluvium",instance="a"}', values: '0+1x70'}
@@ -101,7 +121,9 @@ tests:
         alertname: AlluviumRestarts
         exp_alerts:
           - exp_labels: {job: "alluvium", instance: "a", severity: "ticket"}
-            exp_annotations: {summary: "a was started 60 times within an hour"}
+            exp_annotations:
+              summary: "a was started 60 times within an hour"
+              runbook: RUNBOOKS.md#alluviumrestarts
   - interval: 1m
     input_series:
       - {series: 'alluvium_certificate_expiry_timestamp_seconds{instance="a",port="SSL"}', values: '1000000x5'}
@@ -111,4 +133,21 @@ tests:
         alertname: AlluviumCertificateExpires
         exp_alerts:
           - exp_labels: {instance: "a", port: "SSL", severity: "ticket"}
-            exp_annotations: {summary: "the certificate of a for SSL expires within two weeks"}
+            exp_annotations:
+              summary: "the certificate of a for SSL expires within two weeks"
+              runbook: RUNBOOKS.md#alluviumcertificateexpires
+  # Two clusters: neither hides the other's missing controller, and two healthy ones do not add up.
+  - interval: 1m
+    input_series:
+      - {series: 'kafka_controller_kafkacontroller_activecontrollercount{cluster="a"}', values: '1x10'}
+      - {series: 'kafka_controller_kafkacontroller_activecontrollercount{cluster="b"}', values: '1x4 0x5'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: AlluviumNoController
+      - eval_time: 8m
+        alertname: AlluviumNoController
+        exp_alerts:
+          - exp_labels: {cluster: "b", severity: "page"}
+            exp_annotations:
+              summary: "0 active controllers instead of one: topics cannot be created or changed"
+              runbook: RUNBOOKS.md#alluviumnocontroller

@@ -1,4 +1,5 @@
-# Each alert has a case in alerts.test.yml; deploy/check runs them.
+# Each alert has a case in alerts.test.yml, which deploy/check runs, and a section in deploy/RUNBOOKS.md.
+# Sums are per cluster. Clusters must differ in one of the labels cluster, namespace and service; the Prometheus operator adds the last two.
 groups:
   - name: alluvium
     rules:
@@ -6,56 +7,80 @@ groups:
         expr: up{job="alluvium"} == 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} does not answer"}
+        annotations:
+          summary: "{{ $labels.instance }} is down"
+          runbook: RUNBOOKS.md#alluviumdown
       - alert: AlluviumNoController
-        expr: sum(kafka_controller_kafkacontroller_activecontrollercount) != 1
+        expr: sum by (job, cluster, namespace, service) (kafka_controller_kafkacontroller_activecontrollercount) != 1
         for: 30s
         labels: {severity: page}
-        annotations: {summary: "{{ $value }} brokers decide about the cluster, not one: topics cannot be made or changed"}
+        annotations:
+          summary: "{{ $value }} active controllers instead of one: topics cannot be created or changed"
+          runbook: RUNBOOKS.md#alluviumnocontroller
       - alert: AlluviumOfflinePartitions
-        expr: sum(kafka_controller_kafkacontroller_offlinepartitionscount) > 0
+        expr: sum by (job, cluster, namespace, service) (kafka_controller_kafkacontroller_offlinepartitionscount) > 0
         for: 30s
         labels: {severity: page}
-        annotations: {summary: "{{ $value }} partitions have no leader: nobody reads or writes them"}
+        annotations:
+          summary: "{{ $value }} partitions have no leader: produce and fetch fail"
+          runbook: RUNBOOKS.md#alluviumofflinepartitions
       - alert: AlluviumTooFewCopies
-        expr: sum(kafka_server_replicamanager_underminisrpartitioncount) > 0
+        expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underminisrpartitioncount) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $value }} partitions have fewer copies in sync than min.insync.replicas: acks=all is refused"}
+        annotations:
+          summary: "{{ $value }} partitions have fewer in-sync replicas than min.insync.replicas: acks=all is rejected"
+          runbook: RUNBOOKS.md#alluviumtoofewcopies
       - alert: AlluviumMissingCopies
-        expr: sum(kafka_server_replicamanager_underreplicatedpartitions) > 0
+        expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underreplicatedpartitions) > 0
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $value }} partitions lack a copy that is in sync"}
+        annotations:
+          summary: "{{ $value }} partitions are under-replicated"
+          runbook: RUNBOOKS.md#alluviummissingcopies
       - alert: AlluviumBehind
-        expr: sum by (node) (alluvium_replication_bytes_behind) > 1e9
+        expr: sum by (job, cluster, namespace, service, node) (alluvium_replication_bytes_behind) > 1e9
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "node {{ $labels.node }} lacks {{ $value | humanize1024 }}B"}
+        annotations:
+          summary: "node {{ $labels.node }} lacks {{ $value | humanize1024 }}B"
+          runbook: RUNBOOKS.md#alluviumbehind
       - alert: AlluviumDiskFull
         expr: alluvium_storage_free_bytes < 1e9
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} may write {{ $value | humanize1024 }}B more"}
+        annotations:
+          summary: "{{ $labels.instance }} may write {{ $value | humanize1024 }}B more"
+          runbook: RUNBOOKS.md#alluviumdiskfull
       - alert: AlluviumDiskFullSoon
         expr: predict_linear(alluvium_storage_free_bytes[6h], 86400) < 0
         for: 30m
         labels: {severity: ticket}
-        annotations: {summary: "the disk of {{ $labels.instance }} is full within a day"}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is full within a day"
+          runbook: RUNBOOKS.md#alluviumdiskfullsoon
       - alert: AlluviumSlowDisk
-        expr: histogram_quantile(0.99, sum by (instance, le) (rate(alluvium_fsync_seconds_bucket[5m]))) > 0.05
+        expr: histogram_quantile(0.99, sum by (job, cluster, namespace, service, instance, le) (rate(alluvium_fsync_seconds_bucket[5m]))) > 0.05
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "one in a hundred syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"}
+        annotations:
+          summary: "one in a hundred syncs of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          runbook: RUNBOOKS.md#alluviumslowdisk
       - alert: AlluviumGroupBehind
-        expr: sum by (consumergroup) (kafka_consumergroup_lag_sum) > 1e6
+        expr: sum by (job, cluster, namespace, service, consumergroup) (kafka_consumergroup_lag_sum) > 1e6
         for: 15m
         labels: {severity: ticket}
-        annotations: {summary: "group {{ $labels.consumergroup }} has {{ $value }} records to read"}
+        annotations:
+          summary: "group {{ $labels.consumergroup }} has {{ $value }} records to read"
+          runbook: RUNBOOKS.md#alluviumgroupbehind
       - alert: AlluviumRestarts
         expr: changes(process_start_time_seconds{job="alluvium"}[1h]) > 3
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"}
+        annotations:
+          summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"
+          runbook: RUNBOOKS.md#alluviumrestarts
       - alert: AlluviumCertificateExpires
         expr: alluvium_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: ticket}
-        annotations: {summary: "the certificate of {{ $labels.instance }} for {{ $labels.port }} expires within two weeks"}
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} for {{ $labels.port }} expires within two weeks"
+          runbook: RUNBOOKS.md#alluviumcertificateexpires
