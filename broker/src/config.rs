@@ -608,6 +608,13 @@ pub fn annotated() -> String {
         let quote = if quoted { "\"" } else { "" };
         let _ = writeln!(text, "#\"{}\" = {quote}{}{quote}", setting.name, setting.default);
     }
+    text.push_str(
+        "\n# Run-time settings. They are not read from this file: alluvium cluster config set NAME=VALUE\n",
+    );
+    for setting in replication::placement::NODE_SETTINGS {
+        let _ = writeln!(text, "# - {} (default: {})", setting.name, setting.default);
+        wrap(setting.meaning, 116).iter().for_each(|line| _ = writeln!(text, "#   {line}"));
+    }
     text.push_str("\n#[client]\n");
     for setting in CLIENT_SETTINGS {
         let _ = writeln!(text, "\n# {}\n#\"{}\" = \"{}\"", setting.meaning, setting.name, setting.default);

@@ -11,6 +11,7 @@ mod groups;
 mod inputs;
 mod json;
 mod offsets;
+mod operations;
 mod outputs;
 mod produce;
 mod readme;
@@ -185,7 +186,7 @@ fn rows(ran: &Ran) -> Vec<Value> {
 }
 
 /// Commands that print rows, and a word of their tables' headers.
-const PRINT_ROWS: [(&str, &str); 30] = [
+const PRINT_ROWS: [(&str, &str); 34] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -193,6 +194,7 @@ const PRINT_ROWS: [(&str, &str); 30] = [
     ("topic config set every retention.ms=1000000000 --dry-run", "THEN"),
     ("topic config unset every retention.ms --dry-run", "THEN"),
     ("topic add-partitions every -p +1 --dry-run", "THEN"),
+    ("topic set-replication every -r 1", "CURRENT"),
     ("topic trim every --before 1 --dry-run", "RECORDS"),
     ("topic delete every --dry-run", "RECORDS"),
     ("topic offsets every", "TOPIC"),
@@ -208,6 +210,9 @@ const PRINT_ROWS: [(&str, &str); 30] = [
     ("group delete-offsets readers --topics every --dry-run", "COMMITTED"),
     ("cluster info", "BROKER"),
     ("cluster health --wait", "CHECK"),
+    ("cluster config get", "SOURCE"),
+    ("cluster config set log.retention.ms=1000000000 --dry-run", "NEW"),
+    ("cluster config unset log.retention.ms --dry-run", "NEW"),
     ("cluster maintenance off 1", "LEADS"),
     ("cluster reassign every 0:1", "REPLICAS"),
     ("cluster balance on", "MOVES"),
@@ -219,8 +224,11 @@ const PRINT_ROWS: [(&str, &str); 30] = [
 ];
 
 /// Commands whose output is a text or a stream, or that need files, dead letters or a broker with ACLs; each has tests of its own.
-const PRINT_OTHERWISE: [&str; 28] = [
+const PRINT_OTHERWISE: [&str; 31] = [
     "queue redrive",
+    "transaction list",
+    "transaction describe",
+    "transaction abort",
     "generate certs",
     "user create",
     "user list",
@@ -302,6 +310,7 @@ fn what_is_missing_is_not_found() {
         "topic config get no-such-topic",
         "topic config set no-such-topic retention.ms=1",
         "topic add-partitions no-such-topic -p 2",
+        "topic set-replication no-such-topic -r 1",
         "topic trim no-such-topic --before end --yes",
         "topic delete no-such-topic --yes",
         "consume no-such-topic",

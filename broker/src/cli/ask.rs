@@ -1,4 +1,4 @@
-//! Asks the user before a command deletes something.
+//! Asks the user before a command deletes or aborts something.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -15,7 +15,7 @@ pub(super) struct Consent {
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
-    /// Show what would be deleted and delete nothing
+    /// Show what would be done and change nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -23,12 +23,21 @@ pub(super) struct Consent {
 impl Consent {
     /// Whether to delete these things. Asks unless a flag says.
     pub(super) async fn deletes(&self, doomed: Vec<String>, noun: &str) -> Result<bool, Failure> {
+        self.allows("Delete", doomed, noun).await
+    }
+
+    /// The same for another verb.
+    pub(super) async fn allows(&self, verb: &str, doomed: Vec<String>, noun: &str) -> Result<bool, Failure> {
         let is_real = !self.dry_run && !doomed.is_empty();
         if is_real && !self.yes {
-            let question = format!("Delete {}?", count_of(doomed.len(), noun));
+            let question = format!("{verb} {}?", count_of(doomed.len(), noun));
             ask(doomed, question, noun).await?;
         }
         Ok(is_real)
+    }
+
+    pub(super) fn is_dry_run(&self) -> bool {
+        self.dry_run
     }
 
     /// What a row says of each.

@@ -167,7 +167,7 @@ impl Client {
                 Exit::Unreachable,
                 "BROKER_UNKNOWN",
                 node.to_string(),
-                format!("broker {node} is not in the cluster"),
+                format!("broker {node} is down, or is not in the cluster"),
             )
         })?;
         self.open(&address, self.timeout()).await.map_err(|error| self.unreachable(&address, error))

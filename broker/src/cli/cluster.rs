@@ -1,5 +1,6 @@
 //! `alluvium cluster`: the brokers there are, and whether all is well. `nodes` changes what they are there for.
 
+mod config;
 mod decommission;
 mod nodes;
 
@@ -22,6 +23,9 @@ pub(super) enum ClusterCommand {
     Info,
     /// Show whether all brokers are there, and all partitions have leaders and replicas; ends with 6 if not
     Health(HealthArgs),
+    /// Show and change settings of running brokers
+    #[command(subcommand)]
+    Config(config::ConfigCommand),
     /// Have a broker lead nothing for a while, or serve as before
     Maintenance(nodes::MaintenanceArgs),
     /// Take a broker out of the cluster once other brokers have its replicas
@@ -54,6 +58,7 @@ impl ClusterCommand {
         match self {
             Self::Info => "cluster info",
             Self::Health(_) => "cluster health",
+            Self::Config(command) => command.name(),
             Self::Maintenance(_) => "cluster maintenance",
             Self::Decommission(_) => "cluster decommission",
             Self::Reassign(_) => "cluster reassign",
@@ -69,6 +74,7 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
     match command {
         ClusterCommand::Info => info(context).await,
         ClusterCommand::Health(arguments) => health(context, &arguments).await,
+        ClusterCommand::Config(command) => config::run(context, &command).await,
         ClusterCommand::Maintenance(arguments) => nodes::maintenance(context, &arguments).await,
         ClusterCommand::Decommission(arguments) => decommission::run(context, &arguments).await,
         ClusterCommand::Reassign(arguments) => nodes::reassign(context, &arguments).await,

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 44] = [
+const SPOKEN: [(i16, &str, i16, i16); 46] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -76,6 +76,8 @@ const SPOKEN: [(i16, &str, i16, i16); 44] = [
     (51, "AlterUserScramCredentials", 0, 0),
     (55, "DescribeQuorum", 0, 2),
     (57, "UpdateFeatures", 1, 2),
+    (65, "DescribeTransactions", 0, 0),
+    (66, "ListTransactions", 0, 0),
     (69, "ConsumerGroupDescribe", 0, 1),
     (76, "ShareGroupHeartbeat", 1, 1),
     (78, "ShareFetch", 2, 2),

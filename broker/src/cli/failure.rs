@@ -13,7 +13,7 @@ pub(crate) enum Exit {
     Failed = 1,
     /// The command line or an input is malformed; nothing was done.
     Usage = 2,
-    /// A topic, partition or group does not exist.
+    /// A topic, partition, group or transactional ID does not exist.
     NotFound = 3,
     /// No broker answered, or not in time.
     Unreachable = 4,
@@ -64,7 +64,7 @@ impl Failure {
     /// An error answered by a broker.
     pub(crate) fn kafka(code: i16, name: &str, item: impl Into<String>, message: impl Into<String>) -> Self {
         let exit = match code {
-            3 | 69 | 100 => Exit::NotFound,
+            3 | 69 | 100 | 105 => Exit::NotFound,
             7 => Exit::Unreachable,
             29 | 30 | 31 | 33 | 34 | 53 | 54 | 58 => Exit::Denied,
             _ => Exit::Failed,

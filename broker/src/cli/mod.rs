@@ -43,6 +43,7 @@ mod sign_in;
 pub(crate) mod time;
 mod topic;
 mod transaction;
+mod transactions;
 mod user;
 
 use std::{ffi::OsString, future::Future, process::ExitCode};
@@ -95,6 +96,9 @@ enum Command {
     Group(group::GroupCommand),
     #[command(subcommand)]
     Queue(queue::QueueCommand),
+    /// List, describe and abort transactions
+    #[command(subcommand)]
+    Transaction(transactions::TransactionCommand),
     /// Describe the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -253,6 +257,9 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
             ("group seek", group::run(context, group::GroupCommand::Seek(arguments)).await)
         }
         Command::Cluster(command) => (command.name(), interruptible(cluster::run(context, command)).await),
+        Command::Transaction(command) => {
+            (command.name(), interruptible(transactions::run(context, command)).await)
+        }
         Command::User(command) => (command.name(), interruptible(user::run(context, command)).await),
         Command::Acl(command) => (command.name(), interruptible(acl::run(context, command)).await),
         Command::Queue(command) => (command.name(), interruptible(queue::run(context, command)).await),
@@ -321,8 +328,24 @@ mod tests {
         assert_eq!(
             names,
             [
-                "server", "demo", "topic", "produce", "consume", "group", "queue", "cluster", "user", "acl",
-                "quota", "bench", "dump", "doctor", "bundle", "api", "generate"
+                "server",
+                "demo",
+                "topic",
+                "produce",
+                "consume",
+                "group",
+                "queue",
+                "transaction",
+                "cluster",
+                "user",
+                "acl",
+                "quota",
+                "bench",
+                "dump",
+                "doctor",
+                "bundle",
+                "api",
+                "generate"
             ]
         );
     }

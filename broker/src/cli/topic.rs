@@ -4,6 +4,7 @@ mod add_partitions;
 mod config;
 mod delete;
 mod named;
+mod replication;
 mod trim;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -43,6 +44,8 @@ pub(super) enum TopicCommand {
     Config(config::ConfigCommand),
     /// Give topics more partitions; they cannot be taken away again, and keys may go to others
     AddPartitions(add_partitions::AddPartitionsArgs),
+    /// Change the replication factor of topics
+    SetReplication(replication::ReplicationArgs),
     /// Delete the oldest records of topics
     Trim(trim::TrimArgs),
     /// Delete topics and all their records
@@ -61,6 +64,7 @@ impl TopicCommand {
             Self::Describe(_) => "topic describe",
             Self::Config(command) => command.name(),
             Self::AddPartitions(_) => "topic add-partitions",
+            Self::SetReplication(_) => "topic set-replication",
             Self::Trim(_) => "topic trim",
             Self::Delete(_) => "topic delete",
             Self::Offsets(_) => "topic offsets",
@@ -128,6 +132,7 @@ pub(super) async fn run(context: &Context, command: TopicCommand) -> Result<Exit
         TopicCommand::Describe(arguments) => describe(context, &arguments).await,
         TopicCommand::Config(command) => config::run(context, &command).await,
         TopicCommand::AddPartitions(arguments) => add_partitions::run(context, &arguments).await,
+        TopicCommand::SetReplication(arguments) => replication::run(context, &arguments).await,
         TopicCommand::Trim(arguments) => trim::run(context, &arguments).await,
         TopicCommand::Delete(arguments) => delete::run(context, &arguments).await,
         TopicCommand::Offsets(arguments) => offsets(context, &arguments).await,
@@ -221,6 +226,9 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
     for topic in &answers {
         if let (0, Some(notice)) = (topic.error_code, topic.error_message.as_deref()) {
             context.terminal.warn(&format!("topic '{}': {notice}", topic.name));
+        }
+        if topic.error_code == 0 {
+            replication::warn_of_two(context, &topic.name, topic.replication_factor);
         }
         let result = match topic.error_code {
             0 if arguments.dry_run => "would be created",

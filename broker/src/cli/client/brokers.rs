@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        connection::{answered, versions_request},
+        connection::{ConnectionError, answered, succeeded, versions_request},
         failure::Failure,
     },
     ADMIN_TIMEOUT, Client, millis,
@@ -14,6 +14,7 @@ use crate::protocol::{
             AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
         },
         api_versions::ApiVersionsResponse,
+        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
         describe_log_dirs::DescribeLogDirsRequest,
         describe_quorum::{DescribeQuorumRequest, PartitionRequest, QuorumPartition, TopicRequest},
         incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
@@ -27,6 +28,45 @@ const SET: i8 = 0;
 const UNSET: i8 = 1;
 
 impl Client {
+    /// The settings of a broker with their synonyms, as it reports them itself. Secrets have no value.
+    ///
+    /// # Errors
+    /// It does not respond, or denies access.
+    pub(in crate::cli) async fn broker_configs(
+        &self,
+        node: i32,
+    ) -> Result<Vec<DescribeConfigsResourceResult>, Failure> {
+        let resource = DescribeConfigsResource {
+            resource_type: BROKER,
+            resource_name: Str::from(node.to_string()),
+            configuration_keys: None,
+        };
+        let request = DescribeConfigsRequest {
+            resources: vec![resource],
+            include_synonyms: true,
+            ..Default::default()
+        };
+        let results =
+            self.node(node).await?.ask(&request).await.map_err(ConnectionError::into_failure)?.results;
+        for result in &results {
+            succeeded(
+                result.error_code,
+                &format!("settings of broker {node}"),
+                result.error_message.as_deref(),
+            )?;
+        }
+        Ok(results.into_iter().flat_map(|result| result.configs).collect())
+    }
+
+    /// [`Client::broker_configs`] as lines of `NAME=VALUE`.
+    ///
+    /// # Errors
+    /// The same.
+    pub(in crate::cli) async fn settings_of_broker(&self, node: i32) -> Result<String, Failure> {
+        let settings = self.broker_configs(node).await?.into_iter();
+        Ok(settings.map(|it| format!("{}={}\n", it.name, it.value.as_deref().unwrap_or_default())).collect())
+    }
+
     /// Sets a value on one broker or on all of them, or (`None`) takes it away.
     ///
     /// # Errors
@@ -37,23 +77,36 @@ impl Client {
         name: &str,
         value: Option<&str>,
     ) -> Result<(), Failure> {
-        let config = AlterableConfig {
-            name: Str::from(name),
+        self.alter_brokers(broker, &[(name, value)], false).await
+    }
+
+    /// [`Client::set_on_broker`] for several settings, which change together or not at all.
+    ///
+    /// # Errors
+    /// The change is rejected, or no broker responds.
+    pub(in crate::cli) async fn alter_brokers(
+        &self,
+        broker: Option<i32>,
+        changes: &[(&str, Option<&str>)],
+        validate_only: bool,
+    ) -> Result<(), Failure> {
+        let configs = changes.iter().map(|(name, value)| AlterableConfig {
+            name: Str::from(*name),
             config_operation: if value.is_some() { SET } else { UNSET },
             value: value.map(Str::from),
-        };
+        });
         let resource = AlterConfigsResource {
             resource_type: BROKER,
             resource_name: Str::from(broker.map(|broker| broker.to_string()).unwrap_or_default()),
-            configs: vec![config],
+            configs: configs.collect(),
         };
-        let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
+        let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only };
         let answers = self.ask_admin(&request).await?.responses;
         match answers.iter().find(|answer| answer.error_code != 0) {
             Some(refused) => {
                 let item = broker.map_or("all brokers".to_owned(), |broker| format!("broker {broker}"));
                 let message = refused.error_message.as_deref();
-                Err(answered(refused.error_code, &item, &format!("{item} is not changed"), message))
+                Err(answered(refused.error_code, &item, &format!("nothing was changed on {item}"), message))
             }
             None => Ok(()),
         }

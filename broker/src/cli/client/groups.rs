@@ -42,46 +42,62 @@ impl Client {
     pub(in crate::cli) async fn groups(
         &self,
     ) -> Result<(BTreeMap<String, (i32, ListedGroup)>, Vec<Failure>), Failure> {
+        let (responses, failures) =
+            self.ask_each(&ListGroupsRequest::default(), "groups", |it| it.error_code).await?;
+        let groups = responses.into_iter().flat_map(|(node, response)| {
+            response.groups.into_iter().map(move |group| (group.group_id.to_string(), (node, group)))
+        });
+        Ok((groups.collect(), failures))
+    }
+
+    /// Asks every broker for `what` it coordinates. Returns the responses by node ID, and the failures of the other brokers.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub(in crate::cli) async fn ask_each<R: Request>(
+        &self,
+        request: &R,
+        what: &str,
+        code: fn(&R::Response) -> i16,
+    ) -> Result<(Vec<(i32, R::Response)>, Vec<Failure>), Failure> {
         let deadline = Instant::now() + self.timeout();
         loop {
-            let (groups, failures) = self.groups_now().await?;
-            // a broker that just died is no longer named soon, and others have its groups
+            let (mut responses, mut failures) = (Vec::new(), Vec::new());
+            for broker in self.metadata(Some(&[])).await?.brokers {
+                match self.ask_when_loaded(broker.node_id, request, what, code).await {
+                    Ok(response) => responses.push((broker.node_id, response)),
+                    Err(failure) => failures.push(failure),
+                }
+            }
+            // a broker that just died is no longer named soon, and others coordinate in its place
             let is_passing = failures.iter().any(|failure| self.is_replaced_soon(failure));
             if !is_passing || Instant::now() >= deadline {
-                return Ok((groups, failures));
+                return Ok((responses, failures));
             }
             tokio::time::sleep(BACKOFF).await;
         }
     }
 
-    async fn groups_now(&self) -> Result<(BTreeMap<String, (i32, ListedGroup)>, Vec<Failure>), Failure> {
-        let (mut groups, mut failures) = (BTreeMap::new(), Vec::new());
-        for broker in self.metadata(Some(&[])).await?.brokers {
-            match self.groups_of(broker.node_id).await {
-                Ok(listed) => groups.extend(
-                    listed.into_iter().map(|group| (group.group_id.to_string(), (broker.node_id, group))),
-                ),
-                Err(failure) => failures.push(failure),
-            }
-        }
-        Ok((groups, failures))
-    }
-
-    /// The groups that a broker coordinates; waits while it loads them.
-    async fn groups_of(&self, node: i32) -> Result<Vec<ListedGroup>, Failure> {
+    /// Retries while the broker's coordinators are loading.
+    async fn ask_when_loaded<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        what: &str,
+        code: fn(&R::Response) -> i16,
+    ) -> Result<R::Response, Failure> {
         let deadline = Instant::now() + self.timeout();
         loop {
             let connection = self.node(node).await?;
-            let response =
-                connection.ask(&ListGroupsRequest::default()).await.map_err(ConnectionError::into_failure)?;
-            match response.error_code {
-                0 => return Ok(response.groups),
+            let response = connection.ask(request).await.map_err(ConnectionError::into_failure)?;
+            match code(&response) {
+                0 => return Ok(response),
                 code if is_retriable(code) && Instant::now() < deadline => {
                     tokio::time::sleep(BACKOFF).await;
                 }
                 code => {
                     let item = connection.address();
-                    return Err(answered(code, item, &format!("groups of broker {item}"), None));
+                    return Err(answered(code, item, &format!("{what} of broker {item}"), None));
                 }
             }
         }

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, answered, lock, millis,
 };
-use crate::cli::connection::succeeded;
 use crate::protocol::{
     Str,
     messages::{
@@ -122,30 +121,6 @@ impl Client {
             ..Default::default()
         };
         Ok(self.ask(&request).await?.results)
-    }
-
-    /// The settings of a broker, a line each. What is secret has no value.
-    ///
-    /// # Errors
-    /// It does not answer.
-    pub(in crate::cli) async fn settings_of_broker(&self, node: i32) -> Result<String, Failure> {
-        let resource = DescribeConfigsResource {
-            resource_type: BROKER,
-            resource_name: Str::from(node.to_string()),
-            configuration_keys: None,
-        };
-        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-        let results =
-            self.node(node).await?.ask(&request).await.map_err(ConnectionError::into_failure)?.results;
-        for result in &results {
-            succeeded(
-                result.error_code,
-                &format!("settings of broker {node}"),
-                result.error_message.as_deref(),
-            )?;
-        }
-        let settings = results.into_iter().flat_map(|result| result.configs);
-        Ok(settings.map(|it| format!("{}={}\n", it.name, it.value.as_deref().unwrap_or_default())).collect())
     }
 
     /// Whether topics may be deleted, by `delete.topic.enable` of a broker. If it does not say, the deletion may be tried.

@@ -1,0 +1,107 @@
+//! Chooses the replicas to add or remove. No replica moves, and a preferred leader that is in sync stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::protocol::{
+    Str,
+    messages::metadata::{MetadataPartition, MetadataResponse, MetadataTopic},
+};
+
+pub(super) struct Planner {
+    /// The brokers that may get new replicas.
+    eligible: BTreeSet<i32>,
+    /// Of each broker that is up.
+    racks: BTreeMap<i32, Option<Str>>,
+    /// How many replicas each broker has of the present topic, and of all that are not internal.
+    load: BTreeMap<i32, (i64, i64)>,
+}
+
+impl Planner {
+    pub(super) fn new(metadata: &MetadataResponse, eligible: BTreeSet<i32>) -> Self {
+        let racks = metadata.brokers.iter().map(|it| (it.node_id, it.rack.clone())).collect();
+        let mut planner = Self { eligible, racks, load: BTreeMap::new() };
+        let partitions = metadata.topics.iter().filter(|it| !it.is_internal).flat_map(|it| &it.partitions);
+        partitions.flat_map(|it| &it.replica_nodes).for_each(|node| planner.count(*node, 1));
+        planner
+    }
+
+    /// Called before the partitions of a topic are resized.
+    pub(super) fn begin(&mut self, topic: &MetadataTopic) {
+        self.load.values_mut().for_each(|(of_topic, _)| *of_topic = 0);
+        for node in topic.partitions.iter().flat_map(|it| &it.replica_nodes) {
+            self.load.entry(*node).or_default().0 += 1;
+        }
+    }
+
+    fn count(&mut self, node: i32, by: i64) {
+        let (of_topic, of_all) = self.load.entry(node).or_default();
+        (*of_topic, *of_all) = (*of_topic + by, *of_all + by);
+    }
+
+    /// Lower is better: the other replicas in the broker's rack, then its load.
+    fn crowding(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
+        let rack = |node: &i32| self.racks.get(node)?.as_ref();
+        let beside =
+            replicas.iter().filter(|it| **it != node && rack(it).is_some() && rack(it) == rack(&node));
+        (beside.count(), self.load.get(&node).copied().unwrap_or_default())
+    }
+
+    /// The partition's replicas with a new replication factor; `None` if too few brokers are eligible.
+    pub(super) fn resize(&mut self, partition: &MetadataPartition, factor: usize) -> Option<Vec<i32>> {
+        let mut replicas = partition.replica_nodes.clone();
+        while replicas.len() < factor {
+            let others = self.eligible.iter().copied().filter(|node| !replicas.contains(node));
+            let added = others.min_by_key(|node| self.crowding(*node, &replicas))?;
+            replicas.push(added);
+            self.count(added, 1);
+        }
+        while replicas.len() > factor {
+            let (at, _) = replicas.iter().enumerate().max_by_key(|(at, node)| {
+                let is_unhealthy = !self.racks.contains_key(node) || !partition.isr_nodes.contains(node);
+                (is_unhealthy, !self.eligible.contains(node), *at > 0, self.crowding(**node, &replicas))
+            })?;
+            self.count(replicas.remove(at), -1);
+        }
+        Some(replicas)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Brokers from 1 on, in these racks.
+    fn planner(racks: &[&str]) -> Planner {
+        let racks: BTreeMap<_, _> = (1..).zip(racks.iter().map(|rack| Some(Str::from(*rack)))).collect();
+        Planner { eligible: racks.keys().copied().collect(), racks, load: BTreeMap::new() }
+    }
+
+    fn partition(replicas: &[i32], in_sync: &[i32]) -> MetadataPartition {
+        MetadataPartition { replica_nodes: replicas.into(), isr_nodes: in_sync.into(), ..Default::default() }
+    }
+
+    #[test]
+    fn new_replicas_spread_over_racks_and_brokers() {
+        let mut planner = planner(&["a", "a", "b", "b", "c", "c"]);
+        let plans = [(); 2].map(|()| planner.resize(&partition(&[1], &[1]), 3).unwrap());
+        assert_eq!(plans, [[1, 3, 5], [1, 4, 6]]);
+        planner.eligible = [1, 2].into();
+        assert_eq!(planner.resize(&partition(&[1], &[1]), 2), Some(vec![1, 2]));
+        assert_eq!(planner.resize(&partition(&[1], &[1]), 3), None);
+    }
+
+    #[test]
+    fn the_least_useful_replicas_are_removed() {
+        for (replicas, in_sync, kept) in [
+            ([1, 2, 3], &[1, 2, 3][..], &[1, 3][..]),
+            ([1, 2, 3], &[1, 2], &[1, 2]),
+            ([1, 2, 3], &[2, 3], &[2, 3]),
+            ([2, 3, 1], &[1, 2, 3], &[2]),
+            // broker 9 is down
+            ([9, 1, 2], &[9, 1, 2], &[1, 2]),
+        ] {
+            let resized = planner(&["a", "a", "b"]).resize(&partition(&replicas, in_sync), kept.len());
+            assert_eq!(resized.unwrap(), kept, "{replicas:?}");
+        }
+    }
+}
