@@ -88,7 +88,9 @@ enum Node {
 
 #[derive(Debug, Default)]
 struct FileNode {
+    /// Kept open only while there are handles, so that the process needs no more descriptors than on a real disk.
     real: Option<Arc<File>>,
+    handles: usize,
     /// The synced bytes of a file that has no durable name.
     unnamed: Vec<u8>,
     len: u64,
@@ -231,7 +233,8 @@ impl State {
         }
         let Some(path) = self.real_path(id) else { return Ok(None) };
         let real = Arc::new(fs::OpenOptions::new().read(true).write(true).open(path)?);
-        self.file(id)?.real = Some(Arc::clone(&real));
+        let file = self.file(id)?;
+        file.real = (file.handles > 0).then(|| Arc::clone(&real));
         Ok(Some(real))
     }
 
@@ -419,6 +422,16 @@ impl State {
                 let Some(target) = self.real_path(dir).map(|path| path.join(&name)) else { return Ok(()) };
                 let is_dir = matches!(self.nodes[node], Node::Dir(_));
                 let before = self.real_path(node);
+                let replaced = self
+                    .places
+                    .iter()
+                    .position(|it| it.as_ref().is_some_and(|(at, known)| *at == dir && *known == name));
+                if let Some(replaced) =
+                    replaced.filter(|it| matches!(&self.nodes[*it], Node::File(file) if file.handles > 0))
+                {
+                    // handles that are open stay usable
+                    self.real(replaced)?;
+                }
                 match (&mut self.nodes[node], before) {
                     (_, Some(before)) => fs::rename(before, target)?,
                     (Node::Dir(_), None) => fs::create_dir(target)?,
@@ -426,10 +439,8 @@ impl State {
                         fs::write(target, std::mem::take(&mut file.unnamed))?;
                     }
                 }
-                for place in &mut self.places {
-                    if place.as_ref().is_some_and(|(at, known)| *at == dir && *known == name) {
-                        *place = None;
-                    }
+                if let Some(replaced) = replaced {
+                    self.places[replaced] = None;
                 }
                 self.places[node] = Some((dir, name));
                 if is_dir {
@@ -476,7 +487,7 @@ impl Disk for OverlayDisk {
         if access == Access::Replace {
             state.set_len(node, 0)?;
         }
-        state.file(node)?;
+        state.file(node)?.handles += 1;
         Ok(Arc::new(OverlayFile { disk: self.clone(), node }))
     }
 
@@ -591,6 +602,15 @@ struct OverlayFile {
     node: NodeId,
 }
 
+impl Drop for OverlayFile {
+    fn drop(&mut self) {
+        if let Ok(file) = self.disk.state().file(self.node) {
+            file.handles -= 1;
+            file.real.take_if(|_| file.handles == 0);
+        }
+    }
+}
+
 impl DiskFile for OverlayFile {
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
         let mut state = self.disk.state();
@@ -673,6 +693,23 @@ impl DiskFile for OverlayFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replaced_file_stays_open_only_for_its_handles() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), OverlayDisk::new(OverlayFaults::default()));
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        fs::write(&old, "old").unwrap();
+        fs::write(&new, "new").unwrap();
+        assert_eq!(&disk.open(&new, Access::Read).unwrap().read_all().unwrap()[..], b"new");
+        let handle = disk.open(&old, Access::Read).unwrap();
+        disk.rename(&new, &old).unwrap();
+        disk.sync_dir(dir.path()).unwrap();
+        assert_eq!(&handle.read_all().unwrap()[..], b"old");
+        drop(handle);
+        assert!(
+            disk.state().nodes.iter().all(|node| !matches!(node, Node::File(file) if file.real.is_some()))
+        );
+    }
 
     /// Does the same on the overlay and on the real disk. Both show the same, and after a "kill" the overlay's directory
     /// contains exactly what was synced.
