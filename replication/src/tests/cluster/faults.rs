@@ -4,6 +4,7 @@ use std::{
     fs,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    process::Command,
     sync::Arc,
     time::Duration,
 };
@@ -13,7 +14,7 @@ use log_store::unclaimed::UNCLAIMED;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::{Cluster, Fall, Member, copy, pass};
+use super::{Cluster, Fall, Member, pass};
 use crate::{Node, ReplicationError, lock, partition::Health, tests::batch};
 
 /// With a healthy, connected majority, writes resume within this time although the fault lasts.
@@ -123,10 +124,18 @@ impl Cluster {
         }
     }
 
-    /// Copies what a power cut would leave of a running node's directory.
+    /// Copies what a power cut would leave of a running node's directory. Its checkpoints run on real time, and a copy that overlaps one may
+    /// have the new checkpoint with old segments. So it is repeated until it equals the directory.
     pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
-        let kept = tempfile::tempdir().unwrap();
-        copy(self.members[at].dir.path(), kept.path());
+        let (dir, kept) = (self.members[at].dir.path(), tempfile::tempdir().unwrap());
+        let is_copied = |_| {
+            // `cp` fails if a file is removed meanwhile
+            let run = |command: &mut Command| command.output().unwrap().status.success();
+            _ = fs::remove_dir_all(&kept);
+            run(Command::new("cp").arg("-a").args([dir, kept.path()]))
+                && run(Command::new("diff").arg("-rq").args([dir, kept.path()]))
+        };
+        assert!((0..100).any(is_copied), "{} keeps changing", dir.display());
         kept
     }
 
