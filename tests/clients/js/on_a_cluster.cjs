@@ -1,4 +1,18 @@
 // on_a_cluster.cjs BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs, which describes them.
+
+// KafkaJS enters only one aborted transaction at each record. After compaction has removed the records between the starts of several, it
+// delivers aborted records. Filtering each producer's records apart avoids that, and still depends on the broker's list.
+const filterPath = require.resolve("kafkajs/src/consumer/filterAbortedMessages");
+const filterAborted = require(filterPath);
+require.cache[filterPath].exports = ({ messages, abortedTransactions }) => {
+  const producerOf = (message) => message.batchContext.producerId;
+  const kept = new Set([...new Set(messages.map(producerOf))].flatMap((id) => filterAborted({
+    messages: messages.filter((message) => producerOf(message) === id),
+    abortedTransactions: abortedTransactions?.filter(({ producerId }) => producerId === id),
+  })));
+  return messages.filter((message) => kept.has(message));
+};
+
 const { Kafka, CompressionCodecs, CompressionTypes, logLevel } = require("kafkajs");
 const lz4 = require("lz4-napi");
 const zstd = require("@bokuweb/zstd-wasm");
