@@ -345,7 +345,7 @@ fn beside_slow_consumers() -> Duration {
     longest
 }
 
-/// Idle connections, connections that send a byte now and then, and connections that come and go.
+/// Idle connections, connections that pause within a frame, and connections that come and go.
 ///
 /// Proves: fault M03.
 #[test]
@@ -371,9 +371,11 @@ fn beside_idle_and_slow_connections() -> Duration {
     let frame = encode_request(&produce_to("x", Uuid::nil(), 0, batch(&["x"])), 9, 1, &"slow".into());
     let mut longest = Duration::ZERO;
     for at in 0..20 {
-        slow.iter_mut().for_each(|wire| wire.raw(&frame[at..=at]));
+        slow.iter_mut().for_each(|wire| wire.raw(&frame[..=at]));
         (0..50).for_each(|_| drop(Wire::open(&broker.bootstrap)));
         longest = longest.max(longest_produce(&broker));
+        // The broker closes a connection whose frame trickles for ten seconds, and all rounds together may take longer.
+        slow.iter_mut().for_each(|wire| wire.raw(&frame[at + 1..]));
     }
     await_open_connections(&broker, (idle.len() + slow.len()) as u64);
     let grown = broker.peak_resident_bytes() - before;
