@@ -27,6 +27,7 @@ use crate::protocol::messages::{
     metadata::{MetadataPartition, MetadataTopic},
 };
 
+pub(super) use config::parse_changes;
 pub(super) use named::{means, topics_named};
 use named::{means_topic, nothing_named};
 

@@ -10,6 +10,7 @@ use super::super::{
     failure::{CommandError, Exit, Failure},
     notice::note,
     output::{Column, Report},
+    topic::parse_changes,
 };
 use crate::protocol::messages::describe_configs::DescribeConfigsResourceResult as Setting;
 
@@ -84,12 +85,8 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
     match command {
         ConfigCommand::Get(arguments) => get(context, command.name(), arguments).await,
         ConfigCommand::Set(SetArgs { settings, scope }) => {
-            let pairs = settings.iter().map(|pair| match pair.split_once('=') {
-                Some((key, value)) if !key.is_empty() => Ok((key, Some(value))),
-                _ => Err(Failure::usage(pair, format!("'{pair}' is not KEY=VALUE"))
-                    .hint("log.retention.ms=86400000")),
-            });
-            change(context, command.name(), &pairs.collect::<Result<Vec<_>, _>>()?, scope).await
+            change(context, command.name(), &parse_changes(settings, "log.retention.ms=86400000")?, scope)
+                .await
         }
         ConfigCommand::Unset(UnsetArgs { keys, scope }) => {
             let keys: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();

@@ -83,11 +83,7 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
             show(context, name, std::slice::from_ref(&arguments.topic), &arguments.keys).await
         }
         ConfigCommand::Set(arguments) => {
-            let pairs = arguments.settings.iter().map(|pair| match pair.split_once('=') {
-                Some((key, value)) if !key.is_empty() => Ok((key, Some(value))),
-                _ => Err(Failure::usage(pair, format!("'{pair}' is not KEY=VALUE")).hint("retention.ms=-1")),
-            });
-            let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
+            let pairs = parse_changes(&arguments.settings, "retention.ms=-1")?;
             change(context, name, &arguments.topic, &pairs, arguments.dry_run).await
         }
         ConfigCommand::Unset(arguments) => {
@@ -95,6 +91,18 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
             change(context, name, &arguments.topic, &keys, arguments.dry_run).await
         }
     }
+}
+
+/// Reads arguments of the form KEY=VALUE. An error shows the `example`.
+pub(in crate::cli) fn parse_changes<'a>(
+    pairs: &'a [String],
+    example: &str,
+) -> Result<Vec<(&'a str, Option<&'a str>)>, Failure> {
+    let changes = pairs.iter().map(|pair| match pair.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key, Some(value))),
+        _ => Err(Failure::usage(pair, format!("'{pair}' is not KEY=VALUE")).hint(example)),
+    });
+    changes.collect()
 }
 
 /// `alluvium topic describe --configs`
