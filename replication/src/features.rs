@@ -115,7 +115,8 @@ impl FeatureLevels {
         if *level > now && *lowers {
             return Err(format!("it has level {now}, which is lower"));
         }
-        for (node, known) in nodes {
+        // a level that stays needs nobody's support
+        for (node, known) in nodes.iter().filter(|_| *level > now) {
             match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
                 None => return Err(format!("it is not known what node {node} knows, {SILENT}")),
                 Some(newest) if newest < *level => {
@@ -224,7 +225,7 @@ mod tests {
             assert!(refused.contains(reason), "{wanted:?}: {refused}");
         }
         let raised = FeatureLevels { epoch: 5, levels: one.clone() };
-        assert_eq!(raised.changed(&change(1, false), &all), Ok(one));
+        assert_eq!(raised.changed(&change(1, false), &nodes(None)), Ok(one), "although a node is down");
         assert!(raised.changed(&change(0, true), &all).unwrap_err().contains("cannot go back"));
         assert_eq!(raised.unknown_to(&known()), None);
         assert_eq!(raised.unknown_to(&Levels::new()), Some((name, 1)));
