@@ -10,6 +10,7 @@
 //!   <data>/<topic>-<n>/producers.raft       a cache: the producers' state as of a checkpoint
 //!   <data>/last-round  what the write-ahead log must reach, see `last_round`
 //!   <data>/promises    in a cluster: how much other nodes have said that they wrote, and what was committed
+//!   <data>/recovering  exists while `alluvium recover` runs, and after it was interrupted
 //!   <data>/unclaimed/  directories that no durable record names, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last. A directory without it contains nothing that was ever acknowledged: an
@@ -28,6 +29,8 @@ use crate::{
     checkpoint::{CHECKPOINT, CHECKPOINT_COPY},
     disk::{Access, DirEntry, Disk, DiskFile, write_file_atomically},
     error::doctor,
+    last_round::LAST_ROUND,
+    partition_files::remove_file,
     wal,
 };
 
@@ -39,6 +42,8 @@ pub const META: &str = "meta.toml";
 pub const LOCK: &str = ".lock";
 /// How much other nodes have said that they wrote.
 pub const PROMISES: &str = "promises";
+/// Marks a directory that `alluvium recover` has not finished.
+pub const RECOVERING: &str = "recovering";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 
@@ -74,6 +79,8 @@ pub struct DataDirectory {
     wal_dir: PathBuf,
     meta: Meta,
     fresh: bool,
+    /// If the directory was new when it was opened: it and the write-ahead log's, each with the names that it had, if it existed.
+    found_empty: Vec<(PathBuf, Option<Vec<DirEntry>>)>,
     _locks: Vec<Arc<dyn DiskFile>>,
 }
 
@@ -89,6 +96,8 @@ impl DataDirectory {
         // Check before locking, so that a refused directory gets no lock file. Check again below: another process may have
         // used the directory before it was locked.
         check(&*disk, path, &wal_dir, opener)?;
+        let as_found = |dir: &Path| (dir.to_owned(), disk.list(dir).ok());
+        let mut found_empty = vec![as_found(&wal_dir), as_found(path)];
         make_dirs(&*disk, path)?;
         let mut locks = vec![lock(&*disk, path)?];
         make_dirs(&*disk, &wal_dir)?;
@@ -97,12 +106,13 @@ impl DataDirectory {
         }
         let known = check(&*disk, path, &wal_dir, opener)?;
         let fresh = known.is_none();
+        found_empty.retain(|_| fresh);
         let meta = known.unwrap_or_else(|| Meta {
             cluster_id: opener.new_cluster_id.clone(),
             node_id: opener.node_id,
             directory_id: opener.new_directory_id,
         });
-        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, _locks: locks })
+        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, found_empty, _locks: locks })
     }
 
     /// The disk it is on.
@@ -148,9 +158,45 @@ impl DataDirectory {
     /// [`LogStoreError::Io`].
     pub fn join(&self, cluster_id: &str) -> Result<(), LogStoreError> {
         match self.meta.cluster_id.is_empty() {
-            true => self.write_meta(&Meta { cluster_id: cluster_id.to_owned(), ..self.meta.clone() }),
+            true => self.set_cluster(cluster_id),
             false => Ok(()),
         }
+    }
+
+    /// Writes another cluster ID, or none. [`DataDirectory::meta`] keeps the one from the start.
+    ///
+    /// # Errors
+    /// [`LogStoreError::Io`].
+    pub fn set_cluster(&self, cluster_id: &str) -> Result<(), LogStoreError> {
+        self.write_meta(&Meta { cluster_id: cluster_id.to_owned(), ..self.meta.clone() })
+    }
+
+    /// Removes the files of a first start that has created no replica. Does nothing to a directory that was in use before.
+    ///
+    /// # Errors
+    /// [`LogStoreError::Io`].
+    pub fn undo_first_start(self) -> Result<(), LogStoreError> {
+        if self.found_empty.is_empty() {
+            return Ok(());
+        }
+        // In this order every step leaves a directory that is valid, or new.
+        let disk = &*self.disk;
+        for name in [LAST_ROUND, META] {
+            remove_file(disk, &self.path.join(name))?;
+            disk.sync_dir(&self.path).map_err(LogStoreError::io("sync", &self.path))?;
+        }
+        for (dir, before) in &self.found_empty {
+            let is_new =
+                |entry: &DirEntry| !entry.is_dir && before.iter().flatten().all(|it| it.name != entry.name);
+            for entry in list_if_there(disk, dir)?.into_iter().filter(is_new) {
+                remove_file(disk, &dir.join(entry.name))?;
+            }
+            disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
+            if before.is_none() {
+                disk.remove_dir(dir).map_err(LogStoreError::io("remove", dir))?;
+            }
+        }
+        Ok(())
     }
 
     fn write_meta(&self, meta: &Meta) -> Result<(), LogStoreError> {
@@ -303,7 +349,7 @@ fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreEr
         return Ok(());
     }
     Err(LogStoreError::Refused(format!(
-        "{} belongs to node {theirs}, this is node {ours}: choose the data directory of node {ours}, or an empty one",
+        "{} belongs to node {theirs}, this is node {ours}: start it with --node-id {theirs}, or choose the data directory of node {ours}",
         dir.display()
     )))
 }

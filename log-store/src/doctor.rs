@@ -27,7 +27,7 @@ use crate::{
     batch::HEADER_BYTES,
     checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
     config::LogConfig,
-    data_directory::{DataDirectory, LOCK, META, Opener, PROMISES, identity, own_wal_dir},
+    data_directory::{DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, identity, own_wal_dir},
     disk::{Access, Disk, write_file_atomically},
     inspect::{offset_entries, time_entries},
     last_round::LAST_ROUND,
@@ -198,13 +198,14 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
 
 /// Whether this is one of Alluvium's own names in a data directory, other than a partition's.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 10] = [
+    const NAMES: [&str; 11] = [
         META,
         LOCK,
         CHECKPOINT,
         CHECKPOINT_COPY,
         LAST_ROUND,
         PROMISES,
+        RECOVERING,
         UNCLAIMED,
         DAMAGED,
         "wal",

@@ -362,8 +362,8 @@ fn check_vital(
     }
     Err(LogStoreError::Refused(format!(
         "{} and its copy are both damaged where they tell of {what}, without which nothing can be served. Nothing was \
-         changed: restore the data directory from a backup, or start from an empty one and let the other replicas \
-         fill it",
+         changed: restore the data directory from a backup. In a cluster, keep it elsewhere and start the node with a new one, \
+         which the other replicas fill",
         data.join(CHECKPOINT).display()
     )))
 }

@@ -7,6 +7,8 @@
 //!
 //! A replica that is being replaced by a new one waits in the same folder, under a name that identifies it ([`Replaced`]). It is not
 //! reported, and is deleted once its successor has all records.
+//!
+//! A segment that its partition does not know is moved there too, and reported once: after a power cut it may be an unacknowledged one.
 
 use std::path::{Path, PathBuf};
 
@@ -26,11 +28,13 @@ pub const UNCLAIMED: &str = "unclaimed";
 const KEEP: &str = "keep";
 /// Ends the name of a [`Replaced`].
 const REPLACED: &str = "-replaced";
+/// The folder's subfolder for unknown segments, which has one for each partition.
+const SEGMENTS: &str = "segments";
 
 /// The names of the entries in the folder that wait for an operator.
 pub fn unclaimed(disk: &dyn Disk, data: &Path) -> Vec<String> {
     let mut names = names(disk, data);
-    names.retain(|name| Replaced::parse(name).is_none());
+    names.retain(|name| Replaced::parse(name).is_none() && name != SEGMENTS);
     names
 }
 
@@ -148,18 +152,46 @@ pub fn set_aside(disk: &dyn Disk, data: &Path, name: &str) -> Result<PathBuf, Lo
     Ok(to)
 }
 
+/// Moves a segment out of a partition's directory, durably.
+pub(crate) fn set_segment_aside(disk: &dyn Disk, partition: &Path, name: &str) -> Result<(), LogStoreError> {
+    let mut folder = partition.parent().unwrap_or(partition).to_owned();
+    for part in [UNCLAIMED.as_ref(), SEGMENTS.as_ref(), partition.file_name().unwrap_or_default()] {
+        let parent = folder.clone();
+        folder.push(part);
+        disk.create_dir(&folder).map_err(LogStoreError::io("make", &folder))?;
+        disk.sync_dir(&parent).map_err(LogStoreError::io("sync", &parent))?;
+    }
+    let to = move_to(disk, partition, name, &folder, name)?;
+    tracing::warn!(
+        from = %partition.join(name).display(),
+        to = %to.display(),
+        "an unknown segment was set aside, and is not served; 'alluvium dump segment' reads it"
+    );
+    Ok(())
+}
+
 fn move_in(disk: &dyn Disk, data: &Path, name: &str, new_name: &str) -> Result<PathBuf, LogStoreError> {
     let folder = data.join(UNCLAIMED);
     disk.create_dir(&folder).map_err(LogStoreError::io("make", &folder))?;
+    move_to(disk, data, name, &folder, new_name)
+}
+
+fn move_to(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    folder: &Path,
+    new_name: &str,
+) -> Result<PathBuf, LogStoreError> {
     let mut to = folder.join(new_name);
     let mut number = 1;
     while disk.exists(&to).map_err(LogStoreError::io("look for", &to))? {
         number += 1;
         to = folder.join(format!("{new_name}.{number}"));
     }
-    let from = data.join(name);
+    let from = dir.join(name);
     disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
-    for dir in [&*folder, data] {
+    for dir in [folder, dir] {
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
     }
     Ok(to)

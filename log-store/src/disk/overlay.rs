@@ -1,5 +1,5 @@
 //! A disk that behaves as if the power were cut whenever the process is killed: unsynced bytes and names stay in memory,
-//! and only a sync brings them to the real files. Used by crash runs of the real broker, and nowhere else.
+//! and only a sync brings them to the real files. Crash runs of the real broker use it, and so does the preview of `alluvium recover`.
 //!
 //! ```text
 //!   write, set_len ---> pages and length of the file, in memory --sync------> real file
@@ -118,6 +118,8 @@ struct State {
     random: u64,
     syncs: u64,
     faults: OverlayFaults,
+    /// Whether syncs do nothing.
+    is_scratch: bool,
 }
 
 /// The disk. What it has not synced is lost when the process ends.
@@ -137,8 +139,16 @@ impl OverlayDisk {
             random: faults.write_back_seed,
             syncs: 0,
             faults,
+            is_scratch: false,
         };
         Self { state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// A disk on which no change reaches the real files, synced or not.
+    pub fn scratch() -> Self {
+        let disk = Self::new(OverlayFaults::default());
+        disk.state().is_scratch = true;
+        disk
     }
 
     fn is_switched_to(&self, fault: &str) -> bool {
@@ -232,7 +242,7 @@ impl State {
             return Ok(Some(Arc::clone(real)));
         }
         let Some(path) = self.real_path(id) else { return Ok(None) };
-        let real = Arc::new(fs::OpenOptions::new().read(true).write(true).open(path)?);
+        let real = Arc::new(fs::OpenOptions::new().read(true).write(!self.is_scratch).open(path)?);
         let file = self.file(id)?;
         file.real = (file.handles > 0).then(|| Arc::clone(&real));
         Ok(Some(real))
@@ -360,6 +370,9 @@ impl State {
     }
 
     fn sync(&mut self, id: NodeId) -> io::Result<()> {
+        if self.is_scratch {
+            return Ok(());
+        }
         self.syncs += 1;
         let real = self.real(id)?;
         if self.faults.fail_sync == Some(self.syncs) {
@@ -413,6 +426,7 @@ impl State {
 
     fn make_durable(&mut self, change: NameChange) -> io::Result<()> {
         match change {
+            _ if self.is_scratch => {}
             NameChange::Link(dir, ..) | NameChange::Unlink(dir, ..) | NameChange::Rename(_, dir, ..)
                 if self.real_path(dir).is_none() =>
             {

@@ -15,11 +15,13 @@ use super::{Log, Slot};
 use crate::{
     GroupState, LogEnd, LogId, LogStoreError,
     config::LogConfig,
+    disk::Access,
     leader_epochs,
     mutation::Mutation,
     partition_files::{is_partition_file, parse_name, remove_file},
     raft_file::SegmentStats,
     segment::{HeaderWalk, OpenSegment, Segment, SegmentIndex, SegmentPool},
+    unclaimed::set_segment_aside,
 };
 
 /// Bytes read at a time where whole batches are checked.
@@ -354,10 +356,35 @@ impl Log {
         Ok(slot.stats.batches)
     }
 
-    /// Removes files that were never promised.
+    /// Whether a segment that the log does not need may be another log's: it has records, and is neither purged nor marked as this replica's.
+    fn is_unknown(&self, base: i64) -> Result<bool, LogStoreError> {
+        let segment = self.segment(base);
+        let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
+        match segment.read_raft_file() {
+            Ok(raft) if is_purged || raft.head.is_some() => return Ok(false),
+            Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Refused(_)) => {}
+            Err(error) => return Err(error),
+        }
+        // after a power cut, an unacknowledged segment may have only zeros
+        let (path, mut head) = (segment.path(), [0; 64]);
+        let file = self.pool.disk().open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
+        file.read_at(&mut head, 0).map_err(LogStoreError::io("read", &path))?;
+        Ok(head.iter().any(|byte| *byte != 0))
+    }
+
+    /// Removes files that were never promised, and sets unknown segments aside.
     fn clean(&self, names: &[String], kept: &[i64], opened: &[Opened]) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let purged = self.purged().map(|(_, offset)| offset);
+        // first, because this reads `.raft` files
+        for name in names {
+            if let Some((base, "log")) = parse_name(name)
+                && kept.binary_search(&base).is_err()
+                && self.is_unknown(base)?
+            {
+                set_segment_aside(disk, &self.dir, name)?;
+            }
+        }
         for name in names {
             let needless = match parse_name(name) {
                 // only this file has the producers' state of purged batches
