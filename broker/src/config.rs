@@ -31,6 +31,7 @@ use log_store::{
     config::{LogConfig, TOPIC_SETTINGS, TopicSetting, closest},
     disk::DIRECT_ALIGNMENT,
 };
+use replication::placement::NODE_SETTINGS;
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing_subscriber::EnvFilter;
 
@@ -452,6 +453,21 @@ impl Config {
         Self::from_values(values, self.of_listeners).map(|config| Self { warnings: self.warnings, ..config })
     }
 
+    /// The values that are set for the settings which `replication` reads itself.
+    pub(crate) fn node_settings(&self) -> BTreeMap<String, String> {
+        let set = NODE_SETTINGS.iter().filter_map(|setting| {
+            let (value, _) =
+                self.values.get(setting.name).filter(|(_, origin)| *origin != Origin::Default)?;
+            Some((setting.name.to_owned(), setting.normalize(value).ok()?))
+        });
+        set.collect()
+    }
+
+    /// `cluster.id`, if it is set.
+    pub(crate) fn cluster_id(&self) -> Option<String> {
+        Some(self.values["cluster.id"].0.clone()).filter(|id| !id.is_empty())
+    }
+
     /// Whether there are ACLs, or a listener with TLS or sign-in.
     pub fn is_guarded(&self) -> bool {
         self.security.authorizer.is_some()
@@ -595,10 +611,16 @@ pub fn annotated() -> String {
             Kind::Integer { min, .. } => {
                 let _ = writeln!(text, "# At least {min}.");
             }
+            Kind::Double { min, max: f64::MAX } => {
+                let _ = writeln!(text, "# At least {min}.");
+            }
             Kind::Double { min, max } => {
                 let _ = writeln!(text, "# From {min} to {max}.");
             }
             Kind::Bool | Kind::Text | Kind::List => {}
+        }
+        if NODE_SETTINGS.iter().any(|it| it.name == setting.name) {
+            text.push_str("# `alluvium cluster config set` overrides it at run time.\n");
         }
         if !setting.has_effect {
             text.push_str("# Checked and shown for tools; it has no effect.\n");
@@ -609,9 +631,9 @@ pub fn annotated() -> String {
         let _ = writeln!(text, "#\"{}\" = {quote}{}{quote}", setting.name, setting.default);
     }
     text.push_str(
-        "\n# Run-time settings. They are not read from this file: alluvium cluster config set NAME=VALUE\n",
+        "\n# States of the cluster. They are not read from this file: alluvium cluster config set NAME=VALUE\n",
     );
-    for setting in replication::placement::NODE_SETTINGS {
+    for setting in NODE_SETTINGS.iter().filter(|it| find(it.name).is_none()) {
         let _ = writeln!(text, "# - {} (default: {})", setting.name, setting.default);
         wrap(setting.meaning, 116).iter().for_each(|line| _ = writeln!(text, "#   {line}"));
     }
@@ -777,6 +799,11 @@ fn check_rest(values: &Values) -> Vec<ConfigError> {
 /// The settings of the node's peers, if it has any.
 fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     let text = |name: &str| values[name].0.clone();
+    let id = text("cluster.id");
+    if id.len() > 255 || !id.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')) {
+        let reason = "it takes up to 255 letters, digits, '.', '_' and '-'".to_owned();
+        errors.push(invalid(values, "cluster.id", &id, reason));
+    }
     let (listen, seeds) = (text("peer.listen"), text("peer.seeds"));
     let seeds: Vec<String> =
         seeds.split(',').map(str::trim).filter(|seed| !seed.is_empty()).map(str::to_owned).collect();
@@ -805,7 +832,8 @@ fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     Some(Peers { listen, advertise, seeds })
 }
 
-/// The filter that `log.level` stands for. Of openraft's own lines only errors are logged, unless the setting names openraft.
+/// The filter that `log.level` stands for. openraft's own lines are left out unless the setting names openraft: it reports a clean stop and a
+/// slow peer as errors, and `replication` logs the real ones.
 ///
 /// # Errors
 /// The values that `log.level` takes.
@@ -828,7 +856,7 @@ pub(crate) fn log_filter(level: &str) -> Result<EnvFilter, String> {
             word.trim()
         ));
     }
-    let openraft = if level.contains("openraft") { "" } else { ",openraft=error" };
+    let openraft = if level.contains("openraft") { "" } else { ",openraft=off" };
     EnvFilter::try_new(format!("{level}{openraft}")).map_err(|error| format!("it is no log filter: {error}"))
 }
 

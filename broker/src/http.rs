@@ -5,7 +5,7 @@
 //! | `/metrics` | everything counted, in Prometheus' text format |
 //! | `/livez` | neither the runtime that serves clients nor the disk is stuck; ignores recovery, so that no probe kills a recovering broker |
 //! | `/readyz` | 200 once clients are served; with `?strict=1` only while all copies of what is here are in sync; with `?caught-up=1` from the moment on when its own were |
-//! | `/healthz` | all checks as JSON, with reasons |
+//! | `/healthz` | this node's checks and the cluster's (`health`) as JSON, with reasons |
 //! | `/events` | the last moves of leaders and replicas that this broker made, and the last rebalances of its groups, with causes |
 
 use std::{
@@ -27,11 +27,17 @@ use log_store::{
     disk::RealDisk,
     recovery::{self, UNCLAIMED},
 };
-use replication::{Progress, metadata::TopicInfo};
+use replication::{Assessment, Progress, metadata::TopicInfo};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{broker::Broker, cli::time::Rfc3339, clock::Clock, metrics, topics};
+use crate::{
+    broker::Broker,
+    cli::time::Rfc3339,
+    clock::Clock,
+    health::{self, Check},
+    metrics, topics,
+};
 
 /// How often the clients' runtime reports that it runs.
 const TICK: Duration = Duration::from_secs(1);
@@ -175,7 +181,7 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     match behind {
         0 => (StatusCode::OK, format!("{state}\n")),
         behind => {
-            let words = format!("{behind} partitions of this broker have copies that are not in sync\n");
+            let words = format!("{behind} partitions of this broker have replicas that are not in sync\n");
             (StatusCode::SERVICE_UNAVAILABLE, words)
         }
     }
@@ -201,12 +207,15 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
         check("runtime", turns, if turns { "it turns" } else { "it is stuck" }),
     ];
     if let Some(broker) = admin.broker.get() {
-        checks.push(partitions(broker));
+        let assessment = health::assess(broker).await;
+        checks.push(partitions(broker, &assessment));
         checks.extend(unclaimed(broker));
-        let cut_off = || {
-            check("cluster", false, "this broker is cut off from the others, and its metadata may be stale")
-        };
-        checks.extend(broker.node.is_out_of_touch().then(cut_off));
+        let mut failed: Vec<_> =
+            health::checks(&assessment, |_| true).iter().filter_map(Check::failure).collect();
+        if broker.node.is_out_of_touch() {
+            failed.push("this broker is cut off from the others, and its metadata may be stale".to_owned());
+        }
+        checks.extend((!failed.is_empty()).then(|| check("cluster", false, &failed.join("; "))));
         checks
             .extend(broker.node.metadata_failure().map(|error| check("metadata", false, &error.to_string())));
         // asking a stalled disk for its free space might never return
@@ -261,7 +270,7 @@ async fn events(State(admin): State<Admin>) -> impl IntoResponse {
 }
 
 /// Lists the partitions that are offline, and those in which a reader found damage.
-fn partitions(broker: &Broker) -> Value {
+fn partitions(broker: &Broker, assessment: &Assessment) -> Value {
     let offline: Vec<String> = broker
         .node
         .partitions()
@@ -279,11 +288,14 @@ fn partitions(broker: &Broker) -> Value {
         })
         .collect();
     if offline.is_empty() {
-        return check("partitions", true, "all partitions are served");
+        return match assessment.offline.len() {
+            0 => check("partitions", true, "all partitions are served"),
+            count => check("partitions", false, &format!("{count} partitions of the cluster are offline")),
+        };
     }
     let remedy = match broker.node.metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config.data_dir),
-        _ => "The cluster replaces a corrupt replica by itself if a majority of the others is in sync; `alluvium doctor` repairs a sole replica".to_owned(),
+        _ => "The cluster replaces a corrupt replica by itself if a majority of the others is in sync; `alluvium doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
     };
     check("partitions", false, &format!("{}. {remedy}", offline.join("; ")))
 }

@@ -41,6 +41,7 @@ pub mod ephemeral;
 mod features;
 mod gateway;
 pub mod groups;
+mod health;
 pub mod http;
 mod lag;
 pub mod limits;

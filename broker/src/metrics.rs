@@ -17,12 +17,13 @@ use prometheus::{
     Opts, Registry, TextEncoder,
 };
 
-use replication::Offsets;
+use replication::{Assessment, Offsets};
 use tokio::time::Instant;
 
 use crate::{
     broker::Broker,
     config::{Config, PartitionLevel},
+    health,
     lag::{GroupLag, lags},
     partitions::Lookup,
 };
@@ -298,7 +299,7 @@ impl Room {
 
 /// The whole text of `/metrics`.
 pub async fn render(broker: &Broker) -> String {
-    let lags = lags(broker).await;
+    let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
     let mut families = Families::default();
@@ -307,6 +308,7 @@ pub async fn render(broker: &Broker) -> String {
     brokers(broker, &mut families);
     metadata(broker, &mut families);
     moves(broker, &mut families);
+    cluster_health(broker, &assessment, &mut families);
     let mut room = Room::new(&broker.config);
     // Groups come first, so that their lag, which people watch, is the last thing left out.
     groups(broker, &lags, &mut families, &mut room);
@@ -434,7 +436,7 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mu
 /// Metrics of the metadata's log, which dashboards made for KRaft show.
 fn metadata(broker: &Broker, families: &mut Families) {
     let mut add = |name, help, value: i64| families.add(name, "gauge", help, &[], value);
-    let leader = i64::from(broker.node.controller().unwrap_or(-1));
+    let leader = i64::from(broker.node.active_controller().unwrap_or(-1));
     add("kafka_server_raftmetrics_current_leader", "Node that leads the metadata", leader);
     let Ok(offsets) = broker.node.metadata_offsets() else { return };
     add("kafka_server_raftmetrics_current_epoch", "Its leader epoch", i64::from(offsets.epoch));
@@ -456,8 +458,43 @@ fn moves(broker: &Broker, families: &mut Families) {
         "Followers of idle partitions, which take less memory",
         stats.resting,
     );
-    let help = "Damaged replicas that were replaced by copies of others, told by the controller";
+    let help = "Corrupt replicas that were replaced, reported by the controller";
     families.add("alluvium_raft_repaired_replicas_total", "counter", help, &[], stats.repaired);
+    let name = "kafka_controller_controllerstats_uncleanleaderelections_total";
+    let help = "Unclean leader elections that operators requested, reported by the controller";
+    families.add(name, "counter", help, &[], stats.unclean_elections);
+}
+
+fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Families) {
+    for check in health::checks(assessment, |_| false) {
+        let help = "What fails a check of `alluvium cluster health`, as this broker sees it";
+        families.add(
+            "alluvium_cluster_check_failures",
+            "gauge",
+            help,
+            &[("check", check.label)],
+            check.failures,
+        );
+    }
+    let mut add = |name, help, value: usize| families.add(name, "gauge", help, &[], value);
+    add("alluvium_cluster_healthy", "Whether the cluster passes all checks", assessment.is_healthy().into());
+    let is_controller = broker.node.is_active_controller();
+    let name = "kafka_controller_kafkacontroller_activecontrollercount";
+    add(name, "Whether this broker is the controller, and has its quorum", is_controller.into());
+    // As in Kafka, only the controller reports, so that sums are right. Without one, every broker does.
+    let reports = usize::from(is_controller || assessment.controller.is_none());
+    let name = "kafka_controller_kafkacontroller_offlinepartitionscount";
+    add(
+        name,
+        "Partitions without a leader, reported by the controller, or by all if there is none",
+        assessment.offline.len() * reports,
+    );
+    let name = "kafka_controller_kafkacontroller_fencedbrokercount";
+    add(
+        name,
+        "Brokers that are down, reported by the controller, or by all if there is none",
+        assessment.down_nodes.len() * reports,
+    );
 }
 
 fn brokers(broker: &Broker, families: &mut Families) {
@@ -476,7 +513,7 @@ fn brokers(broker: &Broker, families: &mut Families) {
 const OF_A_PARTITION: usize = 8;
 
 fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
-    let (mut held, mut led, mut offline, mut behind, mut too_few) = (0, 0, 0, 0, 0);
+    let (mut held, mut led, mut behind, mut too_few) = (0, 0, 0, 0);
     let own = broker.config.node_id;
     let image = broker.node.metadata();
     let mut missing: BTreeMap<i32, u64> =
@@ -491,7 +528,6 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
         let (mut under_fewest, mut at_fewest) = (0, 0);
         for (index, replicas) in (0..).zip(&topic.info.partitions) {
             let leader = broker.node.leader(&topic.info, index);
-            offline += i64::from(leader.is_none());
             let Lookup::Here(partition) = broker.partitions.partition(&topic, index) else { continue };
             held += 1;
             let (Ok(offsets), Some(leader)) = (partition.offsets(), leader) else {
@@ -571,15 +607,6 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
     add(name, "Partitions led here with replicas that are not in sync", behind);
     let name = "kafka_server_replicamanager_underminisrpartitioncount";
     add(name, "Partitions led here with fewer replicas in sync than min.insync.replicas", too_few);
-    let name = "kafka_controller_kafkacontroller_offlinepartitionscount";
-    // As in Kafka, one broker tells what concerns the cluster, so that sums are right.
-    let decides = i64::from(broker.node.leads_metadata());
-    add(name, "Partitions without a leader, told by the controller", offline * decides);
-    let name = "kafka_controller_kafkacontroller_activecontrollercount";
-    add(name, "Whether this broker is the controller", decides);
-    // This never happens here: a majority elects the leader, and only a replica that has every committed record.
-    let name = "kafka_controller_controllerstats_uncleanleaderelections_total";
-    families.add(name, "counter", "Leaders elected without all committed records: none ever is", &[], 0);
 }
 
 fn of_partition(

@@ -12,6 +12,7 @@
 //! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
 
 mod guards;
+mod repeats;
 mod sockets;
 
 use std::{
@@ -34,6 +35,7 @@ use tokio::{
     runtime,
     signal::unix::{SignalKind, signal},
 };
+use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use self::guards::{Guards, say_who_gets_in};
 pub(crate) use self::sockets::{Sockets, listen};
@@ -233,9 +235,7 @@ async fn serve(
         Guards::start(&config, &metrics, admin_thread, sign_in).map_err(anyhow::Error::msg)?;
     let sockets = bind_listeners(&config, given.as_deref())?;
     let cluster = config.peers.as_ref();
-    let topics_grow = config.default_replication_factor.is_none();
-    let cluster =
-        cluster.map(|peers| bind_peers(peers, given.as_deref(), topics_grow, sealing)).transpose()?;
+    let cluster = cluster.map(|peers| bind_peers(&config, peers, given.as_deref(), sealing)).transpose()?;
     let endpoints = endpoints(&config, &sockets)?;
     let admin = Admin::new(clock.clone());
     let admin_address = match &config.admin_listen {
@@ -259,8 +259,15 @@ async fn serve(
             return Ok(());
         }
     };
-    let node = started
-        .with_context(|| format!("could not open the data directory {}", config.data_dir.display()))?;
+    let node = started.map_err(|error| {
+        let what = match error {
+            ReplicationError::Refused(_) | ReplicationError::Suspect(_) => {
+                format!("node {} cannot start", config.node_id)
+            }
+            _ => format!("could not open the data directory {}", config.data_dir.display()),
+        };
+        anyhow::Error::new(error).context(what)
+    })?;
     let addresses = Addresses {
         bootstrap: format!("{}:{}", endpoints[0].host, endpoints[0].port),
         admin: admin_address.map(|address| address.to_string()),
@@ -296,6 +303,7 @@ async fn serve(
         loop {
             tokio::time::sleep(CORRECTION_INTERVAL).await;
             clock.correct();
+            repeats::report();
         }
     });
     let retained = Arc::clone(&broker);
@@ -324,7 +332,14 @@ async fn serve(
             disowned = Some(reason);
         }
         () = node.taken_out() => {
-            tracing::info!("this node was taken out of the cluster: it stops, and its data directory can be removed");
+            match node.partition_count() {
+                0 => tracing::info!("this node was taken out of the cluster: it stops, and its data directory can be removed"),
+                replicas => tracing::warn!(
+                    replicas,
+                    "this node was taken out of the cluster while it was unreachable, and stops. Keep its data directory if the cluster may \
+                     lack its records"
+                ),
+            }
             broker.stopping.set();
         }
     }
@@ -407,15 +422,36 @@ pub(crate) fn node_options(
         log_defaults: config.log_defaults.clone(),
         internal_topics: &topics::INTERNAL,
         open_segments: usize::try_from(limits.open_segments()).unwrap_or(usize::MAX),
+        settings: config.node_settings(),
+        cluster_id: config.cluster_id(),
         cluster: None,
     }
 }
 
+/// The options of a node that is opened only to be recovered: it has no listeners and reaches nobody.
+pub(crate) fn offline_options(
+    config: &Config,
+    node_id: i32,
+    disk: Arc<dyn Disk>,
+) -> prometheus::Result<NodeOptions> {
+    let clock = Clock::system();
+    let options = node_options(
+        config,
+        disk,
+        &clock,
+        &[],
+        &Admin::new(clock.clone()),
+        &Limits::raise(),
+        metrics::fsync_seconds()?,
+    );
+    Ok(NodeOptions { broker: BrokerInfo { id: node_id, ..options.broker }, cluster_id: None, ..options })
+}
+
 /// Binds the address where the other nodes connect.
 fn bind_peers(
+    config: &Config,
     peers: &Peers,
     given: Option<&Sockets>,
-    topics_grow: bool,
     sealing: Option<Arc<dyn Sealing>>,
 ) -> anyhow::Result<ClusterOptions> {
     let what = || format!("could not listen for other nodes on {}", peers.listen);
@@ -424,7 +460,9 @@ fn bind_peers(
         Some(host) => format!("{host}:{}", listener.local_addr()?.port()),
         None => peers.advertise.clone(),
     };
-    Ok(ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing))
+    let topics_grow = config.default_replication_factor.is_none();
+    let options = ClusterOptions::new(listener, address, peers.seeds.clone(), topics_grow, sealing);
+    Ok(options.founding_with_all(config.values["cluster.bootstrap"].0.eq_ignore_ascii_case("all")))
 }
 
 fn bind_listeners(
@@ -623,9 +661,13 @@ fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
     let filter = log_filter(&config.log_level).map_err(anyhow::Error::msg)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let installed = if config.log_json {
-        builder.json().flatten_event(true).try_init()
+        builder.json().flatten_event(true).finish().with(repeats::Limit).try_init()
     } else {
-        builder.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).try_init()
+        builder
+            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
+            .finish()
+            .with(repeats::Limit)
+            .try_init()
     };
     installed.map_err(|error| anyhow::anyhow!("could not set up logging: {error}"))
 }

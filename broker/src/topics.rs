@@ -148,10 +148,11 @@ pub(crate) async fn add_partitions_within_limits(
     topic: Uuid,
     total: usize,
     added: Vec<Vec<i32>>,
+    is_pinned: bool,
 ) -> Result<Arc<TopicInfo>, MetadataError> {
     let _turn = broker.creations.lock().await;
     allow(broker, added.len(), false)?;
-    broker.node.add_partitions(topic, total, added).await
+    broker.node.add_partitions(topic, total, added, is_pinned).await
 }
 
 /// Whether the system's limits leave room for so many more partitions; users' topics must also leave room for the offsets topic.
@@ -193,7 +194,7 @@ pub(crate) async fn create_with_defaults(
     let placed = place(&takers(broker, factor), image.topics.len(), partitions, factor)?;
     let configs: BTreeMap<_, _> =
         configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let new = NewTopic { name: name.to_owned(), partitions: placed, configs };
+    let new = NewTopic { name: name.to_owned(), partitions: placed, configs, is_pinned: false };
     match create_within_limits(broker, vec![new], false).await.pop() {
         Some(Err(MetadataError::TopicExists(name))) => match broker.node.metadata().topics.get(name.as_str())
         {

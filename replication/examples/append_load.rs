@@ -72,13 +72,19 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
+        settings: Default::default(),
+        cluster_id: None,
         cluster: None,
     })
     .await
     .expect("a node");
     let begun = Instant::now();
-    let topic =
-        NewTopic { name: "load".to_owned(), partitions: vec![vec![1]; partitions], configs: BTreeMap::new() };
+    let topic = NewTopic {
+        name: "load".to_owned(),
+        partitions: vec![vec![1]; partitions],
+        configs: BTreeMap::new(),
+        is_pinned: false,
+    };
     let topic = node.create_topics(vec![topic], false).await.remove(0).expect("a topic");
     println!("{partitions} partitions created in {:?}", begun.elapsed());
     let targets: Vec<_> =

@@ -40,6 +40,8 @@ fn options(dir: &Path) -> NodeOptions {
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
+        settings: Default::default(),
+        cluster_id: None,
         cluster: None,
     }
 }
@@ -89,8 +91,12 @@ async fn parent(dir: std::path::PathBuf, partitions: usize, idle: Duration) {
     let node = Node::start(options(&dir)).await.expect("a node");
     let (empty, _) = usage();
     let begun = Instant::now();
-    let topic =
-        NewTopic { name: "many".to_owned(), partitions: vec![vec![1]; partitions], configs: BTreeMap::new() };
+    let topic = NewTopic {
+        name: "many".to_owned(),
+        partitions: vec![vec![1]; partitions],
+        configs: BTreeMap::new(),
+        is_pinned: false,
+    };
     let topic = node.create_topics(vec![topic], false).await.remove(0).expect("a topic");
     println!("{partitions} partitions created in {:?}", begun.elapsed());
     let begun = Instant::now();

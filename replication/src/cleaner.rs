@@ -65,6 +65,8 @@ struct Limits {
 /// For each part of the time in which a compaction works it rests for so many parts. Others then find the disk free most of the time, and
 /// where the disk is busy with their writes, the compaction slows down with them.
 const REST: u32 = 3;
+/// A compaction of fewer bytes is logged only for debugging.
+const LOGGED_BYTES: u64 = 16 << 20;
 /// How long it works before it rests.
 const WORK: Duration = Duration::from_millis(4);
 
@@ -183,7 +185,11 @@ impl Node {
 
     fn compacted(&self, partition: &Partition, cleaned: Cleaned) {
         let Cleaned { upto, before, after } = cleaned;
-        tracing::info!(?partition, upto, before, after, "compacted");
+        // a topic with short segments is compacted every few seconds; the metrics count each time
+        match before >= LOGGED_BYTES {
+            true => tracing::info!(?partition, upto, before, after, "compacted"),
+            false => tracing::debug!(?partition, upto, before, after, "compacted"),
+        }
         let counted = &self.compactions;
         lock(&counted.failed).remove(&partition.replica());
         counted.runs.fetch_add(1, Ordering::Relaxed);

@@ -12,7 +12,9 @@
 //! all of them begin the same group, in whatever order they start. The group's first leader gives the cluster its id.
 
 mod hearing;
+mod identity;
 mod joining;
+mod liveness;
 mod rejoining;
 mod routing;
 
@@ -34,7 +36,11 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 pub use self::hearing::Leader;
-use self::hearing::{GONE, Heard};
+pub(crate) use self::joining::Founding;
+use self::{
+    hearing::{GONE, Heard},
+    liveness::{IsrChanges, Liveness},
+};
 use crate::{
     FetchWaiter, Node, Partition, ReplicationError,
     metadata::{METADATA_TOPIC_ID, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, TopicInfo},
@@ -73,6 +79,8 @@ pub struct ClusterOptions {
     pub(crate) seeds: Vec<String>,
     /// Whether topics with fewer than three replicas get more when nodes join. The broker's own always do.
     pub(crate) topics_grow: bool,
+    /// Whether a new cluster needs all seeds, and not only a majority.
+    pub(crate) founds_with_all: bool,
 }
 
 impl ClusterOptions {
@@ -86,7 +94,14 @@ impl ClusterOptions {
         topics_grow: bool,
         sealing: Option<Arc<dyn Sealing>>,
     ) -> Self {
-        Self { net: Arc::new(Tcp::new(listener, sealing)), address, seeds, topics_grow }
+        let net = Arc::new(Tcp::new(Some(listener), sealing));
+        Self { net, address, seeds, topics_grow, founds_with_all: false }
+    }
+
+    /// Whether a cluster is founded only when every seed is up and belongs to none.
+    #[must_use]
+    pub fn founding_with_all(self, founds_with_all: bool) -> Self {
+        Self { founds_with_all, ..self }
     }
 
     /// The founders' addresses, sorted.
@@ -113,6 +128,7 @@ pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> 
 pub(crate) struct Cluster {
     pub(crate) wire: Arc<Wire>,
     heard: Mutex<HashMap<i32, Heard>>,
+    pub(crate) liveness: Liveness,
     /// Counts what other nodes told of their leaders.
     told: AtomicU64,
     /// Whether any other node said last that its disk is full.
@@ -138,6 +154,7 @@ impl Cluster {
         Self {
             wire,
             heard: Mutex::default(),
+            liveness: Liveness::default(),
             told: AtomicU64::new(0),
             has_full_peers: AtomicBool::new(false),
             starts: AtomicU64::new(0),
@@ -194,6 +211,8 @@ impl Node {
             }
             Question::Leaders => Ok(self.leads()),
             Question::Survey => Ok(self.holdings(body)),
+            Question::LogEnds => Ok(self.log_ends(body)),
+            Question::LeadAlone => self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable),
             Question::Register | Question::Rejoin => {
                 // a new node may know only this one
                 if !self.leads_metadata()
@@ -286,7 +305,8 @@ impl Node {
     /// [`Node::decides`], and as long as the result is kept the node does not hand that over: a change that it begins is not refused.
     pub async fn deciding(&self) -> Option<impl Drop + '_> {
         let kept = self.deciding.read().await;
-        self.decides().then_some(kept)
+        // without a quorum the request waits for one, as on any other node
+        (self.cluster.is_none() || self.is_active_controller()).then_some(kept)
     }
 
     /// The node that decides about topics, settings and ids, if one is known.
@@ -324,7 +344,7 @@ impl Node {
     }
 
     /// Waits for an image that includes all records below an offset, at most for [`CATCH_UP`].
-    async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
+    pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
         let caught_up = async {
             while self.metadata().next_offset < offset {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -503,7 +523,7 @@ async fn watch_replicas(node: Weak<Node>) {
         if std::mem::replace(&mut all_calm, written) == written {
             continue;
         }
-        let mut settled = Vec::new();
+        let (mut settled, mut isr_changes) = (Vec::new(), IsrChanges::default());
         for partition in led.iter().filter_map(Weak::upgrade) {
             let end = partition.log().last_log_id();
             if calm.get(&partition.replica()) == Some(&end) {
@@ -552,8 +572,13 @@ async fn watch_replicas(node: Weak<Node>) {
                 let counts = !topic.moves.joining.contains(replica);
                 **replica == partition.replica() || counts && has >= expected && node.is_alive(**it)
             });
-            partition.set_in_sync(in_sync.fold(0, |bits, (place, _)| bits | 1 << place));
+            let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
+            if !moves && in_sync != partition.in_sync() {
+                isr_changes.add(&partition, nodes, in_sync);
+            }
+            partition.set_in_sync(in_sync);
         }
+        isr_changes.log();
         if !settled.is_empty() {
             let node = Arc::clone(&node);
             tokio::spawn(async move { node.tell_settled(settled, image.next_offset).await });

@@ -59,8 +59,9 @@ pub(crate) type Turn<'a> = tokio::sync::MutexGuard<'a, i32>;
 
 impl Controller {
     /// Reads the image from the group's log.
-    pub(crate) fn new(metadata: Arc<Partition>) -> Result<Self, ReplicationError> {
+    pub(crate) fn new(metadata: Arc<Partition>, static_settings: Configs) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage::default();
+        image.static_settings = Arc::new(static_settings);
         image.catch_up(&metadata)?;
         Ok(Self {
             metadata,
@@ -257,6 +258,7 @@ impl Node {
                 // where there are nodes for more, the number was chosen
                 fixed: planned.brokers.len() >= USUAL_REPLICAS
                     && new.partitions.iter().any(|replicas| replicas.len() < USUAL_REPLICAS),
+                pinned: (0..).take(if new.is_pinned { new.partitions.len() } else { 0 }).collect(),
                 ..Moves::default()
             },
             partitions: new.partitions,
@@ -386,7 +388,8 @@ impl Node {
         if is_queue { self.first_use(features::QUEUES) } else { Ok(None) }
     }
 
-    /// Adds partitions to a topic, which then has `total`. `added` has the replicas (node ids) of each new partition.
+    /// Adds partitions to a topic, which then has `total`. `added` has the replicas (node ids) of each new partition, and
+    /// `is_pinned` says that the user has given them.
     /// Succeeds once all of them serve here.
     ///
     /// # Errors
@@ -397,6 +400,7 @@ impl Node {
         topic: Uuid,
         total: usize,
         added: Vec<Vec<i32>>,
+        is_pinned: bool,
     ) -> Result<Arc<TopicInfo>, MetadataError> {
         let node = Arc::clone(self);
         self.see_through(async move {
@@ -409,6 +413,9 @@ impl Node {
             let mut larger = (*topic).clone();
             larger.replicas.extend(node.metadata().number(&added));
             larger.partitions.extend(added);
+            if is_pinned {
+                larger.moves.pinned.extend(larger.indexes().skip(before));
+            }
             let image = node.controller.commit(&turn, &[MetadataRecord::Topic(larger.clone())]).await?;
             if let Err(error) = node.replicas.reconcile(&image).await.serve().await {
                 if let Err(error) = node.make_so(&turn, &[MetadataRecord::Topic((*topic).clone())]).await {

@@ -55,6 +55,18 @@ pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
     members
 }
 
+/// The voters of a Raft group's last membership, committed or not.
+pub(crate) fn voters_of(state: &GroupState) -> Vec<ReplicaId> {
+    let in_log =
+        state.controls.iter().rev().find_map(|control| match Payload::decode_control(&control.payload) {
+            Ok(Payload::Membership(membership)) => Some(membership),
+            _ => None,
+        });
+    let in_snapshot =
+        || Some(SnapshotContents::decode(&state.snapshot).ok()??.membership.membership().clone());
+    in_log.or_else(in_snapshot).unwrap_or_default().voter_ids().map(ReplicaId).collect()
+}
+
 /// Metadata records for the topics of these replicas on a node. Their settings are lost, so nothing expires until the
 /// operator sets them again.
 pub fn topics_again(replicas: &[GroupState], node: i32, now_ms: i64) -> RecordBatch {

@@ -295,7 +295,11 @@ impl Node {
             if let Some(wire) = wire
                 && let Some(address) = wire.book.address_of_node(node)
             {
-                tracing::warn!(?partition, node, "the leader did not move: the other replica takes over");
+                tracing::warn!(
+                    ?partition,
+                    node,
+                    "a leader transfer timed out; asking its target to start an election"
+                );
                 let replica = replica.0.to_be_bytes().to_vec().into();
                 let _ = wire.ask(&address, Question::TakeOver, replica, HAND_OVER).await;
             }
@@ -429,6 +433,9 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
                 needs.insert(partition.replica(), (since, need, vote));
             }
         }
+        if let Some(cluster) = &node.cluster {
+            cluster.set_leaderless(needs.keys().copied());
+        }
         if stand.is_empty() {
             continue;
         }
@@ -439,10 +446,7 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
                 stand.into_iter().map(|(partition, vote, nodes)| line.stand(&node, partition, vote, nodes));
             let stood: Vec<_> = join_all(standing).await.into_iter().flatten().collect();
             if !stood.is_empty() {
-                node.note(
-                    "partitions without a leader: their replicas here stood for election",
-                    names(&stood),
-                );
+                node.note("leader elections started for partitions without a leader", names(&stood));
             }
         });
     }

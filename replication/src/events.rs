@@ -36,6 +36,8 @@ pub struct GroupStats {
     pub resting: u64,
     /// Damaged replicas that this node has had replaced since its start, as the leader of the metadata.
     pub repaired: u64,
+    /// Unclean elections that this node has held since its start, as the controller.
+    pub unclean_elections: u64,
 }
 
 /// The last events of a node.
@@ -48,7 +50,7 @@ impl Node {
         let count = partitions.len();
         match count {
             0 => tracing::info!("{what}"),
-            _ => tracing::info!(partitions = count, "{what}"),
+            _ => tracing::info!(partitions = count, first = partitions[0], "{what}"),
         }
         let partitions = partitions.into_iter().take(NAMED).collect();
         let event = Event { at_ms: (self.options.now)(), what: what.to_owned(), count, partitions };
@@ -61,8 +63,9 @@ impl Node {
 
     /// Counts what moves now.
     pub fn group_stats(&self) -> GroupStats {
-        let mut stats =
-            GroupStats { repaired: self.repairs.load(Ordering::Relaxed), ..GroupStats::default() };
+        let [repaired, unclean_elections] =
+            [&self.repairs, &self.unclean_elections].map(|it| it.load(Ordering::Relaxed));
+        let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
         for (topic, index, partition) in self.partitions() {
             stats.resting += u64::from(partition.is_waiting() && partition.core().is_none());
             if partition.offsets().is_ok() && topic.is_moving(index) {

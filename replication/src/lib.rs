@@ -18,7 +18,7 @@
 //!
 //! Reading order: [`partition`], [`completion`], `entry`, `runtime`, `raft_log`, `state_machine`, `lane`, [`flusher`], `files`,
 //! [`node`], `replicas`, [`metadata`], [`access`], `controller`, `transport`, `peers`, `cluster`,
-//! `elections`, `progress`, `placement`, `members`, `survey`, `mending`.
+//! `elections`, `progress`, `placement`, `members`, `survey`, `mending`, `health`, `unclean`, [`recover`].
 //!
 //! Four rules hold throughout:
 //! 1. Nothing that may be the last copy of an acknowledged record is deleted automatically. `replicas::Fate` decides about the files of
@@ -40,6 +40,7 @@ mod events;
 pub mod features;
 mod files;
 pub mod flusher;
+mod health;
 pub mod invariants;
 mod lane;
 mod members;
@@ -52,6 +53,7 @@ pub mod placement;
 mod producers;
 mod progress;
 mod raft_log;
+pub mod recover;
 mod replicas;
 mod retention;
 mod runtime;
@@ -63,6 +65,7 @@ mod survey;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod unclean;
 
 use std::{
     sync::{Condvar, Mutex, MutexGuard},
@@ -76,6 +79,7 @@ pub use elections::NotMoved;
 pub use error::ReplicationError;
 pub use events::{Event, GroupStats};
 pub use flusher::FlusherStats;
+pub use health::{Assessment, NodeFault, PartitionName};
 pub use log_store::{log::Waiting, recovery::Progress};
 pub use members::{Quorum, QuorumReplica};
 pub use node::{Node, NodeOptions};
@@ -84,6 +88,7 @@ pub use peers::net::{Sealing, Stream};
 pub use producers::Question;
 pub use space::DiskSpace;
 pub use supervisor::supervise;
+pub use unclean::{Loss, NotElected, UncleanElection};
 
 /// Locks a mutex. A panic of another thread that had the lock does not spread to this one.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -10,6 +10,7 @@
 //! present members and the wanted ones. A new leader can therefore go on where the last one stopped, even in the middle of a change.
 
 mod safety;
+mod voters;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -30,7 +31,7 @@ use crate::{
     lock,
     metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord},
     peers::Question,
-    placement::{NodeState, USUAL_REPLICAS},
+    placement::NodeState,
 };
 
 /// Most groups here whose members change at the same time.
@@ -45,6 +46,8 @@ pub(crate) struct Changing {
     groups: Mutex<HashSet<ReplicaId>>,
     /// When replicas here were last read through and found intact (`safety`).
     verified: Mutex<HashMap<ReplicaId, Instant>>,
+    /// On the controller: the nodes that have been down beyond `replica.absence.max.ms`.
+    pub(crate) lost: Mutex<BTreeSet<i32>>,
 }
 
 /// What a group is, as its leader knows it.
@@ -310,7 +313,7 @@ impl Node {
                         Err(_) => Some(format!("no majority has agreed within {} s", CHANGE.as_secs())),
                     };
                     if let Some(reason) = reason {
-                        tracing::info!(?partition, "the group's members do not change yet: {reason}");
+                        tracing::info!(?partition, "failed to change the Raft group's members; will retry: {reason}");
                     }
                 }
             }
@@ -330,25 +333,13 @@ impl Node {
         self.tend(partition, committed, |_| Wanted { voters, learners: BTreeSet::new() })
     }
 
-    /// [`Node::tend`] for the metadata: each node has a replica, and up to three of them vote.
+    /// [`Node::tend`] for the metadata: each node has a replica, and up to five of them vote.
     pub(crate) fn tend_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
         self.tend(&self.metadata, committed, |members| {
-            let place = |node: i32| image.brokers.get(&node)?.peer.as_ref().map(|peer| peer.replica.0);
-            let leaves = |node: i32| image.node_state(node) == NodeState::Leaves;
-            let leaving: BTreeSet<u64> =
-                image.brokers.keys().filter(|node| leaves(**node)).filter_map(|node| place(*node)).collect();
             let gone = |replica: u64| image.gone.values().find(|gone| gone.replica.0 == replica);
-            // a founder that did not come yet keeps its vote
-            let stays = |it: &u64| !leaving.contains(it) && gone(*it).is_none();
-            let mut voters: BTreeSet<u64> = members.voters.iter().copied().filter(stays).collect();
-            let others: Vec<u64> = image.brokers.keys().filter_map(|node| place(*node)).collect();
-            let may_vote = others.iter().filter(|it| !voters.contains(it) && !leaving.contains(it));
-            let heard = |it: &u64| members.up_to_date.contains(it);
-            let may_vote: Vec<u64> = may_vote.copied().filter(heard).collect();
-            // an even number of voters is no safer than one less
-            let most = USUAL_REPLICAS.min(voters.len() + may_vote.len());
-            let added = (most - (most + 1) % 2).saturating_sub(voters.len());
-            voters.extend(may_vote.into_iter().take(added));
+            let voters = voters::choose(image, members, &lock(&self.changing.lost));
+            let others: Vec<u64> =
+                image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
             // a node that was taken out has to hear of it
             let hears = |it: &&u64| {
                 let is_out = |gone: &&Gone| !image.brokers.contains_key(&gone.node);
@@ -361,9 +352,9 @@ impl Node {
         });
     }
 
-    /// Who votes about the metadata, and how far each replica is; `None` unless this node leads.
+    /// Who votes about the metadata, and how far each replica is; `None` unless this node is the active controller.
     pub fn quorum(&self) -> Option<Quorum> {
-        let offsets = self.metadata.offsets().ok()?;
+        let offsets = self.metadata.offsets().ok().filter(|_| self.is_active_controller())?;
         let (image, voters, log) = (self.metadata(), self.metadata.voters(), self.metadata.log());
         let (progress, _) = self.metadata.progress().unwrap_or_default();
         let end_of = |replica: ReplicaId| {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    Node, Partition, ReplicationError,
+    Node, NodeFault, Partition, ReplicationError,
     cluster::PATIENCE,
     lock,
     metadata::{MetadataImage, TopicInfo},
@@ -196,6 +196,9 @@ pub(crate) async fn mend_replicas(node: Weak<Node>) {
         let image = node.metadata();
         let dispensable = node.dispensable_on_full_disk(&image).await;
         node.replicas.delete_replaced(image, dispensable).await;
+        if let Some(cluster) = &node.cluster {
+            cluster.liveness.set_fault(NodeFault::UnclaimedFiles, node.replicas.has_unclaimed().await);
+        }
     }
 }
 

@@ -72,7 +72,7 @@ pub struct BrokerInfo {
 /// A broker as the other nodes of its cluster know it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// Where they reach it, `host:port`.
+    /// Where they reach it, `host:port`. Empty in a restored cluster until the node has registered there.
     pub address: String,
     /// Its replica of the metadata.
     pub(crate) replica: ReplicaId,
@@ -108,6 +108,12 @@ pub(crate) struct Moves {
     pub(crate) leaving: BTreeSet<ReplicaId>,
     /// Whether the number of replicas was chosen, although there were nodes for more.
     pub(crate) fixed: bool,
+    /// Partitions that a user has assigned explicitly. The balancer leaves them alone.
+    pub(crate) pinned: BTreeSet<i32>,
+    /// Replicas that were offline during an unclean election. They may have records that the partition lacks, so their files are kept.
+    pub(crate) abandoned: BTreeSet<ReplicaId>,
+    /// The replication factor before `alluvium recover` dropped replicas. The topic grows back to it.
+    pub(crate) former_factor: Option<usize>,
 }
 
 /// A data directory whose node was taken out of the cluster.
@@ -181,6 +187,16 @@ impl TopicInfo {
         placed.filter(|(_, replica)| !self.moves.leaving.contains(replica)).map(|(node, _)| node)
     }
 
+    /// Whether a user has assigned a partition's replicas explicitly.
+    pub fn is_pinned(&self, partition: i32) -> bool {
+        self.moves.pinned.contains(&partition)
+    }
+
+    /// The indexes of all partitions.
+    pub(crate) fn indexes(&self) -> Range<i32> {
+        0..i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
+    }
+
     /// Whether no replica of any partition comes or goes.
     pub(crate) fn is_settled(&self) -> bool {
         self.moves.joining.is_empty() && self.moves.leaving.is_empty()
@@ -228,6 +244,8 @@ pub struct NewTopic {
     pub partitions: Vec<Vec<i32>>,
     /// Configurations by Kafka's names; the caller has checked them.
     pub configs: Configs,
+    /// Whether the user has given the assignment.
+    pub is_pinned: bool,
 }
 
 /// Why the metadata was not changed.
@@ -304,6 +322,8 @@ pub struct MetadataImage {
     pub group_configs: imbl::OrdMap<String, Configs>,
     /// Offset of the next record of the log that is to be applied.
     pub next_offset: i64,
+    /// This node's static values of the run-time settings. They are not in the log, and count where that has none.
+    pub(crate) static_settings: Arc<Configs>,
 }
 
 /// The name as it appears in metrics, with `_` for each `.`. `None` for most names: they contain neither, and cannot
@@ -338,6 +358,11 @@ impl MetadataImage {
             tracing::warn!(%error, "settings of this broker that were changed at run time are passed over");
             own.clone()
         })
+    }
+
+    /// How the other nodes know a node.
+    pub(crate) fn peer(&self, node: i32) -> Option<&PeerInfo> {
+        self.brokers.get(&node)?.peer.as_ref()
     }
 
     /// The id for the next replica.
@@ -440,7 +465,8 @@ impl MetadataImage {
     pub(crate) fn catch_up(&mut self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
         let Some(applied) = partition.applied_offsets()? else { return Ok(()) };
         if applied.start > self.next_offset {
-            *self = Self { next_offset: applied.start, ..Self::default() };
+            let static_settings = Arc::clone(&self.static_settings);
+            *self = Self { next_offset: applied.start, static_settings, ..Self::default() };
         }
         while self.next_offset < applied.end {
             let slices = partition.read_applied(self.next_offset, AT_A_TIME, applied.end)?;
@@ -580,6 +606,10 @@ mod tests {
         let mut moved = spread.clone();
         moved.moves.joining.insert(ReplicaId(70));
         moved.moves.leaving.insert(ReplicaId(9));
+        let mut marked = moved.clone();
+        marked.moves.pinned.extend([0, 3]);
+        marked.moves.abandoned.insert(ReplicaId(8));
+        marked.moves.former_factor = Some(5);
         let configs = BTreeMap::from([("log.retention.ms".to_owned(), "5".to_owned())]);
         let records = [
             MetadataRecord::Cluster { id: "abc".to_owned() },
@@ -604,6 +634,7 @@ mod tests {
             MetadataRecord::Topic(spread),
             MetadataRecord::Topic(fixed),
             MetadataRecord::Topic(moved),
+            MetadataRecord::Topic(marked),
             MetadataRecord::BrokerGone {
                 directory: Uuid::from_u128(8),
                 gone: Gone { node: 3, replica: ReplicaId(4) },

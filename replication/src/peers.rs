@@ -11,10 +11,12 @@
 //! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
 //! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
 
+mod book;
 mod codec;
 pub(crate) mod frame;
 mod link;
 pub(crate) mod net;
+pub(crate) mod probe;
 pub(crate) mod promises;
 mod relay;
 mod resolver;
@@ -29,7 +31,6 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{FutureExt, future::BoxFuture};
 use log_store::ReplicaId;
@@ -49,17 +50,17 @@ use tokio::{
     time::timeout,
 };
 
+pub(crate) use self::book::{Book, cannot_return, id_in_use};
 use self::{
     codec::Pieces,
     frame::{APPEND, Hello, Messages, Outgoing, Request, answer_head, hear_hello, say_hello, say_refusal},
     link::{Dialer, Link},
     net::{Net, Stream},
-    promises::{Promises, former_life},
+    promises::Promises,
 };
 use crate::{
-    Node, ReplicationError,
+    Node,
     entry::TypeConfig,
-    features::Levels,
     lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     replicas::Replicas,
@@ -69,6 +70,8 @@ use crate::{
 
 /// How long a greeting may take.
 const GREETING: Duration = Duration::from_secs(2);
+/// How long a greeting waits for another process with the same node ID to respond.
+const RIVAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How soon a replica is looked for again whose node is not known.
 const UNKNOWN: Duration = Duration::from_millis(200);
 /// How long a vote, a heartbeat or a question to another node may take.
@@ -111,10 +114,14 @@ pub(crate) enum Question {
     Rejoin,
     /// To the controller: the offset up to which the metadata is committed, confirmed by a quorum.
     ReadIndex,
+    /// Where do the logs of these replicas end, and who votes in their groups?
+    LogEnds,
+    /// From the controller: these replicas have won unclean elections.
+    LeadAlone,
 }
 
 impl Question {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 14] = [
         Self::Pulse,
         Self::Leaders,
         Self::Register,
@@ -127,6 +134,8 @@ impl Question {
         Self::Survey,
         Self::Rejoin,
         Self::ReadIndex,
+        Self::LogEnds,
+        Self::LeadAlone,
     ];
 
     fn kind(self) -> u8 {
@@ -170,269 +179,6 @@ impl Status {
     }
 }
 
-/// What this node tells about itself, and what it knows of the others.
-#[derive(Debug)]
-pub(crate) struct Book {
-    own: Mutex<Hello>,
-    places: Mutex<Places>,
-    image: ArcSwap<MetadataImage>,
-    pub(crate) promises: Promises,
-    /// Why nobody can count on this node any more.
-    disowned: watch::Sender<Option<ReplicationError>>,
-    /// Whether this node was taken out of the cluster.
-    is_gone: watch::Sender<bool>,
-}
-
-#[derive(Debug, Default)]
-struct Places {
-    nodes: HashMap<i32, Arc<str>>,
-    /// By replicas of the metadata, which have to be found before there is an image.
-    voters: HashMap<ReplicaId, Arc<str>>,
-    /// Whether one of the nodes that were met belongs to a cluster.
-    met_cluster: bool,
-    /// The levels up to which nodes know features.
-    features: HashMap<i32, Levels>,
-}
-
-impl Book {
-    fn new(own: Hello, promises: Promises) -> Self {
-        Self {
-            own: Mutex::new(own),
-            places: Mutex::default(),
-            image: ArcSwap::default(),
-            promises,
-            disowned: watch::Sender::default(),
-            is_gone: watch::Sender::default(),
-        }
-    }
-
-    pub(crate) fn own(&self) -> Hello {
-        lock(&self.own).clone()
-    }
-
-    /// Changes what this node tells about itself.
-    pub(crate) fn tell(&self, change: impl FnOnce(&mut Hello)) {
-        change(&mut lock(&self.own));
-    }
-
-    /// Whether another node belongs to this one's cluster. The error is for the person who started it.
-    fn check(&self, other: &Hello) -> Result<(), String> {
-        let own = self.own();
-        let place = format!("node {} at {}", own.node, own.address);
-        if !own.cluster.is_empty() && !other.cluster.is_empty() && own.cluster != other.cluster {
-            return Err(format!(
-                "{place} belongs to cluster {}, and the data directory of node {} to cluster {}: start it with the seeds of \
-                 its own cluster, or with an empty data directory",
-                own.cluster, other.node, other.cluster
-            ));
-        }
-        if own.node == other.node && own.directory != other.directory {
-            return Err(format!(
-                "{place} has the number {} already: give each node a --node-id of its own",
-                own.node
-            ));
-        }
-        let both_new = own.cluster.is_empty() && other.cluster.is_empty();
-        if both_new && own.founders != other.founders {
-            return Err(format!(
-                "the seeds differ: {place} was started with {}, and node {} with {}. Give all nodes of a new cluster the same \
-                 --seeds",
-                own.founders.join(","),
-                other.node,
-                other.founders.join(",")
-            ));
-        }
-        let image = self.image.load();
-        if let Some((name, level)) = image.features.unknown_to(&other.features) {
-            return Err(format!(
-                "cluster {} has level {level} of feature {name}, which the program of node {} does not know: start a newer one",
-                own.cluster, other.node
-            ));
-        }
-        if image.gone.contains_key(&other.directory) {
-            return Err(format!(
-                "node {} was taken out of cluster {}, and its data directory cannot come back: start it on an empty one",
-                other.node, own.cluster
-            ));
-        }
-        let known = image.brokers.get(&other.node).and_then(|broker| broker.peer.as_ref());
-        if let Some(known) = known.filter(|known| known.directory != other.directory) {
-            return Err(format!(
-                "node {} of cluster {} has the data directory {}, and this one is {}: start it on its own data directory, or \
-                 give this node another --node-id",
-                other.node, own.cluster, known.directory, other.directory
-            ));
-        }
-        Ok(())
-    }
-
-    /// Why nobody may count on another node: it lost what it had promised. The words are for the person who started it.
-    fn loss(&self, other: &Hello) -> Option<String> {
-        let image = self.image.load();
-        let is_member = !other.cluster.is_empty();
-        let known = image.brokers.get(&other.node).and_then(|broker| broker.peer.as_ref());
-        if is_member && known.is_some_and(|known| known.replica < other.replica) {
-            // it has rejoined, and this node's metadata does not say so yet
-            return None;
-        }
-        let evidence = match is_member
-            && image.gone.contains_key(&former_life(other.directory, other.replica))
-        {
-            true => "its replicas were replaced by others than those that it started with".to_owned(),
-            false => format!(
-                "it had written round {} of its write-ahead log, as node {} knows, and started with round {}",
-                self.promises.lost(other)?,
-                self.own().node,
-                other.run?.after
-            ),
-        };
-        Some(format!(
-            "node {} lost records or votes: {evidence}. Its disk forgot the rest, or an old copy of its data directory was put back",
-            other.node
-        ))
-    }
-
-    /// Notes that another node does not count on this one any more.
-    fn disown(&self, greeted_as: &Hello, loss: &str, by: &Hello) {
-        let own = lock(&self.own);
-        if (own.replica, own.is_suspect) != (greeted_as.replica, greeted_as.is_suspect) {
-            // the answer to a greeting from before it began to rejoin
-            return;
-        }
-        let node = own.node;
-        self.disowned.send_replace(Some(match by.is_suspect {
-            Some(_) => ReplicationError::Suspect(loss.to_owned()),
-            None => ReplicationError::Refused(format!(
-                "{loss}. Node {node} cannot rejoin by itself, because node {} runs an earlier version",
-                by.node
-            )),
-        }));
-    }
-
-    /// Checks that a connection to `address` has reached the node that it was meant for. A stale name or a reused IP address can lead to
-    /// another member. An address that no node advertises, as a seed may have, can lead to any other node.
-    fn check_address(&self, address: &str, other: &Hello) -> Result<(), String> {
-        let own = self.own();
-        let are_founders =
-            [address, &other.address].iter().all(|it| own.founders.iter().any(|founder| founder == it));
-        let is_misdirected = other.address != address
-            && (are_founders || self.node_at(address).is_some_and(|node| node != other.node));
-        match is_misdirected || other.directory == own.directory {
-            true => Err(format!("the address leads to node {} at {}", other.node, other.address)),
-            false => Ok(()),
-        }
-    }
-
-    /// The node that advertises an address.
-    pub(crate) fn node_at(&self, address: &str) -> Option<i32> {
-        lock(&self.places).nodes.iter().filter(|(_, at)| ***at == *address).map(|(node, _)| *node).min()
-    }
-
-    /// Notes where a node is reached.
-    fn met(&self, other: Hello) {
-        let address = &Arc::from(other.address.as_str());
-        // a node that comes to a cluster has a replica of the metadata only once it is registered; until then it counts itself among the
-        // founders, where its number is another one's
-        let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
-        // the same goes for one that ended while it rejoined
-        let image = self.image.load();
-        let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
-        let has_replica = has_replica
-            && !brokers.any(|it| it.peer.as_ref().is_some_and(|peer| peer.replica == other.replica));
-        self.promises.met(&other);
-        let mut places = lock(&self.places);
-        places.features.insert(other.node, other.features);
-        places.met_cluster |= !other.cluster.is_empty();
-        places.nodes.insert(other.node, Arc::clone(address));
-        if has_replica {
-            places.voters.insert(other.replica, Arc::clone(address));
-        }
-    }
-
-    /// Whether one of the nodes that were met belongs to a cluster.
-    pub(crate) fn has_met_cluster(&self) -> bool {
-        lock(&self.places).met_cluster
-    }
-
-    /// The levels up to which a node knows features; `None` if it was not met.
-    pub(crate) fn levels_of(&self, node: i32) -> Option<Levels> {
-        lock(&self.places).features.get(&node).cloned()
-    }
-
-    /// Why nobody can count on this node any more, if another node has said so.
-    pub(crate) fn why_disowned(&self) -> Option<ReplicationError> {
-        self.disowned.borrow().clone()
-    }
-
-    /// Waits for [`Book::why_disowned`].
-    pub(crate) async fn disowned(&self) -> ReplicationError {
-        // the sender lives as long as this book
-        let why = self.disowned.subscribe().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or(ReplicationError::Stopping)
-    }
-
-    /// Notes that this node was taken out of the cluster.
-    pub(crate) fn leaves(&self) {
-        self.is_gone.send_replace(true);
-    }
-
-    /// Waits until this node was taken out of the cluster.
-    pub(crate) async fn taken_out(&self) {
-        // the sender lives as long as this book
-        let _ = self.is_gone.subscribe().wait_for(|gone| *gone).await;
-    }
-
-    /// Notes where a replica of the metadata is before its node was met.
-    fn expect(&self, replica: ReplicaId, address: &str) {
-        lock(&self.places).voters.entry(replica).or_insert_with(|| Arc::from(address));
-    }
-
-    pub(crate) fn learn(&self, image: &Arc<MetadataImage>) {
-        let before = self.image.swap(Arc::clone(image));
-        if Arc::ptr_eq(&before.brokers, &image.brokers) {
-            return;
-        }
-        let mut places = lock(&self.places);
-        // the address of a node that has not registered again may be older than the one at which it was met
-        let changed = image.brokers.values().filter(|broker| before.brokers.get(&broker.id) != Some(broker));
-        for broker in changed {
-            if let Some(peer) = &broker.peer {
-                let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
-                if former.is_some_and(|former| former.replica < peer.replica) {
-                    self.promises.forgive(peer.directory, peer.replica);
-                }
-                let address: Arc<str> = Arc::from(peer.address.as_str());
-                places.nodes.insert(broker.id, Arc::clone(&address));
-                places.voters.insert(peer.replica, address);
-            }
-        }
-    }
-
-    pub(crate) fn address_of(&self, target: Target) -> Option<Arc<str>> {
-        if target.topic == METADATA_TOPIC_ID {
-            return lock(&self.places).voters.get(&target.replica).cloned();
-        }
-        let image = self.image.load();
-        let node = image.topics_by_id.get(&target.topic)?.node_of(target.partition, target.replica)?;
-        self.address_of_node(node)
-    }
-
-    pub(crate) fn address_of_node(&self, node: i32) -> Option<Arc<str>> {
-        lock(&self.places).nodes.get(&node).cloned()
-    }
-
-    /// The addresses of all other nodes that are known.
-    pub(crate) fn others(&self) -> Vec<Arc<str>> {
-        let own = self.own().address;
-        let places = lock(&self.places);
-        let mut others: Vec<_> = places.nodes.values().chain(places.voters.values()).cloned().collect();
-        others.sort();
-        others.dedup();
-        others.retain(|address| **address != *own);
-        others
-    }
-}
-
 /// Both connections to one node.
 #[derive(Debug)]
 struct Links {
@@ -469,13 +215,14 @@ impl Wire {
     /// The transport of a node that is `own`.
     pub(crate) fn new(
         own: Hello,
+        pinned_cluster: Option<String>,
         promises: Promises,
         net: Arc<dyn Net>,
         runtime: tokio::runtime::Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             run: own.run.map_or(0, |run| run.id),
-            book: Arc::new(Book::new(own, promises)),
+            book: Arc::new(Book::new(own, pinned_cluster, promises)),
             net,
             links: Mutex::default(),
             runtime,
@@ -513,15 +260,13 @@ impl Wire {
         if let Some(listening) = lock(&self.listening).take() {
             listening.abort();
         }
+        self.net.close();
         lock(&self.links).clear();
     }
 
     /// Changes what this node tells about itself, and makes new connections, so that the others judge it anew.
     pub(crate) fn greet_anew(&self, change: impl FnOnce(&mut Hello)) {
-        let mut own = lock(&self.book.own);
-        change(&mut own);
-        self.book.disowned.send_replace(None);
-        drop(own);
+        self.book.tell_anew(change);
         lock(&self.links).clear();
     }
 
@@ -559,9 +304,16 @@ impl Wire {
         }
         let greeting = async {
             let other = hear_hello(&mut stream).await?;
+            if other.node == probe::NOBODY {
+                say_hello(&mut stream, &self.book.own()).await?;
+                return Err(io::Error::other("it only asked who listens here"));
+            }
             let loss = self.book.loss(&other).filter(|_| other.is_suspect != Some(true));
-            let is_gone = self.book.image.load().gone.contains_key(&other.directory);
-            let stranger = self.book.check(&other).err();
+            let is_gone = self.book.is_gone(&other);
+            let stranger = match self.book.check(&other) {
+                Ok(()) => self.rival_of(&other).await,
+                Err(refusal) => Some(refusal),
+            };
             let lost = u64::from(loss.is_some() && stranger.is_none());
             let relay_to = other.relay_to.clone().filter(|to| self.book.node_at(to).is_some());
             say_hello(&mut stream, &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.book.own() })
@@ -577,28 +329,37 @@ impl Wire {
         if let Some(address) = &other.relay_to {
             return self.relay(stream, address).await;
         }
-        let (node, directory) = (other.node, other.directory);
-        let is_suspect = other.is_suspect == Some(true);
-        if !is_suspect {
-            self.book.met(other);
+        let (is_suspect, is_claimant) = (other.is_suspect == Some(true), self.book.is_claimant(&other));
+        if !is_suspect && !is_claimant {
+            self.book.met(other.clone());
         }
+        let is_allowed = move |kind| match Question::of(kind) {
+            Some(Question::Rejoin) => true,
+            Some(Question::Pulse | Question::Register) => !is_suspect,
+            _ => !is_suspect && !is_claimant,
+        };
         let (mut from, mut to) = tokio::io::split(stream);
         let (answered, mut answers) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
         let receive = async {
             let mut messages = Messages::default();
             while let Some(message) = messages.next(&mut from).await? {
-                if self.book.image.load().gone.contains_key(&directory) {
-                    // it connects again, and hears then that it was taken out
-                    return Err(io::Error::other(format!("node {node} was taken out of the cluster")));
+                // it connects again, and is judged anew
+                if self.book.is_gone(&other) || self.book.is_claimant(&other) != is_claimant {
+                    return Err(io::Error::other(format!(
+                        "the registration of node {} has changed",
+                        other.node
+                    )));
                 }
                 let request = Request::decode(message)?;
                 let (wire, answered) = (Arc::clone(&self), answered.clone());
                 // it goes on even if the connection ends
                 tokio::spawn(async move {
                     let number = request.number;
-                    let answer = match is_suspect && request.kind != Question::Rejoin.kind() {
-                        true => Err(Failure::Unreachable("a suspect may only ask to rejoin".to_owned())),
-                        false => wire.answer(request).await,
+                    let answer = match is_allowed(request.kind) {
+                        true => wire.answer(request).await,
+                        false => Err(Failure::Unreachable(
+                            "the controller has not admitted this node yet".to_owned(),
+                        )),
                     };
                     let _ = answered.send((number, answer));
                 });
@@ -629,6 +390,19 @@ impl Wire {
         }
     }
 
+    /// Why a node is rejected if another process with its ID responds.
+    async fn rival_of(&self, other: &Hello) -> Option<String> {
+        let is_heard = self.node.get()?.upgrade()?.is_alive(other.node);
+        let address = self
+            .book
+            .address_of_node(other.node)
+            .filter(|_| is_heard && !self.book.promises.is_last_run(other))?;
+        let heartbeat = self.ask(&address, Question::Pulse, Bytes::new(), RIVAL_TIMEOUT).await.ok()?;
+        // after a restart, this has reached the caller itself
+        let is_rival = other.run.is_some() && !heartbeat.is_empty() && !self.book.promises.is_last_run(other);
+        is_rival.then(|| id_in_use(other.node, &address))
+    }
+
     /// Rare requests are boxed, so that the task of each append is small.
     async fn answer(&self, request: Request) -> Result<Pieces, Failure> {
         let Request { kind, replica, body, .. } = request;
@@ -647,9 +421,17 @@ impl Wire {
         let replicas = self.replicas.get().and_then(Weak::upgrade);
         let replicas = replicas.ok_or_else(|| Failure::Unreachable("this node is stopping".to_owned()))?;
         let unreachable = |error: Unreachable<TypeConfig>| Failure::Unreachable(error.to_string());
+        let check_sender = |vote: &VoteOf<TypeConfig>| {
+            let sender = ReplicaId(vote.leader_id.voted_for);
+            match replicas.by_replica(replica).is_some_and(|own| self.book.is_former_member(&own, sender)) {
+                true => Err(Failure::Unreachable(format!("replica {sender} is no longer assigned"))),
+                false => Ok(()),
+            }
+        };
         let mut answer = match kind {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
+                check_sender(&request.vote)?;
                 #[cfg(test)]
                 if self.rejects_entries_of.load(Ordering::Relaxed) == replica.0 {
                     return Err(Failure::Unreachable("planted".to_owned()));
@@ -667,15 +449,21 @@ impl Wire {
             }
             VOTE | PRE_VOTE => {
                 let request = codec::get_vote_request(body).map_err(malformed)?;
+                // a pre-vote names the last leader, and changes nothing
+                if kind == VOTE {
+                    check_sender(&request.vote)?;
+                }
                 let voted = Box::pin(replicas.vote(replica, request, kind == PRE_VOTE)).await;
                 voted.map(|it| codec::put_voted(&it)).map_err(unreachable)
             }
             HAND_OVER => {
                 let request = codec::get_hand_over(body).map_err(malformed)?;
+                check_sender(request.from_leader())?;
                 Box::pin(replicas.hand_over(replica, request)).await.map(|()| Vec::new()).map_err(unreachable)
             }
             SNAPSHOT => {
                 let (vote, snapshot) = codec::get_snapshot(body).map_err(malformed)?;
+                check_sender(&vote)?;
                 let installed = Box::pin(replicas.install(replica, vote, snapshot)).await;
                 installed.map(|it| codec::put_installed(&it)).map_err(unreachable)
             }
@@ -706,6 +494,9 @@ impl Wire {
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
+        if self.book.is_shunned(address) {
+            return Err(Failure::Unreachable("it is an address from before the cluster moved".to_owned()));
+        }
         // a link's task ends early only in a panic
         if let Some(links) = links.get(address).filter(|it| it.hurried.is_running() && it.bulk.is_running()) {
             return Ok(Arc::clone(links));
@@ -715,6 +506,14 @@ impl Wire {
         let new = Arc::new(Links { hurried: new(), bulk: new(), relay });
         links.insert(Arc::clone(address), Arc::clone(&new));
         Ok(new)
+    }
+
+    /// The addresses to which the last connection attempt failed, sorted.
+    pub(crate) fn unreachable_addresses(&self) -> Vec<String> {
+        let others = self.book.others();
+        let links = lock(&self.links);
+        let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.hurried.is_down());
+        others.iter().filter(is_down).map(ToString::to_string).collect()
     }
 
     /// Whether entries for a node wait for bandwidth.

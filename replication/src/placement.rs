@@ -5,15 +5,15 @@
 //!  a node leaves the cluster                 its replicas go to others; then it is taken out
 //!  a node was silent for long                others get copies of its replicas; it stays in the cluster
 //!  two replicas share a rack                 one goes to a rack that has none
-//!  a node has far fewer than another         it gets some, so a new node is soon of use
-//!  a node leads far fewer than another       it becomes the preferred leader of some
-//!  somebody asks                             `Node::reassign`
+//!  a node has too little or too much         replicas and preferred leaders move (`plan::balance`, `meter`)
+//!  somebody asks                             `Node::reassign`; the assignment stays until one of its nodes leaves or is lost
 //! ```
 //! The leader of the metadata writes down which replicas join and which leave (`plan`); `members` makes it so. Only so many partitions
 //! move at a time. One setting stops the planning of moves that nobody asked for by name, another one holds all moves where they are.
 //!
 //! Two replicas would be worse than one: either node could stop the group. So nothing grows before there are three nodes.
 
+mod meter;
 mod plan;
 mod settings;
 
@@ -27,10 +27,10 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 pub(crate) use self::plan::Plan;
-use self::plan::Presence;
 pub use self::settings::{NODE_SETTINGS, NodeState};
+use self::{meter::Meter, plan::Presence};
 use crate::{
-    Node, ReplicationError,
+    Node, ReplicationError, lock,
     metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo},
     survey::Survey,
 };
@@ -52,6 +52,19 @@ pub struct Move {
     /// The nodes that are to have its replicas, the preferred leader first; `None`: those that had them before the moves that are
     /// under way.
     pub to: Option<Vec<i32>>,
+    /// Whether the balancer may change it.
+    pub pinning: Pinning,
+}
+
+/// What a [`Move`] means for the balancer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pinning {
+    /// The assignment is explicit, and stays as it is.
+    Pin,
+    /// A tool has chosen the nodes. The assignment is explicit only if it was before.
+    Keep,
+    /// Nothing moves, and the assignment is no longer explicit.
+    Release,
 }
 
 impl MetadataImage {
@@ -129,7 +142,7 @@ impl Node {
             let planned: Vec<_> = moves.into_iter().map(|it| plan.reassign(it)).collect();
             let records = plan.into_records();
             if !records.is_empty() {
-                node.note("replicas move: somebody asked for it", moved(&image, &records));
+                node.note("reassignment requested", moved(&image, &records));
                 node.make_so(&turn, &records).await?;
             }
             Ok::<_, MetadataError>(planned)
@@ -137,42 +150,54 @@ impl Node {
         moved.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
     }
 
-    /// Plans moves that nobody asked for by name, and takes nodes out that have nothing left.
-    async fn place_replicas(&self, presence: &Presence) -> Result<Outlook, ReplicationError> {
-        let all_grow = self.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
-        let plan = |image: &MetadataImage, survey: &Survey| {
-            let mut plan = Plan::new(image, presence.clone(), survey);
-            let why = plan.think(|topic| all_grow || self.options.internal_topics.contains(&&*topic.name));
-            (plan, why)
-        };
+    /// Asks the nodes that are up about their disks and all their replicas.
+    async fn measure(&self, presence: &Presence, meter: &mut Meter) -> Survey {
         let image = self.metadata();
-        if !image.plans_moves() {
-            return Ok(Outlook::Done);
-        }
-        let has_emptied = !self.emptied(&image).is_empty();
-        // the other nodes are asked about their disks only if something is to move
-        if plan(&image, &Survey::default()).1.is_none() && !has_emptied {
-            let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
-            return Ok(if leaves { Outlook::Busy } else { Outlook::Done });
-        }
         let placed_on = |node| {
             let replicas = image.topics.values().flat_map(|topic| topic.placed_on(node));
             (node, replicas.map(|(_, replica)| replica).collect())
         };
         let survey = self.survey(presence.there.iter().copied().map(placed_on).collect()).await;
-        if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey) {
+        meter.update(&image, &survey, Instant::now());
+        survey
+    }
+
+    /// Plans moves that nobody asked for by name, and takes nodes out that have nothing left.
+    async fn place_replicas(
+        &self,
+        presence: &Presence,
+        meter: &mut Meter,
+    ) -> Result<Outlook, ReplicationError> {
+        let all_grow = self.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
+        let plan = |image: &MetadataImage, survey: &Survey, meter: &Meter| {
+            let mut plan = Plan::new(image, presence.clone(), survey);
+            let why = plan.think(|topic| all_grow || meter.is_internal(topic), meter);
+            (plan, why)
+        };
+        let image = self.metadata();
+        if image.moves_are_paused() {
+            return Ok(Outlook::Done);
+        }
+        let has_emptied = !self.emptied(&image).is_empty();
+        // the other nodes are asked again only if something is to move
+        if plan(&image, &Survey::default(), meter).1.is_none() && !has_emptied {
+            let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
+            return Ok(if leaves { Outlook::Busy } else { Outlook::Done });
+        }
+        let survey = self.measure(presence, meter).await;
+        if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey, meter) {
             return Ok(if full.is_empty() { Outlook::Busy } else { Outlook::NoRoom(full) });
         }
         let turn = self.turn().await?;
         let image = self.metadata();
-        let ((plan, why), emptied) = (plan(&image, &survey), self.emptied(&image));
+        let ((plan, why), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
         let mut records = plan.into_records();
         if let Some(why) = why {
             self.note(&format!("replicas move: {why}"), moved(&image, &records));
         }
         for record in &emptied {
             if let MetadataRecord::BrokerGone { gone, .. } = record {
-                let what = format!("node {} has nothing left and is taken out of the cluster", gone.node);
+                let what = format!("node {} has no replicas left and is decommissioned", gone.node);
                 self.note(&what, Vec::new());
             }
         }
@@ -208,12 +233,14 @@ pub(crate) async fn place(node: Weak<Node>) {
     let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
     // the nodes whose full disks were reported, and when that was last found
     let mut no_room: Option<(BTreeSet<i32>, Instant)> = None;
+    let Some(mut meter) = node.upgrade().map(|node| Meter::new(node.options.internal_topics)) else { return };
     loop {
         tokio::time::sleep(LOOK).await;
         let Some(node) = node.upgrade() else { return };
         let image = node.metadata();
         if !node.leads_metadata() || image.brokers.len() < 2 {
             silent.clear();
+            lock(&node.changing.lost).clear();
             continue;
         }
         let there: BTreeSet<i32> = image.brokers.keys().copied().filter(|it| node.is_alive(*it)).collect();
@@ -222,8 +249,14 @@ pub(crate) async fn place(node: Weak<Node>) {
             silent.entry(*it).or_insert_with(Instant::now);
         });
         let is_lost = |since: &Instant| since.elapsed() >= image.longest_absence();
-        let lost = silent.iter().filter(|(_, since)| is_lost(since)).map(|(node, _)| *node).collect();
+        let lost: BTreeSet<i32> =
+            silent.iter().filter(|(_, since)| is_lost(since)).map(|(node, _)| *node).collect();
+        lock(&node.changing.lost).clone_from(&lost);
         let now = (image, Presence { there, lost });
+        if now.0.plans_moves() && meter.is_due() {
+            node.measure(&now.1, &mut meter).await;
+            done = None;
+        }
         let is_done = |(image, presence): &(Arc<MetadataImage>, Presence)| {
             Arc::ptr_eq(image, &now.0) && *presence == now.1
         };
@@ -231,7 +264,7 @@ pub(crate) async fn place(node: Weak<Node>) {
         if done.as_ref().is_some_and(is_done) && !looks_for_room {
             continue;
         }
-        match node.place_replicas(&now.1).await {
+        match node.place_replicas(&now.1, &mut meter).await {
             Ok(Outlook::Done) => (done, no_room) = (Some(now), None),
             Ok(Outlook::Busy) => done = None,
             Ok(Outlook::NoRoom(full)) => {

@@ -93,6 +93,8 @@ struct Found {
     open: HashMap<ReplicaId, Arc<Partition>>,
     /// Replicas whose states are damaged in the checkpoint and in its copy.
     lost: HashSet<ReplicaId>,
+    /// Whether the node started without metadata of its own. What it gets may then be older than these replicas.
+    may_be_newer: bool,
 }
 
 /// A replica that is being opened. It is ready once it serves, or once it is open if its group has other voters, too: these
@@ -269,6 +271,7 @@ impl Replicas {
         let mut openings = Vec::new();
         let mut found = lock(&self.found);
         found.lost.extend(lost);
+        found.may_be_newer = !groups.iter().any(|it| it.state.replica == own && it.state.end.last.is_some());
         for RecoveredGroup { state, log, .. } in groups {
             let log = match log {
                 Ok(log) => log,
@@ -435,13 +438,13 @@ impl Replicas {
     fn give_up_found(&self, image: &MetadataImage) {
         let found = std::mem::take(&mut *lock(&self.found));
         for partition in found.open.into_values() {
-            let fate = Fate::of(image, &partition);
+            let fate = if found.may_be_newer { Fate::Kept } else { Fate::of(image, &partition) };
             match fate {
                 Fate::Removed => tracing::info!(
                     ?partition,
                     "the files of a partition that was deleted before the last stop are removed"
                 ),
-                Fate::Kept if !partition.has_diverged() => tracing::error!(
+                Fate::Kept if !image.has_given_out(partition.replica()) => tracing::error!(
                     ?partition,
                     "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
                      the partition. Its files are kept"
@@ -622,6 +625,11 @@ impl Replicas {
     /// Deletes the files of replaced replicas that `image` shows to be no longer needed, and those of the `dispensable` partitions.
     pub(crate) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         self.leaving.delete_replaced(image, dispensable).await;
+    }
+
+    /// Whether files that were set aside wait for an operator.
+    pub(crate) async fn has_unclaimed(&self) -> bool {
+        self.leaving.has_unclaimed().await
     }
 
     /// Waits until the directories of a deleted topic were renamed.

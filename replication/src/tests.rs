@@ -97,12 +97,19 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         log_defaults: LogConfig::default(),
         internal_topics: &["__consumer_offsets"],
         open_segments: 64,
+        settings: Default::default(),
+        cluster_id: None,
         cluster: None,
     }
 }
 
 fn new_topic(name: &str, partitions: usize) -> NewTopic {
-    NewTopic { name: name.to_owned(), partitions: vec![vec![1]; partitions], configs: BTreeMap::new() }
+    NewTopic {
+        name: name.to_owned(),
+        partitions: vec![vec![1]; partitions],
+        configs: BTreeMap::new(),
+        is_pinned: false,
+    }
 }
 
 /// A batch of one small record.

@@ -186,7 +186,7 @@ fn rows(ran: &Ran) -> Vec<Value> {
 }
 
 /// Commands that print rows, and a word of their tables' headers.
-const PRINT_ROWS: [(&str, &str); 34] = [
+const PRINT_ROWS: [(&str, &str); 35] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -215,6 +215,7 @@ const PRINT_ROWS: [(&str, &str); 34] = [
     ("cluster config unset log.retention.ms --dry-run", "NEW"),
     ("cluster maintenance off 1", "LEADS"),
     ("cluster reassign every 0:1", "REPLICAS"),
+    ("cluster release every", "RESULT"),
     ("cluster balance on", "MOVES"),
     ("cluster quorum", "ROLE"),
     ("cluster features", "NEWEST"),
@@ -224,11 +225,14 @@ const PRINT_ROWS: [(&str, &str); 34] = [
 ];
 
 /// Commands whose output is a text or a stream, or that need files, dead letters or a broker with ACLs; each has tests of its own.
-const PRINT_OTHERWISE: [&str; 31] = [
+const PRINT_OTHERWISE: [&str; 34] = [
     "queue redrive",
     "transaction list",
     "transaction describe",
     "transaction abort",
+    "transaction abort-hanging",
+    "cluster recover",
+    "recover",
     "generate certs",
     "user create",
     "user list",

@@ -201,12 +201,8 @@ impl Nodes {
             }
             Fault::EmptyDirectory => {
                 self.cluster.end(at, Fall::Killed);
-                let empty = tempfile::tempdir().expect("a folder");
-                let arguments =
-                    [self.cluster.arguments(at), vec![format!("--data-dir={}", empty.path().display())]]
-                        .concat();
-                let started = Broker::try_start(&Vec::from_iter(arguments.iter().map(String::as_str)));
-                assert_eq!(started.err().map(|it| it.code), Some(Some(1)), "an empty directory is rejected");
+                fs::remove_dir_all(self.data(at)).expect("removing a directory");
+                self.start_all();
             }
         }
     }

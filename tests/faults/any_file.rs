@@ -51,6 +51,8 @@ fn options(data: &Path) -> NodeOptions {
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 64,
+        settings: Default::default(),
+        cluster_id: None,
         cluster: None,
     }
 }
@@ -141,7 +143,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 async fn create(node: &Arc<Node>, name: &str, partitions: usize) {
     let configs = BTreeMap::from([("internal.segment.bytes".to_owned(), SEGMENT_BYTES.to_owned())]);
-    let topic = NewTopic { name: name.to_owned(), partitions: vec![vec![1]; partitions], configs };
+    let topic =
+        NewTopic { name: name.to_owned(), partitions: vec![vec![1]; partitions], configs, is_pinned: false };
     node.create_topics(vec![topic], false).await.remove(0).expect("a topic");
 }
 

@@ -175,10 +175,13 @@ impl Broker {
     ) -> Result<Self, Refused> {
         let listens = arguments.contains(&"--listen");
         let port: &[&str] = if listens { &[] } else { &["--port", port] };
+        let admin: &[&str] =
+            if arguments.contains(&"--admin-listen") { &[] } else { &["--admin-listen", "127.0.0.1:0"] };
         let mut child = without_test_variables(&mut program)
             .arg("server")
             .args(port)
-            .args(["--admin-listen", "127.0.0.1:0", "--print-ready", "json"])
+            .args(admin)
+            .args(["--print-ready", "json"])
             .args(arguments)
             .env("NO_COLOR", "1")
             .stdin(stdin)

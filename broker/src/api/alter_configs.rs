@@ -261,7 +261,7 @@ fn of_broker(name: &str) -> Result<&'static TopicSetting, Refused> {
     setting.or_else(|| NODE_SETTINGS.iter().find(|setting| setting.name == name)).ok_or_else(|| {
         let reason = format!(
             "Cannot update '{name}' dynamically: set it in the file, the environment or a flag, and restart the broker. \
-             What can be changed at run time are the defaults of topics, such as log.retention.ms, and node.state"
+             'alluvium cluster config get' lists what can be changed at run time"
         );
         Refused::new(ErrorCode::InvalidRequest, reason)
     })

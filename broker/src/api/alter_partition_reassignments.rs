@@ -3,17 +3,22 @@
 //! The answer comes once the moves are written down; `ListPartitionReassignments` tells which are under way. A partition without a list of
 //! brokers gets those back that it had before (85 if nothing moves). With `allow_replication_factor_change` false (v1), another number
 //! of replicas is refused with 38.
+//!
+//! The balancer leaves the new assignment alone, unless the request's own field `pinning` says otherwise.
 
 use std::sync::Arc;
 
-use replication::{metadata::MetadataError, placement::Move};
+use replication::{
+    metadata::MetadataError,
+    placement::{Move, Pinning},
+};
 
 use crate::{
     broker::{Broker, Context},
     protocol::{
         ErrorCode, Str,
         messages::alter_partition_reassignments::{
-            AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
+            AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, KEEP_PINNING, RELEASE,
             ReassignablePartitionResponse, ReassignableTopicResponse,
         },
     },
@@ -30,6 +35,11 @@ pub(crate) async fn handle(
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
     let image = broker.node.metadata();
+    let pinning = match request.pinning {
+        KEEP_PINNING => Pinning::Keep,
+        RELEASE => Pinning::Release,
+        _ => Pinning::Pin,
+    };
     let mut moves = Vec::new();
     let mut planned: Vec<(Str, Vec<Planned>)> = Vec::new();
     for topic in request.topics {
@@ -51,6 +61,7 @@ pub(crate) async fn handle(
                 topic: known.id,
                 partition: partition.partition_index,
                 to: partition.replicas,
+                pinning,
             });
             (partition.partition_index, None)
         });

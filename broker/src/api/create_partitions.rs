@@ -80,7 +80,8 @@ async fn add(
     // In a task of its own, so that it goes on when the client leaves or the request times out.
     let addition = tokio::spawn({
         let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());
-        async move { topics::add_partitions_within_limits(&broker, id, total, added).await }
+        let is_pinned = topic.assignments.is_some();
+        async move { topics::add_partitions_within_limits(&broker, id, total, added, is_pinned).await }
     });
     match tokio::time::timeout_at(deadline, addition).await {
         Ok(Ok(Ok(_))) => Ok(()),

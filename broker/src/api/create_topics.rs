@@ -102,7 +102,12 @@ fn check(broker: &Broker, topic: &CreatableTopic) -> Result<NewTopic, Refusal> {
         configs.insert(config.name.to_string(), value.to_string());
     }
     let configs = normalized(&configs).map_err(|error| (ErrorCode::InvalidConfig, error.to_string()))?;
-    Ok(NewTopic { name: topic.name.to_string(), partitions, configs })
+    Ok(NewTopic {
+        name: topic.name.to_string(),
+        partitions,
+        configs,
+        is_pinned: !topic.assignments.is_empty(),
+    })
 }
 
 /// Partitions by count and replication factor, spread over the brokers.

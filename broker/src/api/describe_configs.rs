@@ -288,10 +288,11 @@ fn broker_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> Vec<ConfigEn
     // Under Kafka's other names nothing is set by default.
     let aliases = config::ALIASES.iter().filter_map(|(alias, own)| Some((*alias, config::find(own)?, "")));
     let wants = |name: &str| keys.is_none_or(|keys| keys.contains(name));
+    let states = NODE_SETTINGS.iter().filter(|it| config::find(it.name).is_none());
     own.chain(aliases)
         .filter(|(name, ..)| wants(name))
         .map(|(name, setting, default)| broker_entry(broker, name, setting, default))
-        .chain(NODE_SETTINGS.iter().filter(|it| wants(it.name)).map(|setting| node_entry(broker, setting)))
+        .chain(states.filter(|it| wants(it.name)).map(|setting| node_entry(broker, setting)))
         .collect()
 }
 
@@ -339,8 +340,8 @@ fn broker_entry(
         name: Str::from_static(name),
         value: (!value.is_empty() || may_be_empty).then(|| Str::from(setting.normalize(&value))),
         source,
-        // As `alter_configs` has it: defaults of topics can be set at run time.
-        read_only: setting.topic.is_none(),
+        // As `alter_configs` has it: defaults of topics, and the settings of `replication`, can be set at run time.
+        read_only: setting.topic.is_none() && NODE_SETTINGS.iter().all(|it| it.name != name),
         synonyms,
         kind: broker_type(name, setting),
         documentation: setting.meaning,

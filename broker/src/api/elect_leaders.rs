@@ -1,101 +1,131 @@
-//! ElectLeaders (43), versions 0 to 2: has the preferred replica of each partition lead (KIP-183), which happens by itself within seconds,
-//! too.
+//! ElectLeaders (43), versions 0 to 2.
 //!
-//! 84: it leads already; 80: it is not there or not in sync. An unclean election (v1, type 1) is never held, because it would lose records:
-//! 84 where there is a leader, 83 where there is none. Without partitions all of them are meant, and those with 84 are left out.
+//! - A preferred election (KIP-183) also happens by itself within seconds. ELECTION_NOT_NEEDED: the preferred replica leads already.
+//!   PREFERRED_LEADER_NOT_AVAILABLE: it is down or not in sync.
+//! - An unclean election (KIP-460) continues a partition that has lost its majority from its best surviving replica. The controller holds it.
+//!   ELECTION_NOT_NEEDED: a majority is online. ELIGIBLE_LEADERS_NOT_AVAILABLE: no replica can lead.
+//!
+//! A request without partitions means all of them, and those that need no election are left out of its response.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use replication::{NotMoved, metadata::TopicInfo};
+use replication::{Loss, NotElected, NotMoved, UncleanElection, metadata::TopicInfo};
 
 use crate::{
     broker::{Broker, Context},
+    elsewhere::ask_decider,
     protocol::{
         ErrorCode, Str,
         messages::elect_leaders::{
-            ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult,
+            ElectLeadersRequest, ElectLeadersResponse, PREFERRED, PartitionResult, ReplicaElectionResult,
+            UNCLEAN, UNCLEAN_PREVIEW,
         },
     },
 };
 
-const PREFERRED: i8 = 0;
-const UNCLEAN: i8 = 1;
-/// Most elections at the same time.
+/// Most preferred elections at the same time.
 const AT_ONCE: usize = 32;
+/// The version in which a request is forwarded to the controller. It has tagged fields.
+const FORWARDED_VERSION: i16 = 2;
 
 /// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
-    if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
+    let kind = request.election_type;
+    if ![PREFERRED, UNCLEAN, UNCLEAN_PREVIEW].contains(&kind) {
         let error_code = ErrorCode::InvalidRequest.number();
         return ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() };
+    }
+    let timeout = Duration::from_millis(request.timeout_ms.max(1000).unsigned_abs().into());
+    if kind != PREFERRED
+        && !broker.node.decides()
+        && !context.is_passed_on
+        && let Ok(response) = ask_decider(broker, &request, FORWARDED_VERSION, timeout).await
+    {
+        return response;
     }
     let image = broker.node.metadata();
     let all = request.topic_partitions.is_none();
     let asked: Vec<(Str, Vec<i32>)> = match request.topic_partitions {
         Some(topics) => topics.into_iter().map(|topic| (topic.topic, topic.partitions)).collect(),
-        None => {
-            let topics = image.topics.values();
-            topics
-                .map(|topic| (Str::from(&*topic.name), (0..topic.partitions.len() as i32).collect()))
-                .collect()
-        }
+        None => image
+            .topics
+            .values()
+            .map(|it| (Str::from(&*it.name), (0..it.partitions.len() as i32).collect()))
+            .collect(),
     };
-    let mut results = Vec::new();
-    for (name, partitions) in asked {
+    let partitions = asked.iter().flat_map(|(name, indexes)| {
         let topic = image.topics.get(name.as_str());
-        let elections = partitions.into_iter().map(async |partition| {
-            let error = match topic {
-                Some(topic) => elect(broker, topic, partition, request.election_type).await,
-                None => ErrorCode::UnknownTopicOrPartition,
-            };
-            PartitionResult {
-                partition_id: partition,
-                error_code: error.number(),
-                error_message: (error != ErrorCode::None).then(|| Str::from_static(words(error))),
-            }
-        });
-        let not_needed = ErrorCode::ElectionNotNeeded.number();
-        let mut partition_result: Vec<_> = stream::iter(elections).buffered(AT_ONCE).collect().await;
-        partition_result.retain(|result| !all || result.error_code != not_needed);
-        if !all || !partition_result.is_empty() {
-            results.push(ReplicaElectionResult { topic: name, partition_result });
-        }
-    }
-    ElectLeadersResponse { replica_election_results: results, ..ElectLeadersResponse::default() }
-}
-
-async fn elect(broker: &Broker, topic: &TopicInfo, partition: i32, kind: i8) -> ErrorCode {
-    let placed = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
-    let Some(preferred) = placed.and_then(|nodes| nodes.first()) else {
-        return ErrorCode::UnknownTopicOrPartition;
+        indexes.iter().map(move |index| (topic.cloned(), *index))
+    });
+    let partitions: Vec<_> = partitions.collect();
+    let results: Vec<_> = if kind == PREFERRED {
+        stream::iter(partitions)
+            .map(|(topic, index)| elect_preferred(broker, topic, index))
+            .buffered(AT_ONCE)
+            .collect()
+            .await
+    } else {
+        let ids =
+            partitions.into_iter().map(|(topic, index)| (topic.map(|it| it.id).unwrap_or_default(), index));
+        let elections = broker.node.elect_unclean(ids.collect(), kind == UNCLEAN_PREVIEW).await;
+        elections.into_iter().map(unclean_result).collect()
     };
-    let leader = broker.node.leader(topic, partition);
-    if kind == UNCLEAN {
-        return if leader.is_some() {
-            ErrorCode::ElectionNotNeeded
-        } else {
-            ErrorCode::EligibleLeadersNotAvailable
-        };
-    }
+    let mut results = results.into_iter();
+    let topics = asked.into_iter().filter_map(|(topic, indexes)| {
+        let of_topic = indexes.into_iter().zip(results.by_ref());
+        let of_topic = of_topic.map(|(partition_id, result)| PartitionResult { partition_id, ..result });
+        let partition_result: Vec<_> =
+            of_topic.filter(|it| !all || it.error_code != ErrorCode::ElectionNotNeeded.number()).collect();
+        (!all || !partition_result.is_empty()).then_some(ReplicaElectionResult { topic, partition_result })
+    });
+    ElectLeadersResponse { replica_election_results: topics.collect(), ..ElectLeadersResponse::default() }
+}
+
+async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partition: i32) -> PartitionResult {
+    let preferred =
+        topic.as_ref().and_then(|it| it.partitions.get(usize::try_from(partition).ok()?)?.first());
+    let Some((topic, preferred)) = topic.as_ref().zip(preferred) else {
+        return failed(ErrorCode::UnknownTopicOrPartition, "there is no such partition");
+    };
     match broker.node.move_leader(topic, partition, *preferred).await {
-        Ok(()) => ErrorCode::None,
-        Err(NotMoved::LeadsAlready) => ErrorCode::ElectionNotNeeded,
-        Err(NotMoved::CannotLead) => ErrorCode::PreferredLeaderNotAvailable,
+        Ok(()) => PartitionResult { error_message: None, ..PartitionResult::default() },
+        Err(NotMoved::LeadsAlready) => {
+            failed(ErrorCode::ElectionNotNeeded, "the preferred replica leads already")
+        }
+        Err(NotMoved::CannotLead) => {
+            failed(ErrorCode::PreferredLeaderNotAvailable, "the preferred replica is down or not in sync")
+        }
     }
 }
 
-fn words(error: ErrorCode) -> &'static str {
-    match error {
-        ErrorCode::ElectionNotNeeded => "the partition has the leader that it should have",
-        ErrorCode::PreferredLeaderNotAvailable => "the preferred replica is not there or not in sync",
-        ErrorCode::EligibleLeadersNotAvailable => {
-            "a majority of the replicas is missing, and no other one may lead"
-        }
-        _ => "there is no such partition",
+fn unclean_result(election: Result<UncleanElection, NotElected>) -> PartitionResult {
+    match election {
+        Ok(UncleanElection { node, end_offset, loss }) => PartitionResult {
+            error_message: None,
+            new_leader: node,
+            end_offset,
+            loss: Str::from_static(match loss {
+                Loss::None => "none",
+                Loss::Possible => "possible",
+                Loss::All => "all",
+            }),
+            ..PartitionResult::default()
+        },
+        Err(error @ NotElected::NotNeeded) => failed(ErrorCode::ElectionNotNeeded, &error.to_string()),
+        Err(NotElected::Unavailable(reason)) => failed(ErrorCode::EligibleLeadersNotAvailable, &reason),
+        Err(NotElected::Metadata(error)) => failed(ErrorCode::from(&error), &error.to_string()),
+    }
+}
+
+fn failed(code: ErrorCode, message: &str) -> PartitionResult {
+    PartitionResult {
+        error_code: code.number(),
+        error_message: Some(Str::from(message)),
+        ..PartitionResult::default()
     }
 }

@@ -4,7 +4,7 @@
 //!   allow it. The answer waits up to half a second for it to serve; after that it has error 3 and the client asks again (M17).
 //! - A partition without a serving leader stays in the list with error 5 and leader -1, so that keys keep their partition.
 //! - v10 and v11 carry topic ids in the request, but Kafka serves them only from v12 on (KIP-516).
-//! - Only brokers that answer are named. A leader that has died is named until another one leads: clients try again until then.
+//! - Only brokers that answer are named. A leader that has died is named until another one leads, for at most three seconds.
 //! - All topics: the answer is encoded once and sent to every client that asks, until the metadata or the state of a partition changes.
 //!   With ten thousand partitions it takes milliseconds to make, on a thread of its own, and clients like to refresh all at once.
 //! - With ACLs each client gets an answer of its own. This file names all operations as authorized; `permissions` clears the denied ones.
@@ -110,7 +110,7 @@ fn response(
         throttle_time_ms: 0,
         brokers: brokers(broker, image, context),
         cluster_id: Some(Str::from(image.cluster_id.as_str())),
-        controller_id: broker.node.controller().unwrap_or(-1),
+        controller_id: broker.node.active_controller().unwrap_or(-1),
         topics,
         cluster_authorized_operations: OPERATIONS_NOT_ASKED,
         error_code: ErrorCode::None.number(),

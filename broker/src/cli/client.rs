@@ -72,7 +72,7 @@ impl Client {
         Ok(Arc::new(client))
     }
 
-    fn timeout(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         Duration::from_millis(self.settings.timeout_ms)
     }
 
@@ -199,10 +199,30 @@ impl Client {
         failure.exit() == Exit::Unreachable && self.known() > 1
     }
 
-    /// Asks any broker for a change of the cluster, which may take it [`ADMIN_TIMEOUT`].
+    /// Asks any broker for a change of the cluster, which may take it [`ADMIN_TIMEOUT`]. Without a controller, `--timeout` counts.
     pub(super) async fn ask_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         let connection = self.any().await?;
-        connection.ask_held(request, ADMIN_TIMEOUT).await.map_err(ConnectionError::into_failure)
+        tokio::select! {
+            biased;
+            response = connection.ask_held(request, ADMIN_TIMEOUT) => response.map_err(ConnectionError::into_failure),
+            failure = self.missing_controller(connection.address()) => Err(failure),
+        }
+    }
+
+    /// Waits until a broker, asked after each timeout, knows no controller.
+    async fn missing_controller(&self, address: &str) -> Failure {
+        let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
+        loop {
+            tokio::time::sleep(self.timeout()).await;
+            // the first connection waits for its response
+            if let Ok(connection) = self.open_another(address).await
+                && connection.ask(&request).await.is_ok_and(|it| it.controller_id < 0)
+            {
+                let message = "the cluster has no active controller; a change may still take effect if one is elected soon";
+                return Failure::local(Exit::Unreachable, "NO_CONTROLLER", address, message)
+                    .hint("alluvium cluster health");
+            }
+        }
     }
 
     /// Metadata of the named topics (of all without names), as it is answered now. Nothing is created.

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 46] = [
+const SPOKEN: [(i16, &str, i16, i16); 50] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -58,6 +58,7 @@ const SPOKEN: [(i16, &str, i16, i16); 46] = [
     (21, "DeleteRecords", 0, 2),
     (22, "InitProducerId", 0, 4),
     (26, "EndTxn", 0, 5),
+    (27, "WriteTxnMarkers", 1, 1),
     (29, "DescribeAcls", 1, 3),
     (30, "CreateAcls", 1, 3),
     (31, "DeleteAcls", 1, 3),
@@ -66,6 +67,7 @@ const SPOKEN: [(i16, &str, i16, i16); 46] = [
     (36, "SaslAuthenticate", 0, 2),
     (37, "CreatePartitions", 0, 3),
     (42, "DeleteGroups", 0, 2),
+    (43, "ElectLeaders", 1, 2),
     (44, "IncrementalAlterConfigs", 0, 1),
     (45, "AlterPartitionReassignments", 0, 1),
     (46, "ListPartitionReassignments", 0, 0),
@@ -76,6 +78,8 @@ const SPOKEN: [(i16, &str, i16, i16); 46] = [
     (51, "AlterUserScramCredentials", 0, 0),
     (55, "DescribeQuorum", 0, 2),
     (57, "UpdateFeatures", 1, 2),
+    (60, "DescribeCluster", 0, 2),
+    (61, "DescribeProducers", 0, 0),
     (65, "DescribeTransactions", 0, 0),
     (66, "ListTransactions", 0, 0),
     (69, "ConsumerGroupDescribe", 0, 1),

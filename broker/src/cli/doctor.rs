@@ -23,7 +23,8 @@ use super::{
     Context,
     ask::ask,
     failure::{CommandError, Exit, Failure},
-    output::{Column, Report},
+    notice::note,
+    output::{Column, OutputMode, Report, count_of},
 };
 use crate::{
     clock::entropy,
@@ -38,18 +39,25 @@ use crate::{
                         without other replicas are repaired."
 )]
 pub(super) struct DoctorArgs {
-    /// The data directory of a stopped broker [default: the server's setting log.dir, ./alluvium-data]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<String>,
-    /// The server's configuration file [default: those that `alluvium server` reads]
-    #[arg(short, long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    directory: DirectoryArgs,
     /// Go on without what is lost
     #[arg(long)]
     repair: bool,
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
+}
+
+// The flags that name a stopped broker's data directory.
+#[derive(Args)]
+pub(super) struct DirectoryArgs {
+    /// The data directory of a stopped broker [default: the server's setting log.dir, ./alluvium-data]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// The server's configuration file [default: those that `alluvium server` reads]
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
 }
 
 const COLUMNS: [Column; 5] = [
@@ -69,7 +77,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         .hint("--yes to do it, the command without --repair to see what is lost")
         .into());
     }
-    let config = load(arguments)?;
+    let config = load(&arguments.directory)?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let data = config.data_dir.clone();
     let failed = |error: &LogStoreError| {
@@ -96,7 +104,16 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     };
     let mut found = doctor::examine(&patient).map_err(|error| failed(&error))?;
     if !arguments.repair || found.is_whole() {
-        return report(&found, "damaged", true).print(&context.terminal);
+        let exit = report(&found, "damaged", true).print(&context.terminal)?;
+        if context.terminal.mode == OutputMode::Table {
+            let corrupt = found.partitions.iter().filter(|it| !it.faults.is_empty()).count();
+            let lost: i64 = found.partitions.iter().map(lost_records).sum();
+            note(format!(
+                "{} checked: {corrupt} corrupt, {lost} records lost",
+                count_of(found.partitions.len(), "partition")
+            ));
+        }
+        return Ok(exit);
     }
     if let Some(why) = found.why_no_repair() {
         // stderr may be closed
@@ -130,7 +147,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
 }
 
 /// Gives everything in a folder to the folder's owner, who runs the broker: another user, often root, may have repaired it.
-fn hand_over(folder: &Path) -> io::Result<()> {
+pub(super) fn hand_over(folder: &Path) -> io::Result<()> {
     let owner = fs::metadata(folder)?;
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -149,7 +166,7 @@ fn hand_over(folder: &Path) -> io::Result<()> {
 }
 
 /// The configuration that the server would have.
-fn load(arguments: &DoctorArgs) -> Result<Config, Failure> {
+pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
     let refuse = |error: crate::config::ConfigError| Failure::usage("configuration", error.to_string());
     let mut sources = Sources::from_environment().map_err(refuse)?;
     sources.file.clone_from(&arguments.config);

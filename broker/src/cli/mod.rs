@@ -36,6 +36,7 @@ mod producer;
 mod queue;
 mod quota;
 mod record_format;
+mod recover;
 mod seek;
 mod server;
 mod settings;
@@ -117,8 +118,10 @@ enum Command {
     /// Print the files of a stopped broker
     #[command(subcommand)]
     Dump(dump::DumpCommand),
-    /// Check the files of a stopped broker, and go on without what is lost
+    /// Check and repair a stopped broker's data directory
     Doctor(doctor::DoctorArgs),
+    /// Make a stopped broker serve again after the majority of its cluster is lost for good
+    Recover(recover::RecoverArgs),
     /// Write what a report of a problem needs into one file
     Bundle(bundle::BundleArgs),
     /// What a broker speaks
@@ -267,6 +270,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
         Command::Bench(command) => (command.name(), bench::run(context, command).await),
         Command::Dump(command) => (command.name(), dump::run(context, command)),
         Command::Doctor(arguments) => ("doctor", doctor::run(context, &arguments).await),
+        Command::Recover(arguments) => ("recover", recover::run(context, &arguments).await),
         Command::Bundle(arguments) => ("bundle", interruptible(bundle::run(context, arguments)).await),
         Command::Api(command) => (command.name(), interruptible(api::run(context, command)).await),
         Command::Generate(command) => (command.name(), generate::run(context, command)),
@@ -343,6 +347,7 @@ mod tests {
                 "bench",
                 "dump",
                 "doctor",
+                "recover",
                 "bundle",
                 "api",
                 "generate"

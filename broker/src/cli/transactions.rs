@@ -1,4 +1,6 @@
-//! `alluvium transaction`: the transactions of producers, as their coordinators know them.
+//! `alluvium transaction`: the transactions of producers, as their coordinators know them. `hanging` has those that they do not know.
+
+mod hanging;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +40,8 @@ pub(super) enum TransactionCommand {
     Describe(DescribeArgs),
     /// Abort ongoing transactions, and fence their producers
     Abort(AbortArgs),
+    /// Abort transactions that are open in a partition but unknown to their coordinator, as after a recovery
+    AbortHanging(Consent),
 }
 
 #[derive(Args)]
@@ -73,6 +77,7 @@ impl TransactionCommand {
             Self::List(_) => "transaction list",
             Self::Describe(_) => "transaction describe",
             Self::Abort(_) => "transaction abort",
+            Self::AbortHanging(_) => "transaction abort-hanging",
         }
     }
 }
@@ -85,6 +90,7 @@ pub(super) async fn run(context: &Context, command: TransactionCommand) -> Resul
             describe(context, &client, command.name(), &arguments.ids).await
         }
         TransactionCommand::Abort(arguments) => abort(&client, command.name(), arguments).await?,
+        TransactionCommand::AbortHanging(consent) => hanging::abort(&client, command.name(), consent).await?,
     };
     report.print(&context.terminal)
 }

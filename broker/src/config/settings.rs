@@ -1,6 +1,7 @@
 //! The tables: what settings there are, what each takes, its default, what it does.
 
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
+use replication::placement::NODE_SETTINGS;
 
 /// What values a setting takes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -93,6 +94,16 @@ const fn topic_default(name: &'static str) -> Setting {
         at += 1;
     }
     panic!("no topic setting has this synonym")
+}
+
+/// A setting that `alluvium cluster config` can also change at run time.
+const fn of_node(name: &'static str) -> Setting {
+    let mut at = 0;
+    while !same(NODE_SETTINGS[at].name, name) {
+        at += 1;
+    }
+    let TopicSetting { kind, default, meaning, .. } = NODE_SETTINGS[at];
+    setting(name, kind_of(kind), default, meaning)
 }
 
 /// The same setting, not set by default, so that coarser ones (`.minutes`, `.hours`) count.
@@ -358,6 +369,29 @@ pub const SETTINGS: &[Setting] = &[
         "",
         "The nodes that found the cluster together, HOST:PORT of each one's peer.listen; its own may be among them. The same on all of them.",
     ),
+    setting(
+        "cluster.bootstrap",
+        Kind::OneOf(&["majority", "all"]),
+        "majority",
+        "How many seeds it takes to found a cluster. With `all`, nodes that have lost their data cannot found a second one while the \
+         others are down.",
+    ),
+    setting(
+        "cluster.id",
+        Kind::Text,
+        "",
+        "The only cluster that this node may belong to, as `alluvium cluster info` shows it. A new cluster gets this ID, and needs all \
+         seeds.",
+    ),
+    of_node("replica.absence.max.ms"),
+    of_node("replica.moves.enable"),
+    of_node("replica.moves.disk.max.percent"),
+    of_node("leader.replication.throttled.rate"),
+    of_node("follower.replication.throttled.rate"),
+    of_node("log.check.interval.ms"),
+    of_node("log.cleaner.backoff.ms"),
+    of_node("log.cleaner.dedupe.buffer.size"),
+    of_node("log.cleaner.io.max.bytes.per.second"),
     setting(
         "admin.listen",
         Kind::Text,

@@ -1,8 +1,12 @@
 //! Topics, and the health of the cluster.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use axum::{Json, extract::Path, http::StatusCode};
+use replication::PartitionName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -11,6 +15,7 @@ use super::{Failure, Reply, User, guard::Sent};
 use crate::{
     api::Asker,
     caller::{Caller, END, START, only},
+    health::{self, Check},
     partitions,
     protocol::{
         ErrorCode, Refused,
@@ -192,8 +197,10 @@ async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCod
 #[derive(Serialize, ToSchema)]
 struct Cluster {
     id: String,
-    /// Whether all nodes answer, and all replicas are in sync.
+    /// Whether the cluster passes all checks of `alluvium cluster health`.
     healthy: bool,
+    /// The checks that fail, in words.
+    problems: Vec<String>,
     nodes: Vec<Node>,
     /// Partitions that no node serves.
     leaderless: Vec<String>,
@@ -207,22 +214,21 @@ struct Node {
     address: Option<String>,
     rack: Option<String>,
     alive: bool,
+    /// `up`, `down`, `maintenance` or `decommissioning`, or `down` and one of the last two.
+    state: &'static str,
     /// Whether it decides about topics and settings.
     controller: bool,
     leaders: usize,
     replicas: usize,
 }
 
-/// Show nodes and health, counting the topics that the caller may see
+/// Show nodes and health, naming only the topics that the caller may see
 #[utoipa::path(get, path = "/v1/cluster",
     responses((status = 200, body = Cluster), (status = "default", body = Failure)))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {
     let (metadata, image) = (metadata(&user, None, false).await?, user.broker.node.metadata());
-    let partitions = || {
-        metadata.topics.iter().flat_map(|topic| {
-            topic.partitions.iter().map(|it| (topic.name.as_deref().unwrap_or_default(), it))
-        })
-    };
+    let assessment = health::assess(&user.broker).await;
+    let partitions = || metadata.topics.iter().flat_map(|topic| &topic.partitions);
     let nodes = image.brokers.values().map(|info| Node {
         id: info.id,
         address: user
@@ -231,19 +237,25 @@ async fn describe_cluster(user: User) -> Reply<Cluster> {
             .map(|(host, port)| format!("{host}:{port}")),
         rack: info.rack.clone(),
         alive: user.broker.node.is_alive(info.id),
-        controller: user.broker.node.controller() == Some(info.id),
-        leaders: partitions().filter(|(_, it)| it.leader_id == info.id).count(),
-        replicas: partitions().filter(|(_, it)| it.replica_nodes.contains(&info.id)).count(),
+        state: health::state(&user.broker, &image, info.id),
+        controller: assessment.controller == Some(info.id),
+        leaders: partitions().filter(|it| it.leader_id == info.id).count(),
+        replicas: partitions().filter(|it| it.replica_nodes.contains(&info.id)).count(),
     });
-    let (nodes, mut leaderless, mut under_replicated): (Vec<_>, _, _) =
-        (nodes.collect(), Vec::new(), Vec::new());
-    for (topic, it) in partitions() {
-        if !user.broker.node.is_alive(it.leader_id) {
-            leaderless.push(format!("{topic}-{}", it.partition_index));
-        } else if it.isr_nodes.len() < it.replica_nodes.len() {
-            under_replicated.push(format!("{topic}-{}", it.partition_index));
-        }
-    }
-    let healthy = nodes.iter().all(|node| node.alive) && leaderless.is_empty() && under_replicated.is_empty();
-    Ok(Json(Cluster { id: image.cluster_id.clone(), healthy, nodes, leaderless, under_replicated }))
+    let visible: HashSet<&str> = metadata.topics.iter().filter_map(|topic| topic.name.as_deref()).collect();
+    let names = |partitions: &[PartitionName]| {
+        let shown = partitions.iter().filter(|(topic, _)| visible.contains(&**topic));
+        shown.map(|(topic, index)| format!("{topic}-{index}")).collect()
+    };
+    Ok(Json(Cluster {
+        id: image.cluster_id.clone(),
+        healthy: assessment.is_healthy(),
+        problems: health::checks(&assessment, |topic| visible.contains(topic))
+            .iter()
+            .filter_map(Check::failure)
+            .collect(),
+        nodes: nodes.collect(),
+        leaderless: names(&assessment.offline),
+        under_replicated: names(&assessment.under_replicated),
+    }))
 }

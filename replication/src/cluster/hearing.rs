@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{Cluster, PATIENCE, routing::Router, unreachable};
 use crate::{
-    Node, Partition,
+    Node, NodeFault, Partition,
     files::Job,
     metadata::TopicInfo,
     peers::{Failure, Question},
@@ -32,6 +32,15 @@ const DISK_IS_FULL: i32 = -2;
 const DISK_IS_SLOW: i32 = -3;
 /// Probation is its only reason to want no leadership.
 const ONLY_ON_PROBATION: i32 = -4;
+/// The flags of the faults that fail the cluster's health check.
+const FAULTS: [(NodeFault, i32); 6] = [
+    (NodeFault::FullDisk, DISK_IS_FULL),
+    (NodeFault::StalledDisk, -5),
+    (NodeFault::OfflineReplicas, -6),
+    (NodeFault::UnclaimedFiles, -7),
+    (NodeFault::MetadataLags, -8),
+    (NodeFault::CutOff, -9),
+];
 
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,6 +86,11 @@ impl Cluster {
         self.heard().get(&node).is_some_and(Heard::is_alive)
     }
 
+    /// Whether a node was heard at any time since the start.
+    pub(super) fn has_heard(&self, node: i32) -> bool {
+        self.heard().contains_key(&node)
+    }
+
     /// The addresses of the nodes that this one reaches directly, and that hear the node at `address`.
     pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
         let Some(target) = self.wire.book.node_at(address) else { return Vec::new() };
@@ -108,7 +122,9 @@ impl Node {
             is_full.then_some(DISK_IS_FULL),
             progress.is_disk_slow().then_some(DISK_IS_SLOW),
         ];
-        self.life_signs().into_iter().chain(flags.into_iter().flatten()).for_each(|node| out.put_i32(node));
+        let has = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
+        let flags = flags.into_iter().chain(FAULTS.map(|(fault, flag)| has(fault).then_some(flag)));
+        self.life_signs().into_iter().chain(flags.flatten()).for_each(|node| out.put_i32(node));
         out.freeze()
     }
 
@@ -251,6 +267,12 @@ impl Node {
         self.says(node, |hears| hears.contains(&ONLY_ON_PROBATION) && hears.contains(&self.options.broker.id))
     }
 
+    /// The faults that another node reports.
+    pub(crate) fn faults_of(&self, node: i32) -> Vec<NodeFault> {
+        let reported = FAULTS.iter().filter(|(_, flag)| self.says(node, |hears| hears.contains(flag)));
+        reported.map(|(fault, _)| *fault).collect()
+    }
+
     /// Whether another node is alive, and `holds` for the IDs and flags of its last heartbeat.
     fn says(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
@@ -383,36 +405,57 @@ impl Node {
         self.replicas.changes().load(Ordering::Relaxed).wrapping_add(told)
     }
 
-    /// The leader of a partition, if one is known.
+    /// The leader of a partition. One that has failed is still named during the time of an election, so that clients retry.
     pub fn leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
+        let leader = self.last_leader(topic, partition)?;
+        let down = self.down_nodes();
+        let nodes = || topic.counted_nodes(partition);
+        let has_quorum = || 2 * nodes().filter(|node| !down.contains(node)).count() > nodes().count();
+        (down.is_empty() || !down.contains(&leader.node) && has_quorum()).then_some(leader)
+    }
+
+    fn last_leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let here = self.replicas.partition(topic.id, partition);
         let nodes = topic.partitions.get(usize::try_from(partition).ok()?)?;
-        let among = |in_sync: u32| {
+        // the leader's last check may be older than a replica that is being added
+        let votes = |node: i32| {
+            topic.is_settled()
+                || topic.replica(partition, node).is_none_or(|it| !topic.moves.joining.contains(&it))
+        };
+        let among = |leader: i32, in_sync: u32| {
             let bits = nodes.iter().enumerate().filter(|(place, _)| in_sync >> place & 1 == 1);
-            bits.map(|(_, node)| *node).collect()
+            bits.map(|(_, node)| *node).filter(|node| *node == leader || votes(*node)).collect()
         };
         if let Some(here) = &here
             && let Ok(offsets) = here.offsets()
             && !self.may_be_replaced(here)
+            && !here.is_stuck()
         {
-            let in_sync = among(here.in_sync());
+            let in_sync = among(self.options.broker.id, here.in_sync());
             return Some(Leader { node: self.options.broker.id, epoch: offsets.epoch, in_sync });
         }
         let cluster = self.cluster.as_ref()?;
         let heard = cluster.heard();
         let told = nodes.iter().filter_map(|node| {
             let (epoch, in_sync) = heard.get(node)?.leads.get(&topic.replica(partition, *node)?)?;
-            Some(Leader { node: *node, epoch: *epoch, in_sync: among(*in_sync) })
+            Some(Leader { node: *node, epoch: *epoch, in_sync: among(*node, *in_sync) })
         });
         let told = told.max_by_key(|leader| leader.epoch);
         drop(heard);
         // the replica here may have heard of a new leader sooner than the other node said so
-        let seen = here.and_then(|here| here.leader());
+        let seen = here.and_then(|here| Some((here.replica(), here.leader()?)));
         match seen {
-            Some((replica, epoch)) if told.as_ref().is_none_or(|told| told.epoch < epoch) => {
+            Some((own, (replica, epoch))) if told.as_ref().is_none_or(|told| told.epoch < epoch) => {
+                if cluster.liveness.is_leaderless(own) {
+                    return None;
+                }
                 let node =
                     topic.node_of(partition, replica).filter(|node| *node != self.options.broker.id)?;
-                let in_sync = nodes.iter().copied().filter(|it| *it == node || self.is_alive(*it)).collect();
+                let in_sync = nodes
+                    .iter()
+                    .copied()
+                    .filter(|it| *it == node || self.is_alive(*it) && votes(*it))
+                    .collect();
                 Some(Leader { node, epoch, in_sync })
             }
             _ => told,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use log_store::{ReplicaId, data_directory::kafka_uuid};
 use tokio::{sync::mpsc, time::Instant};
 use uuid::Uuid;
@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::{
     Cluster, NO_REPLICA, PATIENCE, RETRY, follow,
     hearing::{PULSE, take_pulses},
+    liveness::watch_nodes,
     rest_followers, unreachable, watch_replicas,
 };
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
     elections::{balance_leaders, watch_leaders},
     mending::mend_replicas,
     metadata::{BrokerInfo, MetadataImage, MetadataRecord, PeerInfo},
-    peers::{Failure, Question, frame::Hello},
+    peers::{Failure, Question, cannot_return, frame::Hello},
     placement::place,
 };
 
@@ -27,9 +28,18 @@ const GREETING: Duration = Duration::from_millis(300);
 /// How often a node that waits for the others says so.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
 
+/// How many of the seeds it takes to found a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Founding {
+    Majority,
+    All,
+    /// This node has belonged to a cluster.
+    Never,
+}
+
 impl Cluster {
-    /// Waits until a majority of the founders is there, this node included.
-    pub(crate) async fn meet(&self) -> Result<(), ReplicationError> {
+    /// Waits until a seed belongs to a cluster, or `needed` founders are up, this node included.
+    pub(crate) async fn meet(&self, needed: Founding) -> Result<(), ReplicationError> {
         let Hello { address, founders, .. } = self.wire.book.own();
         let others: Vec<Arc<str>> =
             founders.iter().filter(|founder| **founder != address).map(|it| Arc::from(it.as_str())).collect();
@@ -47,11 +57,16 @@ impl Cluster {
                     Err(failure) => missing.push(format!("{other}: {failure}")),
                 }
             }
-            if there > founders.len() / 2 {
+            let (is_enough, awaited) = match needed {
+                Founding::Majority => (there > founders.len() / 2, "a majority of the seeds"),
+                Founding::All => (missing.is_empty(), "every seed, or one that belongs to a cluster"),
+                Founding::Never => (false, "a seed that has the cluster's metadata"),
+            };
+            if is_enough || self.wire.book.has_met_cluster() {
                 return Ok(());
             }
             let missing = missing.join("; ");
-            say(&mut said, || tracing::info!("waiting for a majority of the seeds; missing: {missing}"));
+            say(&mut said, || tracing::info!("waiting for {awaited}; missing: {missing}"));
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -167,12 +182,16 @@ impl Node {
         let registration = MetadataRecord::Broker(own).encode().freeze();
         let mut said = None;
         let registered = loop {
-            match self.ask_leader(cluster, Question::Register, registration.clone(), PATIENCE).await {
+            match self.ask_to_register(cluster, &registration).await {
                 Ok(mut answer) => break answer.try_get_i64().unwrap_or(i64::MAX),
                 Err(Failure::Refused(reason)) => return Err(ReplicationError::Refused(reason)),
                 Err(failure) => {
                     say(&mut said, || {
-                        tracing::info!("waiting for a leader of the cluster's metadata: {failure}")
+                        let unreachable = cluster.wire.unreachable_addresses().join(", ");
+                        tracing::info!(
+                            unreachable,
+                            "waiting for a controller, which needs a majority of the metadata's voters: {failure}"
+                        )
                     });
                 }
             }
@@ -187,6 +206,12 @@ impl Node {
             }
             waiter.wake.notified().await;
         };
+        if let Some(pinned) = self.options.cluster_id.as_ref().filter(|id| **id != image.cluster_id) {
+            return Err(ReplicationError::Refused(format!(
+                "cluster.id is {pinned}, but another seed has founded cluster {}: set cluster.id on all seeds or on none",
+                image.cluster_id
+            )));
+        }
         self.directory.join(&image.cluster_id)?;
         cluster.wire.book.tell(|own| own.cluster.clone_from(&image.cluster_id));
         tracing::info!(
@@ -199,6 +224,7 @@ impl Node {
         }
         self.spawn_loop("metadata updates", follow);
         self.spawn_loop("heartbeats", take_pulses);
+        self.spawn_loop("liveness", watch_nodes);
         self.spawn_loop("in-sync replicas", watch_replicas);
         self.spawn_loop("elections", watch_leaders);
         self.spawn_loop("leader balance", balance_leaders);
@@ -208,33 +234,55 @@ impl Node {
         Ok(())
     }
 
+    /// Asks the controller to register this node. After a change of address no controller finds the node, so it asks the others too.
+    async fn ask_to_register(&self, cluster: &Cluster, registration: &Bytes) -> Result<Bytes, Failure> {
+        let asked = self.ask_leader(cluster, Question::Register, registration.clone(), PATIENCE).await;
+        let own = cluster.wire.book.own();
+        let has_moved = self.metadata().peer(own.node).is_some_and(|known| known.address != own.address);
+        if !has_moved || matches!(asked, Ok(_) | Err(Failure::Refused(_))) {
+            return asked;
+        }
+        let others = cluster.wire.book.others();
+        let mut responses: FuturesUnordered<_> = others
+            .iter()
+            .map(|at| cluster.wire.ask(at, Question::Register, registration.clone(), PATIENCE))
+            .collect();
+        while let Some(response) = responses.next().await {
+            if response.is_ok() {
+                return response;
+            }
+        }
+        asked
+    }
+
     /// Writes a node into the metadata. Returns the offset behind it, and the node's replica of the metadata.
     pub(super) async fn register(&self, mut broker: BrokerInfo) -> Result<(i64, ReplicaId), Failure> {
+        let judged = self.metadata().peer(broker.id).cloned();
+        self.check_claim(&broker).await?;
         let turn = self.turn().await.map_err(unreachable)?;
         let image = self.metadata();
-        let directory = |broker: &BrokerInfo| broker.peer.as_ref().map(|peer| peer.directory);
-        if directory(&broker).is_some_and(|directory| image.gone.contains_key(&directory)) {
-            return Err(Failure::Refused(format!("node {} was taken out of the cluster", broker.id)));
+        if image.peer(broker.id) != judged.as_ref() {
+            return Err(unreachable("the node's registration has changed meanwhile"));
         }
-        if let Some(known) = image.brokers.get(&broker.id)
-            && directory(known).is_some()
-            && directory(known) != directory(&broker)
-        {
-            return Err(Failure::Refused(format!(
-                "node {} of cluster {} has another data directory: start it on that one, or give this node another --node-id",
-                broker.id, image.cluster_id
-            )));
+        let directory = broker.peer.as_ref().map(|peer| peer.directory);
+        if directory.is_some_and(|directory| image.gone.contains_key(&directory)) {
+            return Err(Failure::Refused(cannot_return(broker.id)));
         }
-        if !image.brokers.contains_key(&broker.id) {
-            let living = image.brokers.values().filter(|other| self.is_alive(other.id));
+        let replaced = judged.filter(|known| Some(known.directory) != directory);
+        if replaced.is_some() || !image.brokers.contains_key(&broker.id) {
+            let living = image.brokers.values().filter(|it| it.id != broker.id && self.is_alive(it.id));
             if let Some(why) = living.filter_map(|other| misleads_clients(&broker, other)).next() {
                 return Err(Failure::Refused(why));
             }
         }
-        let mut records = Vec::new();
+        if let Some(replaced) = replaced {
+            return self.replace_directory(&turn, broker, &replaced).await;
+        }
+        let mut records = self.forget_former_addresses(&image);
         if image.cluster_id.is_empty() {
             let id = u128::from((self.options.entropy)()) << 64 | u128::from((self.options.entropy)());
-            records.push(MetadataRecord::Cluster { id: kafka_uuid(Uuid::from_u128(id)) });
+            let id = self.options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(Uuid::from_u128(id)));
+            records.push(MetadataRecord::Cluster { id });
         }
         let known = image.brokers.get(&broker.id).and_then(|known| known.peer.as_ref());
         let mut replica = self.metadata.replica();
@@ -266,15 +314,16 @@ impl Node {
     }
 
     /// The replica of the metadata for a node that has none: that of a founder who comes late, or a new one.
-    pub(super) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
+    pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
         let founders =
             self.cluster.as_ref().map(|cluster| cluster.wire.book.own().founders).unwrap_or_default();
         let taken: Vec<u64> =
             image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0)).collect();
         let members = self.metadata.members();
         let place = founders.iter().position(|founder| founder == address).map(|place| place as u64 + 1);
-        let late = place.filter(|place| members.contains(place) && !taken.contains(place));
-        let gone = image.gone.values().map(|gone| gone.replica.0);
+        let gone: Vec<u64> = image.gone.values().map(|gone| gone.replica.0).collect();
+        let is_used = |id: &u64| taken.contains(id) || *id == self.metadata.replica().0 || gone.contains(id);
+        let late = place.filter(|place| members.contains(place) && !is_used(place));
         let all = members.into_iter().chain(taken).chain(gone).chain([self.metadata.replica().0]);
         let last = all.max().unwrap_or(0);
         ReplicaId(late.unwrap_or(last + 1))

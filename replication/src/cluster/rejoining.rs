@@ -70,7 +70,7 @@ impl Cluster {
         let own = self.wire.book.own();
         let alone = held.iter().filter(|it| it.is_alone()).map(|it| it.replica()).collect();
         let question = Holding { node: own.node, metadata: own.replica, others: alone, is_new: false };
-        let Holding { metadata, others: kept, .. } = self.ask_to_rejoin(question).await;
+        let Holding { metadata, others: kept, .. } = self.ask_to_rejoin(question).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
         // While the old replica of the metadata is there, the node is a suspect at its next start, too.
         let replaced = held.into_iter().filter(|it| !kept.contains(&it.replica()));
@@ -85,16 +85,22 @@ impl Cluster {
         Ok(metadata)
     }
 
-    async fn ask_to_rejoin(&self, mut question: Holding) -> Holding {
+    async fn ask_to_rejoin(&self, mut question: Holding) -> Result<Holding, ReplicationError> {
         let mut said = None;
         loop {
-            let mut reasons = BTreeSet::new();
-            for address in self.wire.book.others() {
-                let answer = self.wire.ask(&address, Question::Rejoin, question.encode(), PATIENCE).await;
+            let (mut reasons, others, mut rejections) = (BTreeSet::new(), self.wire.book.others(), 0);
+            for address in &others {
+                let answer = self.wire.ask(address, Question::Rejoin, question.encode(), PATIENCE).await;
                 match answer.and_then(Holding::decode) {
-                    Ok(answer) if answer.is_new => return answer,
+                    Ok(answer) if answer.is_new => return Ok(answer),
                     Ok(answer) => question.metadata = answer.metadata,
-                    Err(failure) => _ = reasons.insert(format!("{address}: {failure}")),
+                    Err(Failure::Refused(reason)) if 2 * (rejections + 1) > others.len() => {
+                        return Err(ReplicationError::Refused(reason));
+                    }
+                    Err(failure) => {
+                        rejections += usize::from(matches!(failure, Failure::Refused(_)));
+                        reasons.insert(format!("{address}: {failure}"));
+                    }
                 }
             }
             let reasons = Vec::from_iter(reasons).join("; ");
@@ -110,6 +116,8 @@ impl Node {
     /// Writes down new replicas for a node that lost what it had promised.
     pub(super) async fn let_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
         let Holding { node, metadata, others: alone, .. } = Holding::decode(question)?;
+        // the node that asks is starting, so a heartbeat comes from another process
+        self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
         let turn = self.turn().await.map_err(unreachable)?;
         let image = self.metadata();
         let known = image.brokers.get(&node).and_then(|broker| Some((broker, broker.peer.as_ref()?)));
@@ -141,7 +149,8 @@ impl Node {
                     replaced.push(name);
                 } else {
                     return Err(unreachable(format!(
-                        "{name} has no leader with an in-sync majority without the replica on node {node}"
+                        "{name} has no leader with an in-sync majority without the replica on node {node}; if none can come back, see \
+                         'alluvium cluster recover'"
                     )));
                 }
             }

@@ -27,7 +27,12 @@ fn configs(set: &[(&str, &str)]) -> Configs {
 }
 
 fn new_topic(name: &str, partitions: usize) -> NewTopic {
-    NewTopic { name: name.to_owned(), partitions: vec![vec![1]; partitions], configs: Configs::new() }
+    NewTopic {
+        name: name.to_owned(),
+        partitions: vec![vec![1]; partitions],
+        configs: Configs::new(),
+        is_pinned: false,
+    }
 }
 
 async fn create(node: &Arc<Node>, name: &str, partitions: usize) -> Arc<TopicInfo> {
@@ -122,9 +127,9 @@ async fn partitions_are_added_and_the_others_keep_their_records() {
     {
         write(&node, topic, index, value).await;
     }
-    let raced = node.add_partitions(orders.id, 5, vec![vec![1]; 2]).await;
+    let raced = node.add_partitions(orders.id, 5, vec![vec![1]; 2], false).await;
     assert!(matches!(raced, Err(MetadataError::PartitionCount { current: 2, wanted: 5 })), "{raced:?}");
-    let grown = node.add_partitions(orders.id, 4, vec![vec![1]; 2]).await.unwrap();
+    let grown = node.add_partitions(orders.id, 4, vec![vec![1]; 2], false).await.unwrap();
     assert_eq!(grown.partitions.len(), 4);
     for (index, value) in [(2, "a2"), (3, "a3")] {
         write(&node, &orders, index, value).await;
@@ -157,12 +162,12 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &Clock::new())).await.unwrap();
     let orders = partition(&node, "orders").await;
     disk.fail_dirs(true);
-    let refused = node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2]).await;
+    let refused = node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await;
     assert!(matches!(refused, Err(MetadataError::Replication(ReplicationError::Storage(_)))), "{refused:?}");
     assert_eq!((node.metadata().topics["orders"].partitions.len(), node.partition_count()), (1, 1));
     orders.append_committed(one_record_batch()).await.unwrap();
     disk.fail_dirs(false);
-    node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2]).await.unwrap();
+    node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await.unwrap();
     assert_eq!(node.partition_count(), 3);
     node.shutdown().await;
 }
@@ -360,7 +365,8 @@ async fn check_steps(steps: Vec<Step>) {
             Step::Grow(at, added) => {
                 let Some(topic) = model.get_mut(&name(at)) else { continue };
                 let before = topic.partitions.len();
-                *topic = node.add_partitions(topic.id, before + added, vec![vec![1]; added]).await.unwrap();
+                *topic =
+                    node.add_partitions(topic.id, before + added, vec![vec![1]; added], false).await.unwrap();
                 fill(&node, topic, before).await;
             }
             Step::Alter(at, hours) => {

@@ -76,7 +76,7 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
         let why = match (serves, is_full) {
             (false, _) => "this node is to lead nothing",
             (true, true) => "the disk here is full",
-            (true, false) => "the first replica of their placement is in sync",
+            (true, false) => "preferred leader election",
         };
         let moved = node.transfer_leaders(candidates.collect(), why).await;
         is_urgent = is_full && moved >= MOVED_AT_ONCE;

@@ -26,6 +26,14 @@
 //! ```
 //! A record of a topic, a broker or a broker's configurations replaces earlier records of the same one.
 //!
+//! Among a topic's added replicas, a number with one of these top bytes is a mark. Older versions keep marks and ignore them.
+//!
+//! ```text
+//!  0x80  a partition with an explicit assignment
+//!  0x81  a replica that an unclean election abandoned
+//!  0x82  the replication factor to grow back to
+//! ```
+//!
 //! In version 0 of a topic, its replicas have consecutive ids, partition by partition, starting with the first one. Version
 //! 1 is written where that is no longer true: for a topic whose later partitions were added after other topics were
 //! created. Version 2 is written for topics that got more replicas when nodes joined, or that may not get any, and version 3 while replicas
@@ -76,6 +84,11 @@ pub(crate) enum MetadataRecord {
 
 /// Stands for all brokers instead of a broker's id.
 const ALL_BROKERS: i32 = -1;
+
+const MARK_VALUE: u64 = (1 << 56) - 1;
+const PINNED: u64 = 0x80 << 56;
+const ABANDONED: u64 = 0x81 << 56;
+const FORMER_FACTOR: u64 = 0x82 << 56;
 
 impl MetadataRecord {
     /// One batch with all these records.
@@ -234,9 +247,12 @@ fn put_topic(out: &mut BytesMut, topic: &TopicInfo, version: u16) {
         }
     }
     put_configs(out, &topic.configs);
-    let Moves { added, joining, leaving, fixed } = &topic.moves;
+    let Moves { added, joining, leaving, fixed, pinned, abandoned, former_factor } = &topic.moves;
     if version >= 2 {
-        put_replicas(out, added);
+        let marks = (pinned.iter().map(|partition| PINNED | u64::from(partition.unsigned_abs())))
+            .chain(abandoned.iter().map(|replica| ABANDONED | replica.0))
+            .chain(former_factor.map(|factor| FORMER_FACTOR | factor as u64));
+        put_replicas(out, &added.iter().copied().chain(marks.map(ReplicaId)).collect());
         out.put_u8((*fixed).into());
     }
     if version >= 3 {
@@ -272,7 +288,15 @@ fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
     let configs = get_configs(bytes)?;
     let mut moves = Moves::default();
     if version >= 2 {
-        moves.added = get_replicas(bytes)?;
+        for ReplicaId(number) in get_replicas(bytes)? {
+            let value = number & MARK_VALUE;
+            match number & !MARK_VALUE {
+                PINNED => moves.pinned.extend(i32::try_from(value).ok()),
+                ABANDONED => _ = moves.abandoned.insert(ReplicaId(value)),
+                FORMER_FACTOR => moves.former_factor = usize::try_from(value).ok(),
+                _ => _ = moves.added.insert(ReplicaId(number)),
+            }
+        }
         moves.fixed = bytes.try_get_u8()? != 0;
     }
     if version >= 3 {

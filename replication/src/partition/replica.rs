@@ -513,6 +513,7 @@ impl Partition {
             };
             let unreadable = Unreadable { reason: reason.clone(), is_lost };
             if lock(&self.unreadable).insert(path.clone(), unreadable).is_none() {
+                self.changes.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(
                     partition = ?self,
                     reason,

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::{Core, Partition, Role, ended};
@@ -43,6 +44,7 @@ impl Partition {
         if ended(core).now_or_never().is_none() || self.core().is_none() || !self.is_online() {
             return;
         }
+        let cause = core.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
         let crashes = {
             let mut crashes = lock(&self.restart.crashes);
             crashes.retain(|at| at.elapsed() < CRASH_WINDOW);
@@ -53,7 +55,7 @@ impl Partition {
             return self.fail("its Raft task crashes repeatedly; earlier log lines have the cause");
         }
         if self.stop_writing(Role::Broken("its Raft task crashed".to_owned())) {
-            tracing::error!(partition = ?self, "the partition's Raft task crashed and is restarted");
+            tracing::error!(partition = ?self, cause, "the partition's Raft task crashed and is restarted");
             self.schedule_restart();
         }
     }

@@ -222,6 +222,13 @@ impl Dialer {
         let other = hear_hello(stream).await.map_err(unreachable)?;
         let refusal = hear_refusal(stream).await.map_err(unreachable)?;
         if !refusal.is_empty() {
+            if other.address != *self.address && self.book.has_moved(&other) {
+                // a restored backup has no say about this node
+                return Err(Failure::Unreachable(format!(
+                    "the address leads to node {} at {}",
+                    other.node, other.address
+                )));
+            }
             if other.is_gone {
                 // it may have been away when that was decided, and now nobody else tells it
                 self.book.leaves();
@@ -231,10 +238,12 @@ impl Dialer {
             }
             return Err(Failure::Refused(refusal));
         }
+        self.book.check_pin(&other).map_err(Failure::Refused)?;
         // the other node accepts this one, so it is the one that does not belong here
         self.book.check(&other).map_err(Failure::Unreachable)?;
         self.book.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
-        let rejoins = (other.is_suspect == Some(true)).then(|| "it waits to rejoin".to_owned());
+        let rejoins = (other.is_suspect == Some(true) || self.book.is_claimant(&other))
+            .then(|| "it waits to rejoin".to_owned());
         if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
             return Err(Failure::Unreachable(loss));
         }

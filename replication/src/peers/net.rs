@@ -1,15 +1,19 @@
 //! The network between nodes: TCP with or without TLS, which a simulation replaces.
 
-use std::{fmt, io, net::TcpListener, sync::Arc};
+use std::{
+    fmt, io,
+    net::TcpListener,
+    sync::{Arc, Mutex},
+};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    sync::OnceCell,
 };
 
 use super::resolver::Resolver;
+use crate::lock;
 
 /// Bytes in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -40,6 +44,9 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
     /// Waits until another node connects.
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
+    /// Frees the port, once nobody waits in [`Net::accept`].
+    fn close(&self) {}
+
     /// What an accepted connection has to go through. That is no part of `accept`, so that a slow caller holds up no other one.
     fn sealing(&self) -> Option<&dyn Sealing> {
         None
@@ -49,25 +56,21 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
 /// TCP, with the port where this node listens.
 #[derive(Debug)]
 pub(crate) struct Tcp {
-    port: TcpListener,
+    /// A restart inside the process binds the port again, so it must close even if something still refers to the node.
+    port: Mutex<Option<TcpListener>>,
     sealing: Option<Arc<dyn Sealing>>,
-    listener: OnceCell<tokio::net::TcpListener>,
     resolver: Resolver,
 }
 
 impl Tcp {
-    pub(crate) fn new(port: TcpListener, sealing: Option<Arc<dyn Sealing>>) -> Self {
-        Self { port, sealing, listener: OnceCell::new(), resolver: Resolver::system() }
+    pub(crate) fn new(port: Option<TcpListener>, sealing: Option<Arc<dyn Sealing>>) -> Self {
+        Self { port: Mutex::new(port), sealing, resolver: Resolver::system() }
     }
 
     async fn next(&self) -> io::Result<TcpStream> {
-        let listen = async || {
-            let listener = self.port.try_clone()?;
-            listener.set_nonblocking(true)?;
-            tokio::net::TcpListener::from_std(listener)
-        };
-        let (stream, _) = self.listener.get_or_try_init(listen).await?.accept().await?;
-        Ok(stream)
+        let listener = lock(&self.port).as_ref().ok_or(io::ErrorKind::NotConnected)?.try_clone()?;
+        listener.set_nonblocking(true)?;
+        Ok(tokio::net::TcpListener::from_std(listener)?.accept().await?.0)
     }
 }
 
@@ -93,6 +96,10 @@ impl Net for Tcp {
 
     fn sealing(&self) -> Option<&dyn Sealing> {
         self.sealing.as_deref()
+    }
+
+    fn close(&self) {
+        lock(&self.port).take();
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {

@@ -127,6 +127,11 @@ impl Promises {
             .then_some(known.round)
     }
 
+    /// Whether a node is the process that was last met with its directory.
+    pub(super) fn is_last_run(&self, node: &Hello) -> bool {
+        lock(&self.rounds).get(&node.directory).map(|known| known.run) == node.run.map(|run| run.id)
+    }
+
     /// Notes that a node was met which lost nothing.
     pub(super) fn met(&self, node: &Hello) {
         let Some(run) = node.run else { return };

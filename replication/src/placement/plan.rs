@@ -1,16 +1,18 @@
 //! Plans moves from an image of the metadata. Nothing here asks another node or writes a record.
 
+mod balance;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
 use log_store::ReplicaId;
 use uuid::Uuid;
 
-use super::{Move, NodeState, USUAL_REPLICAS};
+use super::{Move, NodeState, Pinning, USUAL_REPLICAS, meter::Meter};
 use crate::{
-    metadata::{MetadataError, MetadataImage, MetadataRecord, TopicInfo},
+    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, TopicInfo},
     survey::Survey,
     transport::FAR_BEHIND,
 };
@@ -19,8 +21,6 @@ use crate::{
 const MOVES_AT_ONCE: usize = 50;
 /// Most large replicas that come to one node at the same time. Small ones are copied in a moment, and do not count.
 const INCOMING: usize = 4;
-/// A node gets replicas or leaders of another one if it has so many fewer, or a fifth of the average if that is more.
-const UNEVEN: usize = 4;
 
 /// Which nodes there are to plan with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,8 +38,8 @@ pub(crate) struct Plan {
     records: BTreeMap<Uuid, TopicInfo>,
     /// Replicas of each node that takes new ones and is there, as they will be.
     load: BTreeMap<i32, usize>,
-    /// Partitions of which each of these nodes will be the preferred leader.
-    leads: BTreeMap<i32, usize>,
+    /// The same for each topic.
+    topic_load: HashMap<(Uuid, i32), usize>,
     /// Nodes whose disks are too full for more replicas.
     pub(super) full: BTreeSet<i32>,
     /// Replicas that take a while to copy.
@@ -62,7 +62,7 @@ impl Plan {
             image: image.clone(),
             presence,
             records: BTreeMap::new(),
-            leads: load.clone(),
+            topic_load: HashMap::new(),
             load,
             full: full.map(|(node, _)| *node).collect(),
             large: large.map(|(replica, _)| *replica).collect(),
@@ -82,20 +82,18 @@ impl Plan {
                         plan.expect(&topic.moving(partition).0);
                     }
                 }
-                plan.count(&topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
+                plan.count(topic.id, &topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
             }
         }
         plan
     }
 
     /// Adds a partition on these nodes to their counts, or takes it off.
-    fn count(&mut self, nodes: &[i32], change: isize) {
+    fn count(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
         let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
         for node in nodes {
             self.load.entry(*node).and_modify(apply);
-        }
-        if let Some(first) = nodes.first() {
-            self.leads.entry(*first).and_modify(apply);
+            apply(self.topic_load.entry((topic, *node)).or_default());
         }
     }
 
@@ -110,7 +108,11 @@ impl Plan {
 
     /// A plan in which all nodes count as there.
     pub(crate) fn of_all(image: &MetadataImage) -> Self {
-        let there = image.brokers.keys().copied().collect();
+        Self::among(image, image.brokers.keys().copied().collect())
+    }
+
+    /// A plan that gives new replicas only to these nodes.
+    pub(crate) fn among(image: &MetadataImage, there: BTreeSet<i32>) -> Self {
         Self::new(image, Presence { there, lost: BTreeSet::new() }, &Survey::default())
     }
 
@@ -125,7 +127,61 @@ impl Plan {
             topic.moves.joining.remove(&lost);
             topic.moves.added.insert(*replica);
             topic.moves.joining.insert(*replica);
+            if topic.moves.leaving.remove(&lost) {
+                topic.moves.leaving.insert(*replica);
+            }
         }
+    }
+
+    /// Replaces all replicas of a node whose data directory is lost.
+    pub(crate) fn renew_node(&mut self, node: i32) {
+        for topic in self.image.clone().topics.values() {
+            for (partition, lost) in topic.placed_on(node) {
+                self.renew(topic, partition, lost);
+                let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
+                // A minority that has not created its replicas yet must not begin an empty partition in place of the lost one.
+                if 2 * planned.founders(partition).len() <= replicas.len() {
+                    planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
+                }
+            }
+        }
+    }
+
+    /// Keeps only the winner of an unclean election, and assigns new replicas in place of the others: on the same nodes, unless these are down
+    /// and another one is free. Of the others, only the `online` ones are known to have no more records than the winner.
+    pub(crate) fn keep_only(
+        &mut self,
+        topic: &Arc<TopicInfo>,
+        partition: i32,
+        winner: ReplicaId,
+        online: impl Fn(ReplicaId) -> bool,
+    ) {
+        let (Ok(index), Some(node)) = (usize::try_from(partition), topic.node_of(partition, winner)) else {
+            return;
+        };
+        let before: Vec<i32> = topic.wanted_nodes(partition).collect();
+        let mut wanted = before.clone();
+        for at in 0..wanted.len() {
+            if !self.presence.there.contains(&wanted[at]) && !topic.is_pinned(partition) {
+                wanted[at] = self.taker(topic.id, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
+            }
+        }
+        let planned = self.planned(topic);
+        for replica in topic.replicas_of(partition) {
+            let Moves { added, joining, leaving, abandoned, .. } = &mut planned.moves;
+            [added, joining, leaving].into_iter().for_each(|set| _ = set.remove(replica));
+            abandoned.extend(Some(*replica).filter(|it| !online(*it)));
+        }
+        planned.moves.added.insert(winner);
+        (planned.partitions[index], planned.replicas[index]) = (vec![node], vec![winner]);
+        self.count(topic.id, &before, -1);
+        self.count(topic.id, &wanted, 1);
+        self.place(topic, index, &wanted);
+    }
+
+    /// The topic as it is going to be written.
+    fn planned(&mut self, topic: &TopicInfo) -> &mut TopicInfo {
+        self.records.entry(topic.id).or_insert_with(|| topic.clone())
     }
 
     /// Whether a replica is to come to a node that will not get it.
@@ -187,63 +243,77 @@ impl Plan {
     }
 
     /// The best node for one more replica beside those on `placed`, of which the one on `leaver` goes: in a rack of its own, and with
-    /// few replicas.
-    fn taker(&self, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+    /// few replicas of the topic and in all.
+    fn taker(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
         let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
-        free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), **load)).map(|(node, _)| *node)
+        let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
+        free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), of_topic(**node), **load))
+            .map(|(node, _)| *node)
     }
 
     /// Plans what is most urgent. Returns why these replicas move; `None` if none does.
-    pub(super) fn think(&mut self, grows: impl Fn(&TopicInfo) -> bool) -> Option<&'static str> {
-        self.grow(grows);
+    pub(super) fn think(
+        &mut self,
+        grows: impl Fn(&TopicInfo) -> bool,
+        meter: &Meter,
+    ) -> Option<&'static str> {
+        let is_automatic = self.image.plans_moves();
+        if is_automatic {
+            self.grow(grows);
+        }
         let have_grown = !self.records.is_empty();
-        self.empty();
+        self.empty(is_automatic);
         if have_grown {
-            return Some("topics get the copies that they lack");
+            return Some("topics get their missing replicas");
         }
         if !self.records.is_empty() {
-            return Some("nodes leave or were away for long");
+            return Some("nodes are being decommissioned, or have been down for long");
         }
-        let steps: [(fn(&mut Self), _); 3] = [
-            (Self::part_racks, "two copies share a rack"),
-            (Self::even_out, "each node is to have its share"),
-            (Self::even_leaders, "each node is to lead its share"),
-        ];
-        steps.into_iter().find_map(|(step, why)| {
-            step(self);
-            (!self.records.is_empty()).then_some(why)
-        })
+        if !is_automatic {
+            return None;
+        }
+        self.part_racks();
+        if self.records.is_empty() { self.balance(meter) } else { Some("two replicas share a rack") }
+    }
+
+    /// Whether a partition may get another assignment in this plan.
+    fn is_movable(&self, topic: &TopicInfo, index: i32) -> bool {
+        let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
+        (if topic.is_moving(index) { self.is_stuck(topic, index) } else { !is_planned })
+            && self.can_move(topic, index)
+    }
+
+    /// Plans an automatic move, which ends an explicit assignment. Returns `false` if too much moves already.
+    fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
+        let (Ok(partition), 1..) = (usize::try_from(index), self.room) else { return false };
+        if self.is_large(topic, index) {
+            let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
+            if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
+                return false;
+            }
+            self.expect(&new);
+        }
+        self.count(topic.id, placed, -1);
+        self.count(topic.id, wanted, 1);
+        self.place(topic, partition, wanted).moves.pinned.remove(&index);
+        self.room -= 1;
+        true
     }
 
     /// Changes where the partitions that `better` has something to say about are to have their replicas.
     fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
         for topic in self.image.clone().topics.values() {
-            for partition in 0..topic.partitions.len() {
-                let index = i32::try_from(partition).unwrap_or(i32::MAX);
+            for index in topic.indexes() {
                 if self.room == 0 {
                     return;
                 }
-                let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
-                if is_planned && !topic.is_moving(index)
-                    || topic.is_moving(index) && !self.is_stuck(topic, index)
-                    || !self.can_move(topic, index)
-                {
-                    continue;
-                }
                 let placed: Vec<i32> = topic.wanted_nodes(index).collect();
-                let Some(wanted) = better(self, topic, index, &placed) else { continue };
-                if self.is_large(topic, index) {
-                    let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
-                    if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
-                        continue;
-                    }
-                    self.expect(&new);
+                if self.is_movable(topic, index)
+                    && let Some(wanted) = better(self, topic, index, &placed)
+                {
+                    self.try_move(topic, index, &placed, &wanted);
                 }
-                self.count(&placed, -1);
-                self.count(&wanted, 1);
-                self.place(topic, partition, &wanted);
-                self.room -= 1;
             }
         }
     }
@@ -251,39 +321,39 @@ impl Plan {
     /// Gives partitions with too few replicas more.
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool) {
         self.improve(|plan, topic, index, placed| {
-            if topic.moves.fixed
-                || placed.len() >= USUAL_REPLICAS
-                || plan.load.len() < USUAL_REPLICAS
-                || !grows(topic)
-            {
+            let usual = (!topic.moves.fixed && grows(topic)).then_some(USUAL_REPLICAS);
+            let factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
+            if topic.is_pinned(index) || placed.len() >= factor || plan.load.len() < USUAL_REPLICAS {
                 return None;
             }
             let mut wanted = placed.to_vec();
-            while wanted.len() < USUAL_REPLICAS {
-                wanted.push(plan.taker(&wanted, None)?);
+            while wanted.len() < factor {
+                wanted.push(plan.taker(topic.id, &wanted, None)?);
             }
-            // Partitions of a node that was alone have replicas numbered in turn, so their new leaders take turns, too.
+            // the leaders of a topic take turns, and so do those of topics with one partition
+            let turn = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
             wanted.sort_unstable();
-            wanted.rotate_left((topic.replicas_of(index).first()?.0 % USUAL_REPLICAS as u64) as usize);
+            wanted.rotate_left((turn % factor as u64) as usize);
             Some(wanted)
         });
     }
 
-    /// Moves replicas away from nodes that leave, and from those that are lost.
-    fn empty(&mut self) {
+    /// Moves replicas away from nodes that leave and, with `also_lost`, from those that are lost.
+    fn empty(&mut self, also_lost: bool) {
         let brokers = self.image.brokers.keys().copied();
         let goes = |node: &i32| {
-            self.image.node_state(*node) == NodeState::Leaves || self.presence.lost.contains(node)
+            self.image.node_state(*node) == NodeState::Leaves
+                || also_lost && self.presence.lost.contains(node)
         };
         let leaves: BTreeSet<i32> = brokers.filter(goes).collect();
         if leaves.is_empty() {
             return;
         }
-        self.improve(|plan, _, _, placed| {
+        self.improve(|plan, topic, _, placed| {
             let mut wanted = placed.to_vec();
             for at in 0..wanted.len() {
                 if leaves.contains(&wanted[at]) {
-                    wanted[at] = plan.taker(&wanted, Some(wanted[at]))?;
+                    wanted[at] = plan.taker(topic.id, &wanted, Some(wanted[at]))?;
                 }
             }
             (wanted != placed).then_some(wanted)
@@ -292,54 +362,13 @@ impl Plan {
 
     /// Moves a replica that shares its rack with another one to a rack that has none.
     fn part_racks(&mut self) {
-        self.improve(|plan, _, _, placed| {
+        self.improve(|plan, topic, index, placed| {
             let sharing =
                 placed.iter().filter(|node| plan.shares_rack(**node, &without(placed, Some(**node))));
-            let from = *sharing.max_by_key(|node| plan.load.get(node))?;
-            let to = plan.taker(placed, Some(from))?;
+            let from = *sharing.max_by_key(|node| plan.load.get(node)).filter(|_| !topic.is_pinned(index))?;
+            let to = plan.taker(topic.id, placed, Some(from))?;
             (plan.image.rack(to).is_some() && !plan.shares_rack(to, placed))
                 .then(|| replaced(placed, from, to))
-        });
-    }
-
-    /// Moves replicas to nodes that have far fewer, unless fewer racks would have a copy then.
-    fn even_out(&mut self) {
-        let uneven = uneven(&self.load);
-        self.improve(|plan, _, _, placed| {
-            let moves = placed.iter().filter_map(|from| {
-                let (to, stay) = (plan.taker(placed, Some(*from))?, without(placed, Some(*from)));
-                let gain = plan.load.get(from)?.saturating_sub(plan.load[&to]);
-                let keeps_racks = !plan.shares_rack(to, &stay) || plan.shares_rack(*from, &stay);
-                (gain >= uneven && keeps_racks).then_some((gain, *from, to))
-            });
-            moves.max().map(|(_, from, to)| replaced(placed, from, to))
-        });
-    }
-
-    /// Makes replicas the preferred leaders whose nodes lead far fewer, and fewer of the same topic. No record is copied for that.
-    fn even_leaders(&mut self) {
-        let uneven = uneven(&self.leads);
-        let mut of_topics: BTreeMap<Uuid, BTreeMap<i32, usize>> = BTreeMap::new();
-        self.improve(|plan, topic, _, placed| {
-            let leads: Vec<usize> =
-                placed.iter().map(|node| plan.leads.get(node).copied()).collect::<Option<_>>()?;
-            let at =
-                (1..placed.len()).min_by_key(|at| leads[*at]).filter(|at| leads[0] >= leads[*at] + uneven)?;
-            let of_topic = of_topics.entry(topic.id).or_insert_with(|| {
-                let mut counts = BTreeMap::new();
-                topic.partitions.iter().filter_map(|nodes| nodes.first()).for_each(|first| {
-                    *counts.entry(*first).or_default() += 1;
-                });
-                counts
-            });
-            if of_topic.get(&placed[0]) <= of_topic.get(&placed[at]) {
-                return None;
-            }
-            of_topic.entry(placed[0]).and_modify(|count| *count -= 1);
-            *of_topic.entry(placed[at]).or_default() += 1;
-            let mut wanted = placed.to_vec();
-            wanted.swap(0, at);
-            Some(wanted)
         });
     }
 
@@ -348,11 +377,21 @@ impl Plan {
     }
 
     /// Writes down a move that somebody asks for.
-    pub(super) fn reassign(&mut self, Move { topic, partition, to }: Move) -> Result<(), MetadataError> {
+    pub(super) fn reassign(
+        &mut self,
+        Move { topic, partition, to, pinning }: Move,
+    ) -> Result<(), MetadataError> {
         let known = self.image.topics_by_id.get(&topic).cloned().ok_or(MetadataError::UnknownTopic)?;
         let planned = self.records.get(&topic).unwrap_or(&known);
         let index = usize::try_from(partition).ok().filter(|at| *at < planned.partitions.len());
         let index = index.ok_or(MetadataError::UnknownTopic)?;
+        if pinning == Pinning::Release {
+            if planned.is_pinned(partition) {
+                self.planned(&known).moves.pinned.remove(&partition);
+            }
+            return Ok(());
+        }
+        let pins = pinning == Pinning::Pin && to.is_some();
         let wanted = match to {
             Some(wanted) => wanted,
             // the request may come twice: the second one must not bring back what the first one took back
@@ -375,14 +414,13 @@ impl Plan {
             return refuse(format!("node {leaves} leaves the cluster"));
         }
         // from now on the number of replicas is what was asked for
-        self.place(&known, index, &wanted).moves.fixed |= wanted.len() < USUAL_REPLICAS;
+        let is_resized = planned.wanted(partition).count() != wanted.len();
+        let moves = &mut self.place(&known, index, &wanted).moves;
+        moves.fixed |= wanted.len() < USUAL_REPLICAS;
+        moves.former_factor.take_if(|_| is_resized);
+        moves.pinned.extend(pins.then_some(partition));
         Ok(())
     }
-}
-
-/// The least difference between two of these counts that is evened out.
-fn uneven(counts: &BTreeMap<i32, usize>) -> usize {
-    UNEVEN.max(counts.values().sum::<usize>() / counts.len().max(1) / 5)
 }
 
 fn without(nodes: &[i32], one: Option<i32>) -> Vec<i32> {
@@ -396,10 +434,7 @@ fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        metadata::{BrokerInfo, Moves},
-        survey::Holding,
-    };
+    use crate::{metadata::BrokerInfo, survey::Holding};
 
     /// Five nodes, and a partition with replicas on the first three.
     fn image() -> MetadataImage {
@@ -407,7 +442,7 @@ mod tests {
     }
 
     /// A node for each letter, which is its rack unless it is a space, and a topic with these partitions.
-    fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
+    pub(super) fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
         let mut image = MetadataImage::default();
         for (id, rack) in (1..).zip(racks.chars()) {
             let rack = (rack != ' ').then(|| rack.to_string());
@@ -428,7 +463,7 @@ mod tests {
     /// Plans once with all nodes there. Returns whether anything is to move.
     fn think(image: &mut MetadataImage, survey: &Survey) -> bool {
         let mut plan = Plan::new(image, presence(&image.takers(), &[]), survey);
-        let moves = plan.think(|_| true).is_some();
+        let moves = plan.think(|_| true, &Meter::default()).is_some();
         plan.into_records().into_iter().for_each(|record| image.apply(record));
         moves
     }
@@ -446,18 +481,6 @@ mod tests {
         panic!("replicas move for ever: {partitions:?}");
     }
 
-    #[test]
-    fn leaders_are_evened_out() {
-        let leads = |racks, partitions| {
-            let placed = at_rest(racks, partitions);
-            [1, 2, 3].map(|node| placed.iter().filter(|nodes| nodes[0] == node).count())
-        };
-        assert_eq!(leads("   ", vec![vec![1]; 3]), [1; 3], "a node that was alone");
-        let even = leads("   ", vec![vec![1, 2, 3]; 300]);
-        assert!(even.iter().all(|count| (87..=113).contains(count)), "{even:?}");
-        assert_eq!(leads("   ", vec![vec![1, 2, 3]; 3]), [3, 0, 0], "a small difference stays");
-    }
-
     proptest::proptest! {
         /// From any placement, moves end with a copy in each rack, and with about as many replicas on the nodes of a rack.
         #[test]
@@ -470,7 +493,7 @@ mod tests {
                 assert_eq!(racks.len(), 3, "{placed:?}");
             }
             let load = |node| placed.iter().filter(|nodes| nodes.contains(&node)).count();
-            let uneven = UNEVEN.max(placed.len() * 3 / 25);
+            let uneven = 4.max(placed.len() * 3 / 25);
             assert!(load(1).abs_diff(load(2)) < uneven && load(3).abs_diff(load(4)) < uneven, "{placed:?}");
         }
     }
@@ -489,14 +512,38 @@ mod tests {
         assert!(coming(1000, 80) >= 20);
     }
 
-    fn presence(there: &[i32], lost: &[i32]) -> Presence {
+    #[test]
+    fn an_explicit_assignment_stays_until_it_is_released_or_loses_a_node() {
+        let mut image = cluster("aaabc", vec![vec![3, 1, 2]]);
+        reassign(&mut image, Some(&[3, 1, 2]));
+        assert!(!think(&mut image, &Survey::default()), "although its replicas share a rack");
+        let after = |change: &dyn Fn(&mut Plan), presence| {
+            let (mut plan, mut image) = (Plan::new(&image, presence, &Survey::default()), image.clone());
+            change(&mut plan);
+            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            image
+        };
+        let release = Move { topic: Uuid::from_u128(7), partition: 0, to: None, pinning: Pinning::Release };
+        let mut released = after(&|plan| plan.reassign(release.clone()).unwrap(), presence(&[], &[]));
+        assert!(think(&mut released, &Survey::default()));
+        let lost = after(&|plan| plan.empty(true), presence(&[1, 2, 4, 5], &[3]));
+        assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
+    }
+
+    pub(super) fn presence(there: &[i32], lost: &[i32]) -> Presence {
         Presence { there: there.iter().copied().collect(), lost: lost.iter().copied().collect() }
     }
 
     /// Asks for a move, or takes one back; returns the nodes that the partition is to be on, or nothing if nothing moves.
     fn reassign(image: &mut MetadataImage, to: Option<&[i32]>) -> Option<Vec<i32>> {
         let mut plan = Plan::new(image, presence(&[1, 2, 3, 4, 5], &[]), &Survey::default());
-        plan.reassign(Move { topic: Uuid::from_u128(7), partition: 0, to: to.map(<[i32]>::to_vec) }).ok()?;
+        plan.reassign(Move {
+            topic: Uuid::from_u128(7),
+            partition: 0,
+            to: to.map(<[i32]>::to_vec),
+            pinning: Pinning::Pin,
+        })
+        .ok()?;
         plan.into_records().into_iter().for_each(|record| image.apply(record));
         Some(image.topics["orders"].wanted_nodes(0).collect())
     }
@@ -525,7 +572,7 @@ mod tests {
         let mut image = image();
         let planned = |image: &MetadataImage, presence| {
             let mut plan = Plan::new(image, presence, &Survey::default());
-            plan.empty();
+            plan.empty(true);
             let records = plan.into_records();
             let mut after = image.clone();
             records.into_iter().for_each(|record| after.apply(record));

@@ -23,67 +23,67 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         RATE,
         SettingKind::Long { min: 1 },
         "104857600",
-        "Most bytes a second that this broker sends to replicas that are far behind",
+        "Maximum bytes per second that this broker sends to replicas that are far behind",
     ),
     TopicSetting::new(
         "follower.replication.throttled.rate",
         SettingKind::Long { min: 1 },
         "104857600",
-        "Accepted for the sake of Kafka's tools; the leader's rate counts",
+        "Accepted for Kafka's tools; only the leader's rate has an effect",
     ),
     TopicSetting::new(
         STATE,
         SettingKind::OneOf(&["serves", "maintenance", "leaves"]),
         "serves",
-        "In maintenance a broker leads nothing; one that leaves gives its replicas to others and is then taken out of the cluster",
+        "A broker in maintenance leads nothing; one that leaves is being decommissioned",
     ),
     TopicSetting::new(
         MOVES,
         SettingKind::Boolean,
         "true",
-        "Whether replicas move by themselves: to new brokers, and away from those that leave",
+        "Whether replicas move automatically: to balance the brokers, and away from those that are down for long",
     ),
     TopicSetting::new(
         PAUSE,
         SettingKind::Boolean,
         "false",
-        "Whether all moves stand still, also those that somebody asked for: no new replica gets records",
+        "Whether all reassignments are paused, including requested ones",
     ),
     TopicSetting::new(
         FULLEST,
         SettingKind::Long { min: 0 },
         "80",
-        "No replica moves by itself to a broker whose disk is fuller than this",
+        "No replica moves automatically to a broker whose disk is fuller than this, in percent",
     ),
     TopicSetting::new(
         ABSENCE,
         SettingKind::Long { min: 1 },
         "900000",
-        "After so long without a sign of life from a broker, other brokers get copies of its replicas",
+        "After a broker has been down for so many milliseconds, its replicas and its metadata vote move to others",
     ),
     TopicSetting::new(
         CHECKS,
         SettingKind::Long { min: 1000 },
         "604800000",
-        "How often a broker reads all closed segments to find damage that nobody noticed",
+        "Milliseconds between checks of all closed segments for corruption",
     ),
     TopicSetting::new(
         CLEANER_BACKOFF,
         SettingKind::Long { min: 0 },
         "15000",
-        "How often a broker looks for logs that are to be compacted",
+        "Milliseconds between searches for logs to compact",
     ),
     TopicSetting::new(
         CLEANER_MEMORY,
         SettingKind::Long { min: 1 << 20 },
         "67108864",
-        "Most bytes that a compaction takes for keys, 24 each; with more keys a log takes several compactions",
+        "Maximum bytes that a compaction uses for keys, 24 each; a log with more keys takes several passes",
     ),
     TopicSetting::new(
         CLEANER_PACE,
         SettingKind::Double { min: 1.0, max: f64::MAX },
         "52428800",
-        "Most bytes a second that a compaction reads",
+        "Maximum bytes per second that a compaction reads",
     ),
 ];
 
@@ -101,7 +101,9 @@ pub enum NodeState {
 impl MetadataImage {
     fn node_setting(&self, node: Option<i32>, name: &str) -> Option<&str> {
         let of = |node| self.broker_configs(node).get(name).map(String::as_str);
-        node.and_then(|node| of(Some(node))).or_else(|| of(None))
+        node.and_then(|node| of(Some(node)))
+            .or_else(|| of(None))
+            .or_else(|| self.static_settings.get(name).map(String::as_str))
     }
 
     /// What a node is there for.
@@ -123,9 +125,9 @@ impl MetadataImage {
         self.node_setting(None, PAUSE) == Some("true")
     }
 
-    /// Whether moves are planned that nobody asked for.
+    /// Whether moves are planned that nobody asked for. A decommission counts as asked for.
     pub(super) fn plans_moves(&self) -> bool {
-        self.node_setting(None, MOVES) != Some("false") && !self.moves_are_paused()
+        self.node_setting(None, MOVES) != Some("false")
     }
 
     /// Whether a node takes no more replicas if so much of its disk is used.

@@ -57,7 +57,9 @@ pub(crate) enum Fate {
 impl Fate {
     /// The fate of a replica that `image` does not place on this node.
     pub(crate) fn of(image: &MetadataImage, partition: &Partition) -> Self {
-        if partition.has_diverged() || !image.has_given_out(partition.replica()) {
+        let topic = image.topics_by_id.get(&partition.topic_id());
+        let is_abandoned = topic.is_some_and(|it| it.moves.abandoned.contains(&partition.replica()));
+        if is_abandoned || partition.has_diverged() || !image.has_given_out(partition.replica()) {
             Self::Kept
         } else if is_obsolete(image, partition.topic_id(), partition.index(), partition.replica()) {
             Self::Removed
@@ -176,6 +178,12 @@ impl Leaving {
         for directory in released.await.unwrap_or_default() {
             self.trash.add(directory);
         }
+    }
+
+    /// Whether files that were set aside wait for an operator.
+    pub(super) async fn has_unclaimed(&self) -> bool {
+        let data_dir = self.options.data_dir.clone();
+        self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
     }
 
     async fn on_worker<T: Send + 'static>(

@@ -17,6 +17,7 @@ mod faults;
 mod lasting;
 mod liveness;
 mod network;
+mod recovery;
 mod scenarios;
 mod wires;
 
@@ -59,7 +60,7 @@ use crate::{
     flusher::{Faults, Mutation},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
-    placement::Move,
+    placement::{Move, Pinning},
     runtime::chance,
 };
 
@@ -187,6 +188,7 @@ impl Cluster {
             name: name.to_string(),
             partitions: vec![nodes.clone()],
             configs: Configs::new(),
+            is_pinned: nodes.len() > 1,
         };
         let created = controller.unwrap().create_topics(TOPICS.iter().map(new).collect(), false).await;
         cluster.topics = created.into_iter().map(|topic| (*topic.unwrap()).clone()).collect();
@@ -270,6 +272,7 @@ impl Cluster {
                 address: address(member.id),
                 seeds: self.seeds.iter().map(|node| address(*node)).collect(),
                 topics_grow: true,
+                founds_with_all: false,
             }),
             ..options_on(Arc::new(disk), member.dir.path(), &super::Clock::new())
         };
@@ -425,7 +428,9 @@ impl Cluster {
         let to = (!self.chance.one_in(4)).then_some(nodes);
         tracing::info!(?to, %topic, "replicas are asked to move");
         // the node may end meanwhile
-        tokio::spawn(async move { node.reassign(vec![Move { topic, partition: 0, to }]).await });
+        tokio::spawn(async move {
+            node.reassign(vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }]).await
+        });
     }
 
     /// Waits until no replica comes or goes.

@@ -183,6 +183,7 @@ async fn partitions(bench: &Bench, topics: &[&str]) -> Vec<Arc<Partition>> {
         name: name.to_string(),
         partitions: vec![vec![1]],
         configs: Default::default(),
+        is_pinned: false,
     };
     let created = bench.node.create_topics(topics.iter().map(topic).collect(), false).await;
     created.into_iter().map(|topic| bench.node.partition(topic.unwrap().id, 0).unwrap()).collect()
@@ -1078,6 +1079,7 @@ async fn a_topic_that_cannot_be_made_is_not_there() {
         name: "orders".to_owned(),
         partitions: vec![vec![1]; partitions],
         configs: Default::default(),
+        is_pinned: false,
     };
     let refused = bench.node.create_topics(vec![topic(3)], false).await;
     assert!(
@@ -1109,8 +1111,12 @@ async fn a_deletion_that_cannot_rename_says_so() {
     let refused = bench.node.delete_topic(orders.topic_id()).await;
     assert!(matches!(refused, Err(MetadataError::Replication(ReplicationError::Storage(_)))), "{refused:?}");
     assert!(!bench.node.metadata().topics.contains_key("orders"), "it is deleted all the same");
-    let topic =
-        || NewTopic { name: "orders".to_owned(), partitions: vec![vec![1]], configs: Default::default() };
+    let topic = || NewTopic {
+        name: "orders".to_owned(),
+        partitions: vec![vec![1]],
+        configs: Default::default(),
+        is_pinned: false,
+    };
     let made = bench.node.create_topics(vec![topic()], false).await;
     assert!(made[0].is_err(), "over the files of the former one: {made:?}");
     bench.disk.fail_renames(None);
@@ -1136,6 +1142,7 @@ async fn metadata_outlives_a_full_disk() {
             name: name.to_owned(),
             partitions: vec![vec![1]],
             configs: Default::default(),
+            is_pinned: false,
         };
         assert!(bench.node.create_topics(vec![topic("before")], false).await[0].is_ok());
         bench.disk.fail_writes(".log", io::ErrorKind::StorageFull);
@@ -1169,6 +1176,7 @@ async fn a_metadata_log_that_cannot_be_rewritten_gives_no_number_twice() {
         name: name.to_owned(),
         partitions: vec![vec![1]],
         configs: Default::default(),
+        is_pinned: false,
     };
     let known = MetadataRecord::Broker(bench.node.metadata().brokers[&1].clone());
     for _ in 0..REWRITE_RECORDS.div_ceil(REWRITE_BATCH) {

@@ -3,7 +3,7 @@
 use super::{
     super::{
         connection::{ConnectionError, answered, succeeded, versions_request},
-        failure::Failure,
+        failure::{Exit, Failure},
     },
     ADMIN_TIMEOUT, Client, millis,
 };
@@ -14,6 +14,7 @@ use crate::protocol::{
             AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
         },
         api_versions::ApiVersionsResponse,
+        describe_cluster::{DescribeClusterRequest, DescribeClusterResponse},
         describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
         describe_log_dirs::DescribeLogDirsRequest,
         describe_quorum::{DescribeQuorumRequest, PartitionRequest, QuorumPartition, TopicRequest},
@@ -121,6 +122,7 @@ impl Client {
         &self,
         topic: &str,
         moves: &[(i32, Option<Vec<i32>>)],
+        pinning: i8,
     ) -> Result<Vec<(i32, i16, Option<String>)>, Failure> {
         let partitions = moves.iter().map(|(partition, replicas)| ReassignablePartition {
             partition_index: *partition,
@@ -128,7 +130,8 @@ impl Client {
         });
         let topics = vec![ReassignableTopic { name: Str::from(topic), partitions: partitions.collect() }];
         let timeout_ms = millis(ADMIN_TIMEOUT);
-        let request = AlterPartitionReassignmentsRequest { timeout_ms, topics, ..Default::default() };
+        let request =
+            AlterPartitionReassignmentsRequest { timeout_ms, topics, pinning, ..Default::default() };
         let answer = self.ask_admin(&request).await?;
         let partitions = answer.responses.into_iter().flat_map(|topic| topic.partitions);
         let told = partitions.map(|partition| {
@@ -180,6 +183,23 @@ impl Client {
         let code = answer.error_code;
         let refused = || answered(code, feature, "the level stays", answer.error_message.as_deref());
         if code == 0 { Ok(()) } else { Err(refused()) }
+    }
+
+    /// All brokers with their states, and the cluster's health; `None` from a broker that is Kafka's, or of an older version.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub(in crate::cli) async fn assessment(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
+        let request = DescribeClusterRequest {
+            include_fenced_brokers: true,
+            include_health: true,
+            ..Default::default()
+        };
+        match self.ask(&request).await {
+            Ok(response) => Ok((!response.health.is_empty()).then_some(response)),
+            Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Who votes about the metadata.

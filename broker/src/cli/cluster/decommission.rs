@@ -15,7 +15,7 @@ use super::{
         output::{Column, Report},
     },
     AGAIN,
-    nodes::{MOVES, PAUSE, STALLED, STATE},
+    nodes::{PAUSE, STALLED, STATE},
     partitions,
 };
 use crate::protocol::messages::metadata::{MetadataPartition, MetadataResponse};
@@ -126,7 +126,6 @@ fn reason(
             Some(away) => format!("it is to be copied to broker {away}, which does not answer"),
             None => format!("it is being copied to {coming:?}, within leader.replication.throttled.rate"),
         },
-        None if is_set(MOVES, false) => "nothing moves until 'alluvium cluster balance on'".to_owned(),
         None if !is_possible => "every broker that answers has a replica of it already".to_owned(),
         None => "it waits for other moves, or for a disk below replica.moves.disk.max.percent".to_owned(),
     }
@@ -143,7 +142,6 @@ mod tests {
             (-1, None, 4..=4, "", "no leader"),
             (1, Some(&[4]), 1..=3, "", "broker 4, which does not answer"),
             (1, Some(&[4]), 1..=4, "replica.moves.enable=false", "being copied to [4]"),
-            (1, None, 1..=4, "replica.moves.enable=false", "balance on"),
             (1, None, 1..=3, "", "has a replica of it already"),
             (1, None, 1..=4, "replica.moves.enable=true", "replica.moves.disk.max.percent"),
         ] {

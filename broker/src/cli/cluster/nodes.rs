@@ -18,6 +18,7 @@ use super::{
     },
     AGAIN,
 };
+use crate::protocol::messages::alter_partition_reassignments::PIN;
 
 /// A command that waits says why after so long without progress.
 pub(super) const STALLED: Duration = Duration::from_secs(60);
@@ -46,7 +47,7 @@ pub(in crate::cli) struct MaintenanceArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct BalanceArgs {
-    /// Off: no move begins by itself, neither to new brokers nor away from those that leave. Pause: all moves stand still
+    /// Off: no move begins automatically; a decommission goes on. Pause: all moves stand still
     #[arg(value_name = "on|off|pause")]
     switch: Balance,
 }
@@ -146,7 +147,7 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
     ];
     let mut report = Report::new("cluster reassign", &columns);
     let wanted: BTreeMap<i32, Option<Vec<i32>>> = moves.iter().cloned().collect();
-    for (partition, code, message) in client.reassign(topic, &moves).await? {
+    for (partition, code, message) in client.reassign(topic, &moves, PIN).await? {
         if code != 0 {
             let item = format!("{topic}-{partition}");
             report.fail(answered(code, &item, &format!("{item} does not move"), message.as_deref()));
@@ -180,8 +181,8 @@ pub(super) async fn moves(context: &Context) -> Result<Exit, CommandError> {
         Column::left("TOPIC", "topic"),
         Column::right("PARTITION", "partition"),
         Column::left("REPLICAS", "replicas"),
-        Column::left("COME", "adding"),
-        Column::left("GO", "removing"),
+        Column::left("ADDING", "adding"),
+        Column::left("REMOVING", "removing"),
     ];
     let mut report = Report::new("cluster moves", &columns);
     for topic in client.moving().await? {

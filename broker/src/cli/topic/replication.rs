@@ -159,7 +159,11 @@ async fn submit(
         let topic = &of_topic[0].partition.topic;
         let moves: Vec<_> =
             of_topic.iter().map(|it| (it.partition.partition, Some(it.new.clone()))).collect();
-        for (index, code, message) in client.reassign(topic, &moves).await?.into_iter().filter(|it| it.1 != 0)
+        for (index, code, message) in client
+            .reassign(topic, &moves, crate::protocol::messages::alter_partition_reassignments::KEEP_PINNING)
+            .await?
+            .into_iter()
+            .filter(|it| it.1 != 0)
         {
             let partition = TopicPartition { topic: Arc::clone(topic), partition: index };
             let item = partition.to_string();

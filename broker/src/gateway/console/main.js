@@ -5,11 +5,11 @@ import { api, failure, figures, h, refreshed, styled, table } from "./parts.js";
 import { topicPage, topicsPage } from "./topics.js";
 
 async function health() {
-  const { healthy, nodes, leaderless, under_replicated } = await api("cluster");
+  const { healthy, problems, nodes, leaderless, under_replicated } = await api("cluster");
   const named = (title, partitions) => (partitions.length ? [h("h2", {}, title), h("p", {}, partitions.slice(0, 200).join(", "))] : []);
   const columns = {
     Node: (it) => (it.controller ? `${it.id} (controller)` : `${it.id}`),
-    State: (it) => (it.alive ? styled("good", "Answers") : styled("bad", "Does not answer")),
+    State: (it) => styled(it.alive ? "good" : "bad", it.state[0].toUpperCase() + it.state.slice(1)),
     Address: (it) => it.address,
     Rack: (it) => it.rack,
     "#Leaders": (it) => it.leaders,
@@ -22,6 +22,7 @@ async function health() {
       "Without a leader": leaderless.length,
       "Not in sync": under_replicated.length,
     }),
+    ...problems.map((it) => h("p", {}, styled("bad", it))),
     table(columns, nodes),
     ...named("Partitions without a leader", leaderless),
     ...named("Partitions with a replica that is not in sync", under_replicated),

@@ -5,12 +5,20 @@ use super::{
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
+/// `pinning`: the balancer leaves the new assignments alone, as it does for Kafka's tools.
+pub const PIN: i8 = 0;
+/// `pinning`: it does so only for partitions that were pinned before.
+pub const KEEP_PINNING: i8 = 1;
+/// `pinning`: nothing moves, and the balancer may change the assignments from now on.
+pub const RELEASE: i8 = 2;
+
 message! {
     /// The request that moves replicas.
     AlterPartitionReassignmentsRequest {
         timeout_ms: i32 = .., default 60000;
         allow_replication_factor_change: bool = 1.., default true;
         topics: Vec<ReassignableTopic> = ..;
+        pinning: i8 = .., tag 10000;
     }
 }
 

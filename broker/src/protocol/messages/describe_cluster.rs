@@ -11,6 +11,7 @@ message! {
         include_cluster_authorized_operations: bool = ..;
         endpoint_type: i8 = 1.., default 1;
         include_fenced_brokers: bool = 2..;
+        include_health: bool = .., tag 10000;
     }
 }
 
@@ -31,6 +32,16 @@ message! {
         controller_id: i32 = .., default -1;
         brokers: Vec<DescribeClusterBroker> = ..;
         cluster_authorized_operations: i32 = .., default i32::MIN;
+        health: Vec<HealthCheck> = .., tag 10000;
+    }
+}
+
+message! {
+    /// One check of the cluster's health, with the number of things that fail it and the first of them.
+    HealthCheck {
+        name: Str = ..;
+        failures: i32 = ..;
+        first: Vec<Str> = ..;
     }
 }
 
@@ -42,5 +53,6 @@ message! {
         port: i32 = ..;
         rack: Option<Str> = ..;
         is_fenced: bool = 2..;
+        state: Str = .., tag 10000;
     }
 }

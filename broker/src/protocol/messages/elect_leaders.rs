@@ -5,6 +5,13 @@ use super::{
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
+/// The election types.
+pub const PREFERRED: i8 = 0;
+/// See [`PREFERRED`].
+pub const UNCLEAN: i8 = 1;
+/// As [`UNCLEAN`], but nothing changes. It is Alluvium's own, and a type rather than a flag, so that no other broker holds the election.
+pub const UNCLEAN_PREVIEW: i8 = 100;
+
 message! {
     /// The request that asks for elections.
     ElectLeadersRequest {
@@ -51,5 +58,8 @@ message! {
         partition_id: i32 = ..;
         error_code: i16 = ..;
         error_message: Option<Str> = ..;
+        new_leader: i32 = .., tag 10000, default -1;
+        end_offset: i64 = .., tag 10001, default -1;
+        loss: Str = .., tag 10002;
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{Cluster, Fall, Member, pass};
-use crate::{Node, ReplicationError, lock, partition::Health, tests::batch};
+use crate::{Node, lock, partition::Health, tests::batch};
 
 /// With a healthy, connected majority, writes resume within this time although the fault lasts.
 pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5);
@@ -145,7 +145,6 @@ impl Cluster {
         let others: Vec<i32> = self.members.iter().map(|it| it.id).filter(|it| *it != id).collect();
         tracing::info!(now = ?self.begun.elapsed(), ?fault, node = id, "fault");
         self.network.corrupt_no_frames();
-        let mut own = None;
         match fault {
             Fault::Killed => self.end_node(at, Fall::PowerCut).await,
             Fault::Isolated => others.iter().for_each(|other| self.network.sever(id, *other)),
@@ -178,7 +177,7 @@ impl Cluster {
             }
             Fault::EmptyDirectory => {
                 self.end_node(at, Fall::PowerCut).await;
-                own = Some(std::mem::replace(&mut self.members[at], Member::new(id)));
+                self.members[at] = Member::new(id);
             }
             Fault::RaftTasksCrash => {
                 let node = self.node(at);
@@ -206,12 +205,8 @@ impl Cluster {
                     };
                     Some(tokio::join!(cluster.boot(at), resolves).0)
                 }
-                Fault::CorruptByte | Fault::OldDirectory => Some(cluster.boot(at).await),
-                Fault::EmptyDirectory => {
-                    let refused = cluster.try_boot(at).await;
-                    assert!(matches!(refused, Err(ReplicationError::Refused(_))), "{refused:?}");
-                    cluster.network.leave(id);
-                    None
+                Fault::CorruptByte | Fault::OldDirectory | Fault::EmptyDirectory => {
+                    Some(cluster.boot(at).await)
                 }
                 _ => None,
             }
@@ -225,9 +220,6 @@ impl Cluster {
         let committed = healthy.ask_for_producer_ids().await;
         assert!(committed.is_ok(), "seed {seed}: no controller with {fault:?} on node {id}");
         drop(healthy);
-        if let Some(own) = own {
-            self.members[at] = own;
-        }
         if restarted.is_some() {
             self.members[at].node = restarted;
         }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     metadata::{Configs, MetadataError, NewTopic},
     partition::Health,
-    placement::Move,
+    placement::{Move, Pinning},
     tests::batch,
 };
 
@@ -194,8 +194,12 @@ fn a_cut_link_is_bridged() {
         let (controller, far) = (cluster.node(controller), cluster.node(far));
         let ids = [&controller, &far].map(|node| node.options.broker.id);
         cluster.network.sever(ids[0], ids[1]);
-        let new =
-            NewTopic { name: "new".to_owned(), partitions: vec![vec![ids[0]]], configs: Configs::new() };
+        let new = NewTopic {
+            name: "new".to_owned(),
+            partitions: vec![vec![ids[0]]],
+            configs: Configs::new(),
+            is_pinned: true,
+        };
         let topic = controller.create_topics(vec![new], false).await.remove(0).unwrap();
         pass(4000).await;
         assert!(far.confirmed_metadata().await.unwrap().topics.contains_key("new"));
@@ -249,8 +253,12 @@ fn only_a_quorum_confirms_the_metadata() {
         let (old, others) = (cluster.node(old), [a, b].map(|at| cluster.members[at].id));
         others.iter().for_each(|other| cluster.network.sever(old.options.broker.id, *other));
         pass(5000).await;
-        let new =
-            NewTopic { name: "new".to_owned(), partitions: vec![others.into()], configs: Configs::new() };
+        let new = NewTopic {
+            name: "new".to_owned(),
+            partitions: vec![others.into()],
+            configs: Configs::new(),
+            is_pinned: true,
+        };
         let controller =
             [a, b].map(|at| cluster.node(at)).into_iter().find(|it| it.leads_metadata()).unwrap();
         controller.create_topics(vec![new], false).await.remove(0).unwrap();
@@ -276,6 +284,7 @@ fn a_controller_that_commits_nothing_is_replaced() {
             name: "large".to_owned(),
             partitions: vec![vec![1, 2, 3]; 100],
             configs: Configs::new(),
+            is_pinned: true,
         };
         assert!(timeout(SECOND, old.create_topics(vec![large], false)).await.is_err());
         while cluster.node(other).ask_for_producer_ids().await.is_err() {
@@ -297,6 +306,7 @@ fn a_controller_that_cannot_begin_is_replaced() {
             name: "large".to_owned(),
             partitions: vec![vec![1, 2, 3]; 100],
             configs: Configs::new(),
+            is_pinned: true,
         };
         cluster.node(at).create_topics(vec![large], false).await.remove(0).unwrap();
         cluster.network.drop_large_frames(cluster.members[next].id);
@@ -360,8 +370,12 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
         let (mut cluster, [first, _, dead]) = Cluster::led_by_controller(77).await;
         let node = cluster.node(first);
         let nodes = [first, dead].map(|at| cluster.members[at].id);
-        let two =
-            NewTopic { name: "two".to_owned(), partitions: vec![nodes.into(); 8], configs: Configs::new() };
+        let two = NewTopic {
+            name: "two".to_owned(),
+            partitions: vec![nodes.into(); 8],
+            configs: Configs::new(),
+            is_pinned: true,
+        };
         let two = node.create_topics(vec![two], false).await.remove(0).unwrap();
         for index in 0..8 {
             node.partition(two.id, index).unwrap().append_committed(batch(&["x"])).await.unwrap();
@@ -432,7 +446,7 @@ fn a_reassignment_does_not_count_on_a_dead_replica() {
                 true => cluster.end_node(dead, Fall::Killed).await,
                 false => cluster.node(dead).partition(topic, 0).unwrap().fail("planted"),
             }
-            let to = Move { topic, partition: 0, to: Some(nodes.into()) };
+            let to = Move { topic, partition: 0, to: Some(nodes.into()), pinning: Pinning::Pin };
             cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
             pass(4000).await;
             cluster.assert_serves(dead).await;
@@ -502,7 +516,7 @@ fn a_reassignment_keeps_an_intact_replica() {
         let (mut cluster, [first, second, _]) = Cluster::led_by_controller(88).await;
         let (topic, ids) = (cluster.topics[0].id, [first, second].map(|at| cluster.members[at].id));
         let reassign = async |cluster: &Cluster, to: &[i32]| {
-            let to = Move { topic, partition: 0, to: Some(to.into()) };
+            let to = Move { topic, partition: 0, to: Some(to.into()), pinning: Pinning::Pin };
             cluster.elected().await.reassign(vec![to]).await.remove(0).unwrap();
             pass(10_000).await;
         };
@@ -534,7 +548,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
         let (cluster, order @ [leader, a, b]) = Cluster::led_by_controller(89).await;
         cluster.network.corrupt_no_frames();
         let partitions = vec![order.map(|at| cluster.members[at].id).into(); 160];
-        let many = NewTopic { name: "many".to_owned(), partitions, configs: Configs::new() };
+        let many = NewTopic { name: "many".to_owned(), partitions, configs: Configs::new(), is_pinned: true };
         cluster.node(leader).create_topics(vec![many], false).await.remove(0).unwrap();
         for at in [a, b] {
             cluster.slow_down(&[cluster.members[at].id], 4 * SECOND);
@@ -549,8 +563,12 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
         cluster.assert_serves(leader).await;
         let partitions = vec![order.map(|at| cluster.members[at].id).into()];
         for name in ["new", "newer"] {
-            let new =
-                NewTopic { name: name.to_owned(), partitions: partitions.clone(), configs: Configs::new() };
+            let new = NewTopic {
+                name: name.to_owned(),
+                partitions: partitions.clone(),
+                configs: Configs::new(),
+                is_pinned: true,
+            };
             let topic = cluster.elected().await.create_topics(vec![new], false).await.remove(0).unwrap();
             pass(1500).await;
             assert!(cluster.write(a, topic.id).await.is_some(), "a new partition leaves the full disk too");

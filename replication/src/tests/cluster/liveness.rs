@@ -13,7 +13,7 @@ use super::{Chance, Cluster, Fall, Mutation, faults::Fault, pass, produce, seeds
 use crate::{
     lock,
     metadata::{Configs, MetadataError},
-    placement::Move,
+    placement::{Move, Pinning},
 };
 
 const FAULTS_PER_HISTORY: usize = 2;
@@ -36,7 +36,12 @@ impl Cluster {
         let has_two = is_last && fault == Fault::Killed && self.chance.one_in(2);
         nodes.truncate(if has_two { 2 } else { 3 });
         let topic = self.topics[self.chance.below(self.topics.len() as u64) as usize].id;
-        self.chance.one_in(2).then_some(Operation::Reassign(Move { topic, partition: 0, to: Some(nodes) }))
+        self.chance.one_in(2).then_some(Operation::Reassign(Move {
+            topic,
+            partition: 0,
+            to: Some(nodes),
+            pinning: Pinning::Pin,
+        }))
     }
 
     /// Asks the controller, if there is one. The request may fail.

@@ -20,7 +20,7 @@ use crate::{
     entry::vote_to_raft,
     flusher::{AfterDurable, Work},
     metadata::{Configs, MetadataError, NewTopic},
-    placement::Move,
+    placement::{Move, Pinning},
     raft_log::RaftLog,
     tests::{batch, sequenced},
 };
@@ -519,8 +519,12 @@ fn a_node_that_comes_late_begins_no_group() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(15, 5, Mutation::None).await;
         cluster.end_node(2, Fall::Killed).await;
-        let late =
-            NewTopic { name: "late".to_owned(), partitions: vec![vec![1, 2, 3]], configs: Configs::new() };
+        let late = NewTopic {
+            name: "late".to_owned(),
+            partitions: vec![vec![1, 2, 3]],
+            configs: Configs::new(),
+            is_pinned: true,
+        };
         let created = loop {
             if let Some(node) = cluster.controller()
                 && let Ok(topic) = node.create_topics(vec![late.clone()], false).await.remove(0)
@@ -531,7 +535,8 @@ fn a_node_that_comes_late_begins_no_group() {
         };
         cluster.topics.push((*created).clone());
         append(&cluster.led(2).await, 7, 0..20).await;
-        let moves = vec![Move { topic: created.id, partition: 0, to: Some(vec![4, 5, 3]) }];
+        let moves =
+            vec![Move { topic: created.id, partition: 0, to: Some(vec![4, 5, 3]), pinning: Pinning::Pin }];
         while !cluster.controller().is_some_and(|node| node.leads_metadata())
             || cluster.controller().unwrap().reassign(moves.clone()).await.remove(0).is_err()
         {
@@ -605,7 +610,10 @@ fn a_late_report_ends_no_later_move() {
         let cluster = Cluster::found(1, 3, Mutation::None).await;
         let (node, topic) = (cluster.elected().await, cluster.topics[0].id);
         let before = node.metadata().next_offset;
-        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![2]) }]).await.remove(0).unwrap();
+        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![2]), pinning: Pinning::Pin }])
+            .await
+            .remove(0)
+            .unwrap();
         let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
         node.forget_moves(crate::members::report(vec![(topic, 0, voters)], before)).await.unwrap();
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);
@@ -637,7 +645,10 @@ fn a_move_keeps_its_rate_and_can_be_paused() {
         let new = cluster.members[3].node.clone().unwrap();
         let copied = || new.replicas.partition(topic, 0).unwrap().size();
         set("false").await;
-        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![1, 2, 4]) }]).await.remove(0).unwrap();
+        node.reassign(vec![Move { topic, partition: 0, to: Some(vec![1, 2, 4]), pinning: Pinning::Pin }])
+            .await
+            .remove(0)
+            .unwrap();
         pass(3000).await;
         let before = copied();
         pass(10_000).await;
@@ -718,11 +729,20 @@ fn a_node_that_forgot_rejoins() {
             let at = seed as usize % 3;
             let (own, other) = (at as i32 + 1, (at as i32 + 1) % 3 + 1);
             for (name, nodes) in [("two", vec![other, own]), ("one", vec![own])] {
-                let new =
-                    NewTopic { name: name.to_owned(), partitions: vec![nodes], configs: Configs::new() };
+                let new = NewTopic {
+                    name: name.to_owned(),
+                    partitions: vec![nodes],
+                    configs: Configs::new(),
+                    is_pinned: true,
+                };
                 let node = cluster.elected().await;
                 let topic = node.create_topics(vec![new], false).await.remove(0).unwrap();
-                let fixed = Move { topic: topic.id, partition: 0, to: Some(topic.partitions[0].clone()) };
+                let fixed = Move {
+                    topic: topic.id,
+                    partition: 0,
+                    to: Some(topic.partitions[0].clone()),
+                    pinning: Pinning::Pin,
+                };
                 node.reassign(vec![fixed]).await.remove(0).unwrap();
                 cluster.topics.push((*topic).clone());
             }
@@ -767,8 +787,12 @@ fn a_node_that_forgot_rejoins() {
 fn a_node_that_forgot_waits_for_a_majority_of_others() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(47, 5, Mutation::None).await;
-        let moves =
-            cluster.topics.iter().map(|it| Move { topic: it.id, partition: 0, to: Some(vec![1, 4, 5]) });
+        let moves = cluster.topics.iter().map(|it| Move {
+            topic: it.id,
+            partition: 0,
+            to: Some(vec![1, 4, 5]),
+            pinning: Pinning::Pin,
+        });
         let moves = moves.collect();
         assert!(cluster.elected().await.reassign(moves).await.iter().all(Result::is_ok));
         cluster.settle().await;
@@ -801,11 +825,15 @@ fn a_node_that_forgot_waits_for_a_majority_of_others() {
 fn others_hear_of_a_leader_that_has_no_peers() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(48, 3, Mutation::None).await;
-        let single =
-            NewTopic { name: "single".to_owned(), partitions: vec![vec![2]], configs: Configs::new() };
+        let single = NewTopic {
+            name: "single".to_owned(),
+            partitions: vec![vec![2]],
+            configs: Configs::new(),
+            is_pinned: true,
+        };
         let node = cluster.elected().await;
         let topic = node.create_topics(vec![single], false).await.remove(0).unwrap();
-        node.reassign(vec![Move { topic: topic.id, partition: 0, to: Some(vec![2]) }])
+        node.reassign(vec![Move { topic: topic.id, partition: 0, to: Some(vec![2]), pinning: Pinning::Pin }])
             .await
             .remove(0)
             .unwrap();

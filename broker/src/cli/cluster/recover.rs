@@ -1,0 +1,123 @@
+//! `alluvium cluster recover`: unclean elections, with a preview.
+
+use clap::Args;
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        ask::Consent,
+        client::Client,
+        connection::{answered, succeeded},
+        failure::{CommandError, Exit, Failure},
+        notice::note,
+        output::{Column, Report},
+    },
+    selected,
+};
+use crate::protocol::{
+    ErrorCode, Str,
+    messages::elect_leaders::{
+        ElectLeadersRequest, PartitionResult, TopicPartitions, UNCLEAN, UNCLEAN_PREVIEW,
+    },
+};
+
+#[derive(Args)]
+#[command(
+    after_help = "Use it only if the missing replicas cannot come back in time: acknowledged records may be lost. A partition whose \
+                        majority is online is left alone. It needs an active controller; without one, see 'alluvium recover --help'."
+)]
+pub(in crate::cli) struct RecoverArgs {
+    /// Topics, or single partitions such as orders:3
+    #[arg(value_name = "TOPIC[:PARTITION]", required_unless_present = "all")]
+    partitions: Vec<String>,
+    /// Every partition that has lost its majority, including those of groups and transactions
+    #[arg(long, conflicts_with = "partitions")]
+    all: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+async fn elect(
+    client: &Client,
+    election_type: i8,
+    topic_partitions: Option<Vec<TopicPartitions>>,
+) -> Result<Vec<(Str, PartitionResult)>, Failure> {
+    let response = client
+        .ask_admin(&ElectLeadersRequest { election_type, topic_partitions, ..Default::default() })
+        .await?;
+    let why = (response.error_code == ErrorCode::InvalidRequest.number())
+        .then_some("the controller's version has no such command");
+    succeeded(response.error_code, "unclean election", why)?;
+    let topics = response.replica_election_results.into_iter();
+    Ok(topics
+        .flat_map(|it| it.partition_result.into_iter().map(move |result| (it.topic.clone(), result)))
+        .collect())
+}
+
+fn in_words(topic: &str, result: &PartitionResult) -> String {
+    let PartitionResult { partition_id, new_leader, end_offset, .. } = result;
+    let loss = match &*result.loss {
+        "none" => "no record that was acknowledged with acks=all is lost".to_owned(),
+        "all" => "ALL its records are lost".to_owned(),
+        _ => format!("acknowledged records from offset {end_offset} on may be lost"),
+    };
+    format!("{topic}-{partition_id} continues on broker {new_leader}: {loss}")
+}
+
+pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let named = selected(&client.metadata(None).await?, &arguments.partitions)?.into_iter();
+    let named = named.map(|(topic, indexes)| TopicPartitions {
+        topic: Str::from(topic),
+        partitions: Vec::from_iter(indexes),
+    });
+    let previewed = elect(&client, UNCLEAN_PREVIEW, (!arguments.all).then(|| named.collect())).await?;
+    let (mut results, others): (Vec<_>, Vec<_>) =
+        previewed.into_iter().partition(|(_, it)| it.error_code == 0);
+    let shown = results.iter().map(|(topic, result)| in_words(topic, result)).collect();
+    if arguments.consent.allows("Recover", shown, "partition").await? {
+        let agreed = results.chunk_by(|a, b| a.0 == b.0).map(|of_topic| TopicPartitions {
+            topic: of_topic[0].0.clone(),
+            partitions: of_topic.iter().map(|(_, it)| it.partition_id).collect(),
+        });
+        results = elect(&client, UNCLEAN, Some(agreed.collect())).await?;
+    }
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("LEADER", "leader"),
+        Column::right("END", "end_offset"),
+        Column::left("LOSS", "loss"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new("cluster recover", &columns);
+    if results.iter().any(|(_, it)| it.error_code == 0 && &*it.loss != "none") {
+        note(
+            "acknowledged records may be lost; afterwards run 'alluvium transaction abort-hanging', and check the groups' offsets",
+        );
+    }
+    // naming only partitions that are not offline is a mistake; with --all it means that all is well
+    let is_refused = results.is_empty();
+    for (topic, it) in results.into_iter().chain(others) {
+        let (partition, item) = (it.partition_id, format!("{topic}-{}", it.partition_id));
+        if it.error_code == 0 {
+            report.row(json!({
+                "topic": &*topic,
+                "partition": partition,
+                "leader": it.new_leader,
+                "end_offset": it.end_offset,
+                "loss": &*it.loss,
+                "result": if arguments.consent.is_dry_run() { "would be recovered" } else { "recovered" },
+            }));
+        } else if it.error_code != ErrorCode::ElectionNotNeeded.number() || is_refused {
+            report.fail(answered(
+                it.error_code,
+                &item,
+                &format!("{item} is not recovered"),
+                it.error_message.as_deref(),
+            ));
+        }
+    }
+    report.print(&context.terminal)
+}

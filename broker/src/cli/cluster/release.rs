@@ -1,0 +1,47 @@
+//! `alluvium cluster release`: ends explicit assignments.
+
+use clap::Args;
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        client::Client,
+        connection::answered,
+        failure::{CommandError, Exit},
+        output::{Column, Report},
+    },
+    selected,
+};
+use crate::protocol::messages::alter_partition_reassignments::RELEASE;
+
+#[derive(Args)]
+pub(in crate::cli) struct ReleaseArgs {
+    /// Topics, or single partitions such as orders:3
+    #[arg(value_name = "TOPIC[:PARTITION]", required = true)]
+    partitions: Vec<String>,
+}
+
+pub(super) async fn run(context: &Context, arguments: &ReleaseArgs) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new("cluster release", &columns);
+    for (topic, indexes) in selected(&client.metadata(None).await?, &arguments.partitions)? {
+        // A broker that does not know the flag rejects an empty list; without a list it would cancel a reassignment.
+        let moves: Vec<_> = indexes.into_iter().map(|index| (index, Some(Vec::new()))).collect();
+        for (partition, code, message) in client.reassign(&topic, &moves, RELEASE).await? {
+            let item = format!("{topic}-{partition}");
+            match code {
+                0 => report.row(json!({ "topic": topic, "partition": partition, "result": "released" })),
+                _ => {
+                    report.fail(answered(code, &item, &format!("{item} is not released"), message.as_deref()))
+                }
+            }
+        }
+    }
+    report.print(&context.terminal)
+}

@@ -1,0 +1,149 @@
+//! `alluvium cluster health` and `info`. They show a broker's own assessment; of Kafka and of older versions, what Metadata tells.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use serde_json::json;
+
+use super::{
+    super::{
+        Context,
+        client::{Client, bracketed},
+        failure::{CommandError, Exit, Failure},
+        output::{Column, Report},
+    },
+    AGAIN, partitions,
+};
+use crate::{
+    health::NAMED,
+    protocol::{
+        Str,
+        messages::{
+            describe_cluster::{DescribeClusterBroker, HealthCheck},
+            metadata::{MetadataPartition, MetadataResponse},
+        },
+    },
+};
+
+#[derive(Args)]
+pub(in crate::cli) struct HealthArgs {
+    /// Show it again every two seconds until interrupted
+    #[arg(short, long)]
+    watch: bool,
+    /// Wait until all checks pass
+    #[arg(long, conflicts_with = "watch")]
+    wait: bool,
+}
+
+pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<Exit, CommandError> {
+    loop {
+        let checked = checks(context).await;
+        let is_healthy = checked.as_ref().is_ok_and(|checks| checks.iter().all(|check| check.failures == 0));
+        if arguments.wait && !is_healthy {
+            tokio::time::sleep(AGAIN / 4).await;
+            continue;
+        }
+        let printed = report(&checked?).print(&context.terminal)?;
+        if !arguments.watch {
+            return Ok(if is_healthy { printed } else { Exit::Unhealthy });
+        }
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+async fn checks(context: &Context) -> Result<Vec<HealthCheck>, Failure> {
+    let client = Client::connect(&context.settings).await?;
+    match client.assessment().await? {
+        Some(response) => Ok(response.health),
+        None => Ok(checks_of_metadata(&client.metadata(None).await?)),
+    }
+}
+
+fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
+    let living: BTreeSet<i32> = response.brokers.iter().map(|broker| broker.node_id).collect();
+    let missing: BTreeSet<i32> = partitions(response)
+        .flat_map(|(_, partition)| partition.replica_nodes.iter().copied())
+        .filter(|node| !living.contains(node))
+        .collect();
+    let named = |wrong: &dyn Fn(&MetadataPartition) -> bool| -> Vec<String> {
+        partitions(response).filter(|(_, partition)| wrong(partition)).map(|(name, _)| name).collect()
+    };
+    let rows = [
+        ("brokers that answer", missing.iter().map(i32::to_string).collect()),
+        ("partitions with a leader", named(&|partition| partition.leader_id < 0)),
+        (
+            "partitions with all replicas in sync",
+            named(&|partition| partition.isr_nodes.len() < partition.replica_nodes.len()),
+        ),
+    ];
+    let check = |(name, failures): (&'static str, Vec<String>)| HealthCheck {
+        name: Str::from_static(name),
+        failures: i32::try_from(failures.len()).unwrap_or(i32::MAX),
+        first: failures.into_iter().take(NAMED).map(Str::from).collect(),
+    };
+    rows.map(check).into()
+}
+
+fn report(checks: &[HealthCheck]) -> Report {
+    let columns = [
+        Column::left("CHECK", "check"),
+        Column::left("OK", "well"),
+        Column::right("COUNT", "wrong"),
+        Column::left("FAILING", "which"),
+    ];
+    let mut report = Report::new("cluster health", &columns);
+    for HealthCheck { name, failures, first } in checks {
+        let mut which = first.iter().map(|it| &**it).collect::<Vec<_>>().join(", ");
+        let more = usize::try_from(*failures).unwrap_or(0).saturating_sub(first.len());
+        if more > 0 && !first.is_empty() {
+            which.push_str(&format!(" and {more} more"));
+        }
+        report.row(json!({ "check": &**name, "well": *failures == 0, "wrong": failures, "which": which }));
+    }
+    report
+}
+
+pub(super) async fn info(context: &Context) -> Result<Exit, CommandError> {
+    let client = Client::connect(&context.settings).await?;
+    let response = client.metadata(None).await?;
+    let mut report = Report::new(
+        "cluster info",
+        &[
+            Column::right("BROKER", "broker"),
+            Column::left("ADDRESS", "address"),
+            Column::left("CONTROLLER", "controller"),
+            Column::right("LEADS", "leads"),
+            Column::left("CLUSTER-ID", "cluster_id"),
+            Column::left("RACK", "rack").wide(),
+            Column::left("STATE", "state"),
+        ],
+    );
+    let listed = response.brokers.into_iter().map(|it| DescribeClusterBroker {
+        broker_id: it.node_id,
+        host: it.host,
+        port: it.port,
+        rack: it.rack,
+        is_fenced: false,
+        state: Str::from_static("up"),
+    });
+    let mut brokers = client.assessment().await?.map_or_else(|| listed.collect(), |it| it.brokers);
+    brokers.sort_by_key(|broker| broker.broker_id);
+    for broker in brokers {
+        let leads = response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .filter(|partition| partition.leader_id == broker.broker_id)
+            .count();
+        report.row(json!({
+            "broker": broker.broker_id,
+            "address": (broker.port >= 0).then(|| format!("{}:{}", bracketed(&broker.host), broker.port)),
+            "controller": broker.broker_id == response.controller_id,
+            "leads": leads,
+            "cluster_id": response.cluster_id.as_deref(),
+            "rack": broker.rack.as_deref(),
+            "state": &*broker.state,
+        }));
+    }
+    report.print(&context.terminal)
+}

@@ -1,0 +1,163 @@
+//! `alluvium recover`: the way back when the majority of a cluster is lost. The preview is the whole recovery on a disk that keeps no write.
+
+use std::sync::Arc;
+
+use clap::Args;
+use log_store::{
+    data_directory::identity,
+    disk::{Disk, RealDisk, overlay::OverlayDisk},
+};
+use prometheus::IntGauge;
+use replication::{
+    Sealing,
+    recover::{self, Outcome, Recovery, recover},
+};
+use serde_json::json;
+
+use super::{
+    Context,
+    ask::Consent,
+    doctor::{DirectoryArgs, hand_over, load},
+    failure::{CommandError, Exit, Failure},
+    notice::{note, warn},
+    output::{Column, Report, count_of},
+};
+use crate::{
+    config::Config,
+    security::tls::{Tls, nodes::NodeTls},
+    server::offline_options,
+};
+
+#[derive(Args)]
+#[command(
+    after_help = "The node then serves all topics, offsets and users that it has, alone; new nodes join it as usual. The lost nodes \
+                        must stay off. With several survivors, stop all of them and run the same command with --survivors on each."
+)]
+pub(super) struct RecoverArgs {
+    #[command(flatten)]
+    directory: DirectoryArgs,
+    /// The IDs of all nodes that stay; the metadata of the first one counts [default: only this node]
+    #[arg(long, value_name = "ID,..", value_delimiter = ',')]
+    survivors: Vec<i32>,
+    /// Give the cluster a new ID, so that a restored backup can run beside the cluster that it came from
+    #[arg(long)]
+    new_cluster: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
+    let config = load(&arguments.directory)?;
+    let data = config.data_dir.display().to_string();
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::local(Exit::Failed, "NOT_RECOVERED", &data, error.to_string())
+    };
+    let Some(meta) = identity(&RealDisk, &config.data_dir).map_err(|error| failed(&error))? else {
+        return Err(Failure::usage(
+            "--data-dir",
+            format!("{data} is no data directory: it has no meta.toml"),
+        )
+        .into());
+    };
+    let recovery = Recovery { survivors: arguments.survivors.clone(), new_cluster: arguments.new_cluster };
+    let recover_on = async |disk: Arc<dyn Disk>| {
+        let options = offline_options(&config, meta.node_id, disk).map_err(|error| failed(&error))?;
+        recover(options, &recovery).await.map_err(|error| failed(&error))
+    };
+    let mut result = recover_on(Arc::new(OverlayDisk::scratch())).await?;
+    if !result.has_changed {
+        note("nothing to do: this node needs no lost node to start");
+        return report(&result).print(&context.terminal);
+    }
+    if !arguments.new_cluster {
+        let sealing = peer_tls(&config).map_err(|error| failed(&error))?;
+        result
+            .check_others_are_down(sealing)
+            .await
+            .map_err(|error| failed(&error))?
+            .into_iter()
+            .for_each(warn);
+    }
+    preview(meta.node_id, &recovery, &result).into_iter().for_each(note);
+    if arguments.consent.allows("Recover", vec![data.clone()], "directory").await? {
+        result = recover_on(Arc::new(RealDisk)).await?;
+        for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
+            hand_over(folder).map_err(|error| failed(&error))?;
+        }
+        match &*result.cluster_id {
+            "" => note("recovered: start it with the first survivor among its seeds"),
+            id => note(format!(
+                "recovered: it belongs to cluster {id}. Start it, and run 'alluvium transaction abort-hanging'"
+            )),
+        }
+    }
+    report(&result).print(&context.terminal)
+}
+
+fn peer_tls(config: &Config) -> Result<Option<Arc<dyn Sealing>>, String> {
+    let Some(settings) = config.security.peer_tls.clone() else { return Ok(None) };
+    let expiry = IntGauge::new("expiry", "unused").map_err(|error| error.to_string())?;
+    let tls = Tls::start(settings, expiry, &tokio::runtime::Handle::current())?;
+    Ok(Some(Arc::new(NodeTls::new(tls, config.security.is_peer_tls_required))))
+}
+
+/// What will happen and what may be lost, a sentence each.
+fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
+    let end = result
+        .metadata_end
+        .map_or("is empty".to_owned(), |end| format!("ends at epoch {}, entry {}", end.term, end.index));
+    let mut lines = vec![match recovery.survivors.first().filter(|first| **first != node) {
+        Some(first) => {
+            format!("node {node} keeps its partitions, and takes the metadata of node {first}; its own {end}")
+        }
+        None => format!(
+            "node {node} becomes the controller. Its metadata {end}; later changes of topics, users and settings are lost"
+        ),
+    }];
+    let lost = result.lost.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
+    if recovery.new_cluster {
+        lines.push("the cluster gets a new ID, and no node of the old one can connect to it".to_owned());
+    } else if !lost.is_empty() {
+        lines.push(format!(
+            "the lost nodes ({lost}) are removed, and must stay off: together they could still serve clients"
+        ));
+    }
+    for (outcome, words) in [
+        (Outcome::Served, "may lack the last acknowledged records"),
+        (
+            Outcome::Empty,
+            "will start EMPTY: no survivor has a replica. Other survivors are named with --survivors",
+        ),
+        (
+            Outcome::NeedsElection,
+            "will stay offline until 'alluvium cluster recover --all', once all survivors run",
+        ),
+        (Outcome::Corrupt, "will stay offline: see 'alluvium doctor'"),
+    ] {
+        let count = result.partitions.iter().filter(|it| it.outcome == outcome).count();
+        lines.extend((count > 0).then(|| format!("{} {words}", count_of(count, "partition"))));
+    }
+    lines
+}
+
+fn report(result: &recover::Report) -> Report {
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("END", "end_offset"),
+        Column::left("LOSS", "loss"),
+        Column::left("STATE", "state"),
+    ];
+    let mut report = Report::new("recover", &columns);
+    for it in &result.partitions {
+        let (loss, state) = match it.outcome {
+            Outcome::Served => ("possible", "online"),
+            Outcome::Complete | Outcome::KeepsMajority => ("none", "online"),
+            Outcome::NeedsElection => ("possible", "offline"),
+            Outcome::Empty => ("all", "online"),
+            Outcome::Corrupt => ("possible", "corrupt"),
+        };
+        report.row(json!({ "topic": &*it.topic, "partition": it.partition, "end_offset": it.end_offset, "loss": loss, "state": state }));
+    }
+    report
+}

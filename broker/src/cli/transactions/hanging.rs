@@ -1,0 +1,185 @@
+//! Hanging transactions: open in a partition, and over or unknown for their coordinator. A recovery that loses a marker leaves one, and it
+//! holds back consumers with `read_committed` for ever.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::{OPEN, description};
+use crate::{
+    cli::{
+        ask::Consent,
+        client::Client,
+        connection::{ConnectionError, answered, succeeded},
+        failure::Failure,
+        output::{Column, Report},
+    },
+    protocol::{
+        ErrorCode, Str,
+        messages::{
+            describe_producers::{DescribeProducersRequest, TopicRequest},
+            list_transactions::ListTransactionsRequest,
+            write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
+        },
+    },
+    topics::TRANSACTION_STATE,
+};
+
+/// A transaction that is open in a partition.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Open {
+    topic: String,
+    partition: i32,
+    leader: i32,
+    producer: (i64, i32),
+    coordinator_epoch: i32,
+    start_offset: i64,
+}
+
+async fn open_in_partitions(client: &Client) -> Result<BTreeSet<Open>, Failure> {
+    let mut by_leader: BTreeMap<i32, BTreeMap<Str, Vec<i32>>> = BTreeMap::new();
+    for topic in client.metadata(None).await?.topics {
+        let name = topic.name.unwrap_or_default();
+        for partition in topic.partitions {
+            if partition.leader_id >= 0 {
+                by_leader
+                    .entry(partition.leader_id)
+                    .or_default()
+                    .entry(name.clone())
+                    .or_default()
+                    .push(partition.partition_index);
+            } else if *name == *TRANSACTION_STATE {
+                let item = format!("{name}-{}", partition.partition_index);
+                let why = Some("its transactions would seem to hang");
+                return Err(answered(
+                    ErrorCode::LeaderNotAvailable.number(),
+                    &item,
+                    &format!("{item} is offline"),
+                    why,
+                ));
+            }
+        }
+    }
+    let mut open = BTreeSet::new();
+    for (leader, topics) in by_leader {
+        let topics = topics
+            .into_iter()
+            .map(|(name, partition_indexes)| TopicRequest { name, partition_indexes })
+            .collect();
+        let response = client.node(leader).await?.ask(&DescribeProducersRequest { topics }).await;
+        for topic in response.map_err(ConnectionError::into_failure)?.topics {
+            for it in topic.partitions {
+                succeeded(
+                    it.error_code,
+                    &format!("{}-{}", topic.name, it.partition_index),
+                    it.error_message.as_deref(),
+                )?;
+                let producers =
+                    it.active_producers.iter().filter(|state| state.current_txn_start_offset >= 0);
+                open.extend(producers.map(|state| Open {
+                    topic: topic.name.to_string(),
+                    partition: it.partition_index,
+                    leader,
+                    producer: (state.producer_id, state.producer_epoch),
+                    coordinator_epoch: state.coordinator_epoch,
+                    start_offset: state.current_txn_start_offset,
+                }));
+            }
+        }
+    }
+    Ok(open)
+}
+
+/// A coordinator knows of a partition from before the first record until after the marker. So a transaction hangs if it is open both
+/// before and after the coordinators have said that they do not know it.
+async fn hanging(client: &Client) -> Result<BTreeSet<Open>, Failure> {
+    // just after a recovery, a broker may not know the new leaders yet
+    let deadline = Instant::now() + client.timeout();
+    let mut open = loop {
+        match open_in_partitions(client).await {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(100)).await,
+            open => break open?,
+        }
+    };
+    let request =
+        ListTransactionsRequest { state_filters: OPEN.map(Str::from_static).into(), ..Default::default() };
+    let (responses, failures) = client.ask_each(&request, "transactions", |it| it.error_code).await?;
+    if let Some(failure) = failures.into_iter().next() {
+        return Err(failure);
+    }
+    for listed in responses.iter().flat_map(|(_, response)| &response.transaction_states) {
+        if open.iter().any(|it| it.producer.0 == listed.producer_id) {
+            let known = description(client, &listed.transactional_id).await?;
+            let has = |it: &Open| {
+                known.topics.iter().any(|of| *of.topic == *it.topic && of.partitions.contains(&it.partition))
+            };
+            open.retain(|it| it.producer.0 != listed.producer_id || !has(it));
+        }
+    }
+    Ok(&open & &open_in_partitions(client).await?)
+}
+
+async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
+    let marker = WritableTxnMarker {
+        producer_id: open.producer.0,
+        producer_epoch: i16::try_from(open.producer.1).unwrap_or(i16::MAX),
+        transaction_result: false,
+        topics: vec![WritableTxnMarkerTopic {
+            name: Str::from(&*open.topic),
+            partition_indexes: vec![open.partition],
+        }],
+        coordinator_epoch: open.coordinator_epoch.max(0),
+        ..Default::default()
+    };
+    let response =
+        client.node(open.leader).await?.ask(&WriteTxnMarkersRequest { markers: vec![marker] }).await;
+    let results =
+        response.map_err(ConnectionError::into_failure)?.markers.into_iter().flat_map(|it| it.topics);
+    let item = format!("{}-{}", open.topic, open.partition);
+    results.flat_map(|it| it.partitions).try_for_each(|it| succeeded(it.error_code, &item, None))
+}
+
+pub(super) async fn abort(
+    client: &Client,
+    command: &'static str,
+    consent: &Consent,
+) -> Result<Report, Failure> {
+    let columns = [
+        Column::left("TOPIC", "topic"),
+        Column::right("PARTITION", "partition"),
+        Column::right("PRODUCER-ID", "producer_id"),
+        Column::right("START", "start_offset"),
+        Column::left("RESULT", "result"),
+    ];
+    let mut report = Report::new(command, &columns);
+    let mut found = hanging(client).await?;
+    let shown = found.iter().map(|it| {
+        format!(
+            "producer {} in {}-{}, from offset {}",
+            it.producer.0, it.topic, it.partition, it.start_offset
+        )
+    });
+    let is_real = consent.allows("Abort", shown.collect(), "transaction").await?;
+    if is_real {
+        // one may have ended while the user was asked
+        found = &found & &hanging(client).await?;
+    }
+    for open in found {
+        if is_real && let Err(failure) = write_marker(client, &open).await {
+            report.fail(failure);
+            continue;
+        }
+        report.row(json!({
+            "topic": open.topic,
+            "partition": open.partition,
+            "producer_id": open.producer.0,
+            "start_offset": open.start_offset,
+            "result": if is_real { "aborted" } else { "would be aborted" },
+        }));
+    }
+    Ok(report)
+}

@@ -1,0 +1,85 @@
+//! Limits how often the same line is logged. Lines are the same if their messages and all their fields are.
+
+use std::{
+    collections::HashMap,
+    fmt::{self, Write as _},
+    sync::{LazyLock, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use tracing::{Event, Level, Subscriber, field::Field};
+use tracing_subscriber::{Layer, layer::Context};
+
+const WINDOW: Duration = Duration::from_secs(60);
+const PER_WINDOW: u64 = 10;
+/// With more different lines in a window, the further ones are not counted.
+const MOST_LINES: usize = 4096;
+
+static REPEATS: LazyLock<Mutex<Repeats>> = LazyLock::new(Mutex::default);
+
+/// Each line's count, and when its window began.
+#[derive(Default)]
+struct Repeats(HashMap<String, (u64, Instant)>);
+
+impl Repeats {
+    fn admits(&mut self, line: String, now: Instant) -> bool {
+        if self.0.len() >= MOST_LINES && !self.0.contains_key(&line) {
+            return true;
+        }
+        let (count, _) = self.0.entry(line).or_insert((0, now));
+        *count += 1;
+        *count <= PER_WINDOW
+    }
+
+    /// Ends the windows that are over. Returns their lines that were suppressed, and how often.
+    fn expire(&mut self, now: Instant) -> Vec<(String, u64)> {
+        let over = self.0.extract_if(|_, (_, begun)| now - *begun >= WINDOW);
+        over.filter(|(_, (count, _))| *count > PER_WINDOW)
+            .map(|(line, (count, _))| (line, count - PER_WINDOW))
+            .collect()
+    }
+}
+
+/// The layer that suppresses repeats.
+pub(super) struct Limit;
+
+impl<S: Subscriber> Layer<S> for Limit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        // the audit log is complete, and so is what somebody switched on for debugging
+        if *event.metadata().level() > Level::INFO || event.metadata().target().ends_with("audit") {
+            return true;
+        }
+        let mut line = String::new();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(line, "{value:?}"),
+                name => write!(line, " {name}={value:?}"),
+            };
+        });
+        REPEATS.lock().unwrap_or_else(PoisonError::into_inner).admits(line, Instant::now())
+    }
+}
+
+/// Logs how often lines were suppressed. Has to be called regularly.
+pub(super) fn report() {
+    let suppressed = REPEATS.lock().unwrap_or_else(PoisonError::into_inner).expire(Instant::now());
+    for (line, times) in suppressed {
+        tracing::info!(times, line, "a repeating line was suppressed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_is_limited_within_its_window_and_then_counted() {
+        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        assert_eq!((0..25).filter(|_| repeats.admits("a".to_owned(), now)).count(), 10);
+        assert!(repeats.admits("b".to_owned(), now));
+        assert_eq!(repeats.expire(now + WINDOW / 2), []);
+        assert_eq!(repeats.expire(now + WINDOW), [("a".to_owned(), 15)]);
+        assert!(repeats.admits("a".to_owned(), now + WINDOW));
+    }
+}

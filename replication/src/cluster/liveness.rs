@@ -1,0 +1,208 @@
+//! Tells a failure that lasts from one that an election is about to hide, and logs what an operator needs to know of both: nodes that go
+//! down and come back, changes of the controller, the loss of the quorum, and ISR changes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU8, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::{ArcSwap, Guard};
+use log_store::ReplicaId;
+use tokio::time::Instant;
+
+use super::{Cluster, hearing::GONE};
+use crate::{Node, NodeFault, Partition, lock};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A node that is silent for so long is down, and a partition that needs an election for so long has no leader.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
+/// A node that responds lags if it still lacks metadata that was committed so long ago.
+const METADATA_LAG: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Liveness {
+    down: ArcSwap<BTreeSet<i32>>,
+    /// Those that are down, and those that only other nodes hear.
+    silent: Mutex<BTreeSet<i32>>,
+    /// Since when the replicas here have needed an election.
+    leaderless: Mutex<HashMap<ReplicaId, Instant>>,
+    /// A bit for each [`NodeFault`] that this node's heartbeats report.
+    faults: AtomicU8,
+}
+
+impl Liveness {
+    pub(crate) fn set_fault(&self, fault: NodeFault, is_set: bool) {
+        match is_set {
+            true => self.faults.fetch_or(1 << fault as u8, Ordering::Relaxed),
+            false => self.faults.fetch_and(!(1 << fault as u8), Ordering::Relaxed),
+        };
+    }
+
+    pub(crate) fn has_fault(&self, fault: NodeFault) -> bool {
+        self.faults.load(Ordering::Relaxed) & 1 << fault as u8 != 0
+    }
+
+    /// Whether this node has not heard another one for the time of an election, even through a third.
+    pub(super) fn is_silent(&self, node: i32) -> bool {
+        lock(&self.silent).contains(&node)
+    }
+
+    pub(super) fn is_leaderless(&self, replica: ReplicaId) -> bool {
+        lock(&self.leaderless).get(&replica).is_some_and(|since| since.elapsed() >= ELECTION_TIME)
+    }
+}
+
+impl Cluster {
+    /// Notes which replicas need an election now.
+    pub(crate) fn set_leaderless(&self, replicas: impl Iterator<Item = ReplicaId>) {
+        let mut leaderless = lock(&self.liveness.leaderless);
+        *leaderless =
+            replicas.map(|it| (it, leaderless.get(&it).copied().unwrap_or_else(Instant::now))).collect();
+    }
+}
+
+impl Node {
+    /// The nodes that neither this one nor any that it hears has heard for the time of an election.
+    pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<i32>>> {
+        static NONE: std::sync::LazyLock<ArcSwap<BTreeSet<i32>>> = std::sync::LazyLock::new(ArcSwap::default);
+        self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
+    }
+
+    /// [`Node::controller`], unless it is down or has lost its quorum.
+    pub fn active_controller(&self) -> Option<i32> {
+        let (controller, down) = (self.controller()?, self.down_nodes());
+        if controller == self.options.broker.id && !self.metadata.is_elected() {
+            return None;
+        }
+        let voters = if down.is_empty() { return Some(controller) } else { self.metadata.voters() };
+        let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
+        let has_quorum =
+            self.metadata.is_alone() || 2 * nodes.filter(|it| !down.contains(it)).count() > voters.len();
+        (has_quorum && !down.contains(&controller)).then_some(controller)
+    }
+
+    /// Whether this node is the controller, and has its quorum.
+    pub fn is_active_controller(&self) -> bool {
+        self.leads_metadata() && self.active_controller().is_some()
+    }
+}
+
+/// What [`watch_nodes`] saw at its last check.
+#[derive(Default)]
+struct Watch {
+    /// Since when nodes have been silent, and whether that was logged.
+    silent: BTreeMap<i32, (Instant, bool)>,
+    controller: Option<Option<i32>>,
+    /// The node's count of changes when its replicas were last checked.
+    changes: Option<u64>,
+    /// On the controller: a committed index that some node lacks, and since when.
+    awaited: Option<(u64, Instant)>,
+}
+
+impl Watch {
+    fn check_nodes(&mut self, node: &Node, cluster: &Cluster) {
+        let image = node.metadata();
+        self.silent.retain(|id, (since, is_logged)| {
+            let is_up = node.is_alive(*id);
+            if is_up && *is_logged {
+                tracing::info!("node {id} is up again after {:.0?}", since.elapsed());
+            }
+            !is_up && image.brokers.contains_key(id)
+        });
+        for id in image.brokers.keys().filter(|id| !node.is_alive(**id)) {
+            let (since, is_logged) = self.silent.entry(*id).or_insert_with(|| (Instant::now(), false));
+            // at a start nobody is heard yet
+            if !*is_logged && (since.elapsed() >= 2 * GONE || cluster.has_heard(*id)) {
+                *is_logged = true;
+                let address = image.peer(*id).map(|peer| &*peer.address);
+                tracing::warn!(address, "node {id} is down: it sends no heartbeats");
+            }
+        }
+        let is_heard_by_others = |id: &i32| node.views().values().any(|hears| hears.contains(id));
+        let silent = self.silent.iter().filter(|(_, (since, _))| since.elapsed() >= ELECTION_TIME);
+        let silent: BTreeSet<i32> = silent.map(|(id, _)| *id).collect();
+        let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_heard_by_others(id)).collect();
+        *lock(&cluster.liveness.silent) = silent;
+        if down != **cluster.liveness.down.load() {
+            cluster.liveness.down.store(Arc::new(down));
+            cluster.told.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn check_controller(&mut self, node: &Node, cluster: &Cluster) {
+        let controller = node.active_controller();
+        cluster.wire.book.set_has_controller(controller.is_some());
+        let down = node.down_nodes();
+        // an ordinary election ends before any node counts as down
+        if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
+        {
+            return;
+        }
+        cluster.told.fetch_add(1, Ordering::Relaxed);
+        match controller {
+            Some(id) => tracing::info!("node {id} is the active controller"),
+            None => {
+                tracing::warn!(down = ?**down, "no active controller: the metadata quorum is lost, or is electing one")
+            }
+        }
+    }
+
+    fn check_faults(&mut self, node: &Node, cluster: &Cluster) {
+        let changes = Some(node.replicas.changes().load(Ordering::Relaxed));
+        if std::mem::replace(&mut self.changes, changes) != changes {
+            cluster.liveness.set_fault(NodeFault::OfflineReplicas, node.has_offline_replicas());
+        }
+        cluster.liveness.set_fault(NodeFault::StalledDisk, node.disk_stall().is_some());
+        cluster.liveness.set_fault(NodeFault::CutOff, node.is_out_of_touch());
+        let (progress, committed) =
+            node.metadata.progress().filter(|_| node.leads_metadata()).unwrap_or_default();
+        let is_up = |replica| node.place_of(&node.metadata, replica).is_some_and(|it| node.is_alive(it));
+        let lacks = |index: u64| progress.iter().any(|(replica, has)| *has < index && is_up(*replica));
+        self.awaited = self.awaited.filter(|(index, _)| lacks(*index));
+        self.awaited = self.awaited.or_else(|| lacks(committed).then(|| (committed, Instant::now())));
+        let lags = self.awaited.is_some_and(|(_, since)| since.elapsed() >= METADATA_LAG);
+        cluster.liveness.set_fault(NodeFault::MetadataLags, lags);
+    }
+}
+
+/// Runs the checks as long as the node exists.
+pub(super) async fn watch_nodes(node: Weak<Node>) {
+    let mut watch = Watch::default();
+    while let Some(node) = node.upgrade() {
+        if let Some(cluster) = node.cluster.as_ref().filter(|it| !it.wire.is_stopped()) {
+            watch.check_nodes(&node, cluster);
+            watch.check_controller(&node, cluster);
+            watch.check_faults(&node, cluster);
+        }
+        drop(node);
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// The ISR changes of one check, by node and by whether it is in sync now: how many partitions, and the first of them.
+#[derive(Default)]
+pub(super) struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
+
+impl IsrChanges {
+    /// `in_sync` has a bit for each of the partition's `nodes`.
+    pub(super) fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
+        let changed = in_sync ^ partition.in_sync();
+        for (place, node) in nodes.iter().enumerate().filter(|(place, _)| changed >> place & 1 == 1) {
+            let key = (*node, in_sync >> place & 1 == 1);
+            self.0.entry(key).or_insert_with(|| (0, format!("{partition:?}"))).0 += 1;
+        }
+    }
+
+    pub(super) fn log(self) {
+        for ((node, is_in_sync), (partitions, first)) in self.0 {
+            match is_in_sync {
+                true => tracing::info!(partitions, first, "ISR expanded: node {node} is in sync again"),
+                false => tracing::info!(partitions, first, "ISR shrank: node {node} is out of sync"),
+            }
+        }
+    }
+}

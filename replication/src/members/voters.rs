@@ -1,0 +1,104 @@
+//! Chooses the voters of the metadata: five from five nodes on, else three, in as many racks as possible.
+
+use std::collections::BTreeSet;
+
+use super::{Members, NodeState};
+use crate::metadata::MetadataImage;
+
+/// The voters that the metadata should have. `lost` nodes lose their votes if enough others can take them.
+pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {
+    let broker = |replica: u64| {
+        image.brokers.values().find(|it| it.peer.as_ref().is_some_and(|peer| peer.replica.0 == replica))
+    };
+    // an initial voter that has not joined yet is in no list, and keeps its vote
+    let stays = |replica: &u64| {
+        broker(*replica).is_none_or(|it| image.node_state(it.id) != NodeState::Leaves)
+            && image.gone.values().all(|gone| gone.replica.0 != *replica)
+    };
+    let ready = members.learners.iter().filter(|it| members.is_ready(it) && broker(**it).is_some());
+    let mut candidates: Vec<u64> = members.voters.iter().chain(ready).copied().filter(stays).collect();
+    let is_present = |replica: &u64| broker(*replica).is_none_or(|it| !lost.contains(&it.id));
+    if candidates.iter().filter(|it| is_present(it)).count() >= 3 {
+        candidates.retain(is_present);
+    }
+    // an even number of voters is no safer than one less
+    let count = match candidates.len() {
+        5.. => 5,
+        3.. => 3,
+        _ => return members.voters.iter().copied().filter(stays).collect(),
+    };
+    let rack = |replica: u64| broker(replica)?.rack.as_deref();
+    let mut chosen = BTreeSet::new();
+    while chosen.len() < count {
+        let key = |replica: &&u64| {
+            let in_rack =
+                chosen.iter().filter(|it| rack(**replica).is_some() && rack(**it) == rack(**replica));
+            let is_new = !members.voters.contains(replica);
+            (in_rack.count(), is_new, members.offline.contains(replica), **replica != members.own)
+        };
+        let Some(best) = candidates.iter().filter(|it| !chosen.contains(*it)).min_by_key(key) else { break };
+        chosen.insert(*best);
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use log_store::ReplicaId;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::metadata::{BrokerInfo, MetadataRecord, PeerInfo};
+
+    /// A node for each letter, which is its rack unless it is a space. Each node's replica has the node's ID.
+    fn chosen(racks: &str, voters: &[u64], down: &[u64], lost: &[i32]) -> Vec<u64> {
+        let mut image = MetadataImage::default();
+        for (id, rack) in (1..).zip(racks.chars()) {
+            let peer =
+                PeerInfo { address: String::new(), replica: ReplicaId(id as u64), directory: Uuid::nil() };
+            let rack = (rack != ' ').then(|| rack.to_string());
+            image.apply(MetadataRecord::Broker(BrokerInfo {
+                id,
+                endpoints: Vec::new(),
+                rack,
+                peer: Some(peer),
+            }));
+        }
+        let all: BTreeSet<u64> = (1..=racks.len() as u64).collect();
+        let members = Members {
+            voters: voters.iter().copied().collect(),
+            learners: all.iter().copied().filter(|it| !voters.contains(it)).collect(),
+            is_joint: false,
+            own: 1,
+            up_to_date: all,
+            offline: down.iter().copied().collect(),
+            unfit: BTreeSet::new(),
+        };
+        choose(&image, &members, &lost.iter().copied().collect()).into_iter().collect()
+    }
+
+    #[test]
+    fn voters_follow_the_size_of_the_cluster() {
+        assert_eq!(chosen("  ", &[1], &[], &[]), [1]);
+        assert_eq!(chosen("  ", &[1, 2, 3], &[], &[]), [1, 2, 3], "the third has not joined yet");
+        assert_eq!(chosen("    ", &[1], &[], &[]), [1, 2, 3]);
+        assert_eq!(chosen("     ", &[1, 2, 3], &[], &[]), [1, 2, 3, 4, 5]);
+        assert_eq!(chosen("       ", &[1, 3, 5, 6, 7], &[], &[]), [1, 3, 5, 6, 7]);
+    }
+
+    #[test]
+    fn voters_spread_over_racks() {
+        assert_eq!(chosen("aaab", &[1, 2, 3], &[], &[]), [1, 2, 4]);
+        assert_eq!(chosen("aaabbcc", &[1, 2, 3], &[], &[]), [1, 2, 4, 5, 6]);
+        assert_eq!(chosen("aaabbcc", &[1, 3, 4, 6, 7], &[], &[]), [1, 3, 4, 6, 7], "no needless change");
+    }
+
+    #[test]
+    fn only_a_lost_voter_is_replaced() {
+        assert_eq!(chosen("    ", &[1, 2, 3], &[3], &[]), [1, 2, 3]);
+        assert_eq!(chosen("    ", &[1, 2, 3], &[3], &[3]), [1, 2, 4]);
+        assert_eq!(chosen("   ", &[1, 2, 3], &[3], &[3]), [1, 2, 3], "no other node can vote");
+        assert_eq!(chosen("      ", &[1, 2, 3, 4, 5], &[3], &[3]), [1, 2, 4, 5, 6]);
+        assert_eq!(chosen("     ", &[1, 2, 3, 4, 5], &[2, 3], &[3]), [1, 4, 5]);
+    }
+}

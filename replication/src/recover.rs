@@ -1,0 +1,329 @@
+//! `alluvium recover`: makes a stopped node serve again after the majority of its cluster is lost for good.
+//!
+//! ```text
+//!  first survivor    becomes the metadata's only voter -> fences the lost nodes and drops their replicas -> becomes the only voter of each
+//!                    partition that no other survivor has
+//!  other survivors   set their metadata aside, keep their partitions, and get the first one's metadata when they start
+//! ```
+//! A file in the data directory keeps a server from starting between these steps. Each step can be repeated.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures_util::{FutureExt, future::join_all};
+use log_store::{
+    LogId, LogStoreError, ReplicaId,
+    data_directory::{PROMISES, RECOVERING, identity, kafka_uuid},
+    disk::write_file_atomically,
+};
+use uuid::Uuid;
+
+use crate::{
+    Node, NodeOptions, ReplicationError, Sealing,
+    metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
+    node::Unopened,
+    peers::{probe::probe, promises::former_life},
+    replicas::Fate,
+};
+
+/// How many replica IDs and producer IDs are skipped. The lost nodes may have given out some that the survivor never heard of.
+const SKIPPED_IDS: u32 = 1 << 24;
+
+/// What the operator asks for.
+#[derive(Clone, Debug, Default)]
+pub struct Recovery {
+    /// The nodes that stay, the one whose metadata counts first. Empty: only this one.
+    pub survivors: Vec<i32>,
+    /// Whether they become a cluster with a new ID.
+    pub new_cluster: bool,
+}
+
+/// What becomes of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// This node serves it; lost replicas may have had later records.
+    Served,
+    /// This node serves it, and had a replica in every majority.
+    Complete,
+    /// Other survivors have replicas, and are a majority.
+    KeepsMajority,
+    /// Other survivors have replicas, and an unclean election has to choose one.
+    NeedsElection,
+    /// No survivor has a replica, so it starts empty.
+    Empty,
+    /// The only surviving replica cannot be opened.
+    Corrupt,
+}
+
+/// One partition in a [`Report`].
+#[derive(Clone, Debug)]
+pub struct PartitionReport {
+    /// The topic's name.
+    pub topic: Arc<str>,
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset after the last record on this node, if it has a replica.
+    pub end_offset: Option<i64>,
+    /// What becomes of it.
+    pub outcome: Outcome,
+}
+
+/// What a recovery has done.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The metadata before it.
+    before: Arc<MetadataImage>,
+    /// The nodes of the metadata's voters before it; `None` for a voter that is not registered.
+    voters: Vec<Option<i32>>,
+    node: i32,
+    /// The last entry of this node's metadata before it.
+    pub metadata_end: Option<LogId>,
+    /// The cluster's ID afterwards; empty on a survivor that learns it from the first.
+    pub cluster_id: String,
+    /// The nodes that cannot come back.
+    pub lost: Vec<i32>,
+    /// Empty on all survivors but the first.
+    pub partitions: Vec<PartitionReport>,
+    /// `false` if there was nothing to do.
+    pub has_changed: bool,
+}
+
+impl Report {
+    /// Checks that no other node of the old cluster runs. Returns a warning for each address where that is not certain.
+    ///
+    /// # Errors
+    /// Nodes respond.
+    pub async fn check_others_are_down(
+        &self,
+        sealing: Option<Arc<dyn Sealing>>,
+    ) -> Result<Vec<String>, ReplicationError> {
+        let image = &self.before;
+        let others =
+            image.brokers.keys().filter(|node| **node != self.node).filter_map(|node| image.peer(*node));
+        let probes = others.map(|peer| probe(&peer.address, sealing.clone()).map(move |hello| (peer, hello)));
+        let (mut running, mut warnings) = (BTreeSet::new(), Vec::new());
+        for (peer, hello) in join_all(probes).await {
+            match hello {
+                Ok(hello) => running.extend(hello.filter(|it| it.cluster == image.cluster_id).map(|it| it.node)),
+                Err(error) => warnings.push(format!(
+                    "{} accepts connections but did not identify itself ({error}). If the nodes use TLS, pass this node's configuration",
+                    peer.address
+                )),
+            }
+        }
+        if running.is_empty() {
+            return Ok(warnings);
+        }
+        let votes =
+            self.voters.iter().flatten().filter(|node| **node == self.node || running.contains(node)).count();
+        let advice = match 2 * votes > self.voters.len() {
+            true => {
+                "with this node they are a majority, so start it as usual. To serve a backup separately, add --new-cluster"
+            }
+            false => "stop them, and name every node that stays with --survivors",
+        };
+        Err(ReplicationError::Refused(format!(
+            "nodes {running:?} of cluster {} respond: {advice}",
+            image.cluster_id
+        )))
+    }
+}
+
+/// Whether a recovery of the directory was begun and not finished.
+pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
+}
+
+/// Recovers the data directory of a stopped node. On a disk that keeps no write, this is a preview.
+///
+/// # Errors
+/// The directory is in use or cannot be opened, or the request does not fit its cluster.
+pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report, ReplicationError> {
+    let (own, was_interrupted) = (options.broker.id, is_interrupted(&options));
+    let unopened = Unopened::offline(options.clone())?;
+    let held = unopened.groups.iter().find(|it| METADATA_REPLICAS.contains(&it.state.replica.0));
+    let image = Arc::clone(&unopened.known);
+    let node_of = |replica: ReplicaId| match held.is_some_and(|it| it.state.replica == replica) {
+        true => Some(own),
+        false => image
+            .brokers
+            .keys()
+            .copied()
+            .find(|it| image.peer(*it).is_some_and(|peer| peer.replica == replica)),
+    };
+    let voters = held.map(|it| crate::doctor::voters_of(&it.state)).unwrap_or_default();
+    let survivors = if recovery.survivors.is_empty() { vec![own] } else { recovery.survivors.clone() };
+    let mut report = Report {
+        voters: voters.into_iter().map(node_of).collect(),
+        node: own,
+        metadata_end: held.and_then(|it| it.state.end.last),
+        cluster_id: unopened.directory.meta().cluster_id.clone(),
+        lost: image.brokers.keys().copied().filter(|it| !survivors.contains(it)).collect(),
+        before: Arc::clone(&image),
+        ..Report::default()
+    };
+    let (is_first, has_metadata) = (survivors[0] == own, held.is_some());
+    let is_done = match is_first {
+        true => report.lost.is_empty() && report.voters == [Some(own)],
+        false => !has_metadata,
+    };
+    let unknown = survivors.iter().find(|it| !image.brokers.contains_key(it)).filter(|_| has_metadata);
+    let refusal = if !survivors.contains(&own) {
+        Some(format!("this is node {own}, which is not among the survivors"))
+    } else if is_first && !image.brokers.contains_key(&own) {
+        Some(format!("node {own} has no complete metadata: name another survivor first"))
+    } else {
+        unknown.map(|node| format!("this node's metadata has no node {node}"))
+    };
+    if refusal.is_some() || is_done && !was_interrupted && !recovery.new_cluster {
+        unopened.close().await;
+        return refusal.map_or(Ok(report), |reason| Err(ReplicationError::Refused(reason)));
+    }
+    let (disk, marker) = (&*options.disk, options.data_dir.join(RECOVERING));
+    write_file_atomically(disk, &marker, b"").map_err(LogStoreError::io("write", &marker))?;
+    if recovery.new_cluster {
+        unopened.directory.set_cluster("")?;
+    }
+    if is_first {
+        let (node, _) = unopened.open().await?;
+        let recovered = node.take_over_cluster(&survivors).await;
+        node.shutdown().await;
+        report.partitions = recovered?;
+    } else {
+        let given_up = match held {
+            Some(held) => unopened.replicas.give_up(unopened.replicas.unopened(held), Fate::Replaced).await,
+            None => Ok(()),
+        };
+        unopened.close().await;
+        given_up?;
+    }
+    // what the survivors remember of each other may be from after the time of a backup
+    for path in [options.data_dir.join(PROMISES), marker] {
+        if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+            disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+        }
+        disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))?;
+    }
+    report.cluster_id = identity(disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
+    Ok(Report { has_changed: true, ..report })
+}
+
+/// Drops a topic's replicas on lost nodes. A partition that has none left gets a new one on `own`. Returns what becomes of each partition.
+fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &mut u64) -> Vec<Outcome> {
+    let before = topic.clone();
+    let factor = before.indexes().map(|index| before.wanted(index).count()).max();
+    let outcomes = before.indexes().zip(topic.partitions.iter_mut().zip(&mut topic.replicas)).map(
+        |(index, (nodes, replicas))| {
+            let count = nodes.len();
+            (*nodes, *replicas) =
+                nodes.iter().zip(&*replicas).filter(|(node, _)| survivors.contains(node)).unzip();
+            let voters = before.counted_nodes(index).count();
+            let left = before.counted_nodes(index).filter(|node| survivors.contains(node)).count();
+            if nodes.len() < count {
+                topic.moves.pinned.remove(&index);
+                topic.moves.former_factor = topic.moves.former_factor.max(factor);
+            }
+            match nodes[..] {
+                [] => {
+                    (*nodes, *replicas) = (vec![own], vec![ReplicaId(*next_replica)]);
+                    *next_replica += 1;
+                    Outcome::Empty
+                }
+                [only] if only == own && left == 1 && voters <= 2 => Outcome::Complete,
+                [only] if only == own => Outcome::Served,
+                _ if 2 * left > voters => Outcome::KeepsMajority,
+                _ => Outcome::NeedsElection,
+            }
+        },
+    );
+    let outcomes = outcomes.collect();
+    let kept: BTreeSet<ReplicaId> = topic.replicas.iter().flatten().copied().collect();
+    // each group has begun already, or begins with an unclean election
+    topic.moves.added = kept;
+    topic.moves.joining.clear();
+    topic.moves.leaving.clear();
+    outcomes
+}
+
+impl Node {
+    /// The first survivor's part.
+    async fn take_over_cluster(&self, survivors: &[i32]) -> Result<Vec<PartitionReport>, ReplicationError> {
+        if self.metadata.applied_offsets()?.is_none() {
+            let reason =
+                "this node was catching up, and its metadata is incomplete: name another survivor first";
+            return Err(ReplicationError::Refused(reason.to_owned()));
+        }
+        self.metadata.lead_alone().await?;
+        let (image, own) = (self.controller.advance()?, self.options.broker.id);
+        let held = identity(&*self.options.disk, &self.options.data_dir)?.map(|meta| meta.cluster_id);
+        let entropy = || u128::from((self.options.entropy)());
+        let new_id = held
+            .is_none_or(|id| id.is_empty())
+            .then(|| kafka_uuid(Uuid::from_u128(entropy() << 64 | entropy())));
+        let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
+        records.extend(self.fence_others(&image, survivors, new_id.is_some()));
+        let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
+        for topic in image.topics.values() {
+            let mut kept = (**topic).clone();
+            let outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
+            partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
+            records.push(MetadataRecord::Topic(kept));
+        }
+        records.push(MetadataRecord::Replicas { next: next_replica });
+        records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
+        let turn = self.controller.turn().await;
+        for records in records.chunks(crate::metadata::REWRITE_BATCH) {
+            self.controller.commit(&turn, records).await?;
+        }
+        self.replicas.reconcile(&self.metadata()).await.serve().await?;
+        drop(turn);
+        if let Some(id) = new_id {
+            self.directory.set_cluster(&id)?;
+        }
+        let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
+            let here = self.partition(topic.id, partition);
+            let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
+            if matches!(outcome, Outcome::Served | Outcome::Complete | Outcome::Empty) {
+                match here.filter(|it| it.is_online()) {
+                    Some(here) => here.lead_alone().await?,
+                    None => outcome = Outcome::Corrupt,
+                }
+            }
+            Ok(PartitionReport { topic: Arc::clone(&topic.name), partition, end_offset, outcome })
+        });
+        join_all(recovered).await.into_iter().collect()
+    }
+
+    /// The records that remove the lost nodes, and give the other survivors new replicas of the metadata.
+    fn fence_others(
+        &self,
+        image: &MetadataImage,
+        survivors: &[i32],
+        forgets_addresses: bool,
+    ) -> Vec<MetadataRecord> {
+        let (mut records, mut next) = (Vec::new(), self.next_metadata_replica(image, ""));
+        for broker in image.brokers.values().filter(|it| it.id != self.options.broker.id) {
+            let Some(PeerInfo { address, replica, directory }) = broker.peer.clone() else { continue };
+            let gone = Gone { node: broker.id, replica };
+            if !survivors.contains(&broker.id) {
+                records.push(MetadataRecord::BrokerGone { directory, gone });
+                continue;
+            }
+            let peer = Some(PeerInfo {
+                address: if forgets_addresses { String::new() } else { address },
+                replica: next,
+                directory,
+            });
+            records.push(MetadataRecord::BrokerGone { directory: former_life(directory, replica), gone });
+            records.push(MetadataRecord::Broker(BrokerInfo { peer, ..broker.clone() }));
+            next.0 += 1;
+        }
+        // a survivor must not be decommissioned or kept from leading
+        for node in survivors {
+            let mut configs = image.broker_configs(Some(*node)).clone();
+            if configs.remove("node.state").is_some() {
+                records.push(MetadataRecord::BrokerConfigs { broker: Some(*node), configs });
+            }
+        }
+        records
+    }
+}
