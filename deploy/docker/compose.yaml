@@ -16,7 +16,8 @@ services:
               --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
               --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node1:9092",
               --listen, "HOST://0.0.0.0:19091", --advertise, "HOST://localhost:19091",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node1:9093", --seeds, "node1:9093,node2:9093,node3:9093"]
+              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node1:9093", --seeds, "node1:9093,node2:9093,node3:9093",
+              --set, cluster.bootstrap=all]
     ports: ["19091:19091"]
     volumes: ["data1:/data"]
   node2:
@@ -25,7 +26,8 @@ services:
               --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
               --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node2:9092",
               --listen, "HOST://0.0.0.0:19092", --advertise, "HOST://localhost:19092",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node2:9093", --seeds, "node1:9093,node2:9093,node3:9093"]
+              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node2:9093", --seeds, "node1:9093,node2:9093,node3:9093",
+              --set, cluster.bootstrap=all]
     ports: ["19092:19092"]
     volumes: ["data2:/data"]
   node3:
@@ -34,7 +36,8 @@ services:
               --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
               --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node3:9092",
               --listen, "HOST://0.0.0.0:19093", --advertise, "HOST://localhost:19093",
-              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node3:9093", --seeds, "node1:9093,node2:9093,node3:9093"]
+              --peer-listen, "0.0.0.0:9093", --peer-advertise, "node3:9093", --seeds, "node1:9093,node2:9093,node3:9093",
+              --set, cluster.bootstrap=all]
     ports: ["19093:19093"]
     volumes: ["data3:/data"]
   prometheus:

@@ -66,7 +66,7 @@ metadata:
 spec:
   serviceName: alluvium-nodes
   replicas: 3
-  # a majority of the nodes has to be there before the first one is ready
+  # no node of a new cluster is ready before all are there
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: alluvium}
@@ -108,6 +108,7 @@ spec:
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).alluvium-nodes:9093
             - --seeds=alluvium-0.alluvium-nodes:9093,alluvium-1.alluvium-nodes:9093,alluvium-2.alluvium-nodes:9093
+            - --set=cluster.bootstrap=all
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

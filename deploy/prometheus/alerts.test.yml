@@ -36,6 +36,19 @@ tests:
               runbook: RUNBOOKS.md#alluviumofflinepartitions
   - interval: 1m
     input_series:
+      - {series: 'alluvium_cluster_check_failures{instance="a",check="broker_faults"}', values: '1x10'}
+      - {series: 'alluvium_cluster_check_failures{instance="b",check="broker_faults"}', values: '1x10'}
+      - {series: 'alluvium_cluster_check_failures{instance="a",check="brokers_down"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AlluviumNodeFault
+        exp_alerts:
+          - exp_labels: {check: "broker_faults", severity: "ticket"}
+            exp_annotations:
+              summary: "the health check broker_faults fails"
+              runbook: RUNBOOKS.md#alluviumnodefault
+  - interval: 1m
+    input_series:
       - {series: 'kafka_server_replicamanager_underminisrpartitioncount{instance="a"}', values: '2x10'}
     alert_rule_test:
       - eval_time: 3m

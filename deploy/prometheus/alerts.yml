@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: "{{ $value }} partitions have no leader: produce and fetch fail"
           runbook: RUNBOOKS.md#alluviumofflinepartitions
+      - alert: AlluviumNodeFault
+        expr: max by (job, cluster, namespace, service, check) (alluvium_cluster_check_failures{check=~"brokers_down|broker_faults"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the health check {{ $labels.check }} fails"
+          runbook: RUNBOOKS.md#alluviumnodefault
       - alert: AlluviumTooFewCopies
         expr: sum by (job, cluster, namespace, service) (kafka_server_replicamanager_underminisrpartitioncount) > 0
         for: 1m

@@ -34,7 +34,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.statefulset.replicas }}
-  # a majority of the nodes has to be there before the first one is ready
+  # no node of a new cluster is ready before all are there
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{ include "labels" . }}
@@ -87,6 +87,9 @@ spec:
             - --peer-listen=0.0.0.0:9093
             - --peer-advertise=$(POD).{{ $name }}-nodes:9093
             - --seeds={{ join "," $seeds }}
+            {{- if not (hasKey .Values.config "cluster.bootstrap") }}
+            - --set=cluster.bootstrap=all
+            {{- end }}
             {{- if $secrets.tls }}
             - --set=ssl.keystore.location=/secrets/tls/tls.key,/secrets/tls/tls.crt
             {{- end }}
