@@ -11,6 +11,7 @@ mod conformance;
 mod crash;
 mod faults;
 mod flights;
+mod operations;
 mod queues;
 mod security;
 mod upgrade;

@@ -1,0 +1,107 @@
+//! What new nodes get, and what stays where a user has put it.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use kafka_protocol::messages::{
+    BrokerId, CreateTopicsRequest, TopicName,
+    create_topics_request::{CreatableReplicaAssignment, CreatableTopic},
+};
+
+use super::Site;
+use crate::support::{
+    peer::{self, Connection},
+    wait::eventually,
+};
+
+/// Each partition of `orders` gets records in this proportion.
+const WEIGHTS: [usize; 15] = [4, 1, 1, 4, 1, 1, 4, 1, 1, 4, 1, 1, 4, 1, 1];
+
+fn produce(brokers: &str, stops: &AtomicBool) {
+    while !stops.load(Relaxed) {
+        for (partition, weight) in (0..).zip(WEIGHTS) {
+            let batch = peer::batch(&vec!["x".repeat(2000); weight]);
+            // a leader may be moving
+            let leader = peer::leader(brokers, "orders", partition).and_then(|it| Connection::open(&it));
+            drop(leader.and_then(|mut leader| peer::produce(&mut leader, "orders", partition, batch)));
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn new_nodes_get_their_share_and_explicit_assignments_stay() {
+    let mut site = Site::of(3);
+    site.run("topic create orders -p 15 -r 3").succeeds();
+    site.run("produce orders first --tx=a").succeeds();
+    site.run("consume orders -g billing -o start -n 1").succeeds();
+    let (stops, brokers) = (AtomicBool::new(false), site.brokers());
+    let deviation = |placed: &[Vec<usize>], weights: &[usize], take: usize| {
+        let load = |node| {
+            placed
+                .iter()
+                .zip(weights)
+                .filter(|(it, _)| it[..take].contains(&node))
+                .map(|it| it.1)
+                .sum::<usize>()
+        };
+        let mean = (1..=5).map(load).sum::<usize>() as f64 / 5.0;
+        (1..=5).map(|node| (load(node) as f64 / mean - 1.0).abs()).fold(0.0, f64::max)
+    };
+    let is_even = |placed: &[Vec<usize>]| {
+        let all = [(&[1; 15], 3), (&WEIGHTS, 3), (&WEIGHTS, 1)];
+        placed.iter().all(|it| it.len() == 3)
+            && all.iter().all(|(weights, take)| deviation(placed, *weights, *take) <= 0.2)
+    };
+    let rested = thread::scope(|scope| {
+        scope.spawn(|| produce(&brokers, &stops));
+        let rested = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            site.start(&[4, 5]);
+            // unchanged for longer than the time between two measurements
+            let mut last = (Vec::new(), Instant::now());
+            crate::support::wait::poll(|| {
+                let placed = site.assignment("orders");
+                if placed != last.0 {
+                    last = (placed, Instant::now());
+                }
+                (is_even(&last.0) && last.1.elapsed() > Duration::from_secs(12)).then_some(())
+            })
+        }));
+        stops.store(true, Relaxed);
+        rested
+    });
+    assert!(matches!(rested, Ok(Some(()))), "{:?}", site.assignment("orders"));
+    let internal = ["__consumer_offsets", "__transaction_state"].iter().flat_map(|it| site.assignment(it));
+    assert!(
+        internal.filter(|nodes| nodes.iter().any(|node| *node > 3)).count() <= 2,
+        "empty internal partitions stay"
+    );
+
+    let explicit = |index| {
+        CreatableReplicaAssignment::default()
+            .with_partition_index(index)
+            .with_broker_ids([3, 1, 2].map(BrokerId).into())
+    };
+    let topic = CreatableTopic::default()
+        .with_name(TopicName("mine".into()))
+        .with_num_partitions(-1)
+        .with_replication_factor(-1)
+        .with_assignments((0..5).map(explicit).collect());
+    let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(30_000);
+    let created = Connection::open(&site.nodes[&1].bootstrap)
+        .and_then(|mut it| it.call(&request, 7))
+        .expect("a response");
+    assert_eq!(created.topics[0].error_code, 0);
+    site.run("cluster release mine:4").succeeds();
+    eventually("the released partition moves", || site.assignment("mine")[4].iter().any(|node| *node > 3));
+    site.wait_until_healthy();
+    assert_eq!(site.assignment("mine")[..4], [[3, 1, 2]; 4]);
+    // a decommission ends an explicit assignment, and does not need the balancer
+    site.run("cluster balance off").succeeds();
+    site.run("cluster decommission 2 --wait").succeeds();
+    assert!(site.assignment("mine").iter().all(|nodes| nodes.len() == 3 && !nodes.contains(&2)));
+}

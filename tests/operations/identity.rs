@@ -1,0 +1,105 @@
+//! Who may hold a node ID, and who may found a cluster.
+
+use std::{fs, thread};
+
+use rustix::process::Signal;
+
+use super::{Host, Site};
+use crate::support::{
+    broker::{Broker, http_get},
+    cluster::{Fall, copy},
+    wait::eventually,
+};
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_member_that_responds_keeps_its_id() {
+    let production = Site::of(3);
+    production.fill();
+    let mut other = Site { seeds: production.seeds.clone(), ..Site::new() };
+    for id in 1..=3 {
+        assert!(other.rejection(id, &[]).contains(&format!("node {id} is running at")));
+        assert!(
+            fs::read_dir(other.data(id)).map_or(0, Iterator::count) == 0,
+            "a rejected start leaves no file"
+        );
+        production.nodes[&id].signal(Signal::STOP);
+        copy(&production.data(id), &other.data(id));
+        production.nodes[&id].signal(Signal::CONT);
+        production.wait_until_healthy();
+        assert!(other.rejection(id, &[]).contains("--new-cluster"));
+    }
+    // a copy that even advertises the member's address
+    other.hosts.get_mut(&3).expect("a host").peer.clone_from(&production.hosts[&3].peer);
+    assert!(other.rejection(3, &[]).contains("node 3 is running at"));
+    fs::create_dir(other.data(4)).expect("a directory");
+    other.rejection(4, &["--set=cluster.id=another"]);
+    assert_eq!(fs::read_dir(other.data(4)).expect("the directory").count(), 0);
+    production.assert_filled(0);
+    for node in production.nodes.values() {
+        assert!(!node.log().contains("gets new ones") && !node.log().contains("fenced"), "{}", node.log());
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn nodes_change_their_addresses() {
+    let mut site = Site::of(3);
+    site.fill();
+    // one node with its old seeds, then a majority, then all with new seeds
+    for (round, ids) in [&[3][..], &[2, 3], &[1, 2, 3]].into_iter().enumerate() {
+        site.end(ids, Fall::Stopped);
+        ids.iter().for_each(|id| _ = site.hosts.insert(*id, Host::new()));
+        if ids.len() == 3 {
+            site.seeds = site.hosts.values().take(3).map(|it| &*it.peer).collect::<Vec<_>>().join(",");
+        }
+        site.start(ids);
+        site.wait_until_healthy();
+        site.assert_filled(round);
+    }
+    site.end(&[1, 2, 3], Fall::Stopped);
+    site.seeds = Site::new().seeds;
+    site.start(&[1, 2, 3]);
+    site.assert_filled(3);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn empty_nodes_found_no_second_cluster() {
+    let mut site = Site::of(3);
+    site.fill();
+    let id = site.cluster_id();
+    site.end(&[1], Fall::Killed);
+    site.lose(&[2, 3]);
+    let pin = format!("--set=cluster.id={}", id.as_str().expect("an ID"));
+    let admin = crate::support::ports::free_addresses(2);
+    let nodes = thread::scope(|scope| {
+        let site = &site;
+        // one waits by cluster.bootstrap=all, and one by its cluster.id
+        let flags = [vec![], vec![&*pin, "--set=cluster.bootstrap=majority"]];
+        let waiting = [2, 3].into_iter().zip(flags).zip(&admin).map(|((id, flags), admin)| {
+            scope.spawn(move || site.try_start(id, &[&flags[..], &["--admin-listen", admin]].concat()).ok())
+        });
+        let waiting: Vec<_> = waiting.collect();
+        eventually("both are starting", || admin.iter().all(|it| std::net::TcpStream::connect(it).is_ok()));
+        assert!(site.rejection(1, &["--set=cluster.id=another"]).contains("cluster.id is another"));
+        // founding would take a fraction of this time
+        thread::sleep(std::time::Duration::from_secs(4));
+        assert!(admin.iter().all(|it| http_get(it, "/readyz").ends_with("starting\n")));
+        site.by_manual("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
+        let survivor = site.try_start(1, &[&pin]).ok();
+        [survivor]
+            .into_iter()
+            .chain(waiting.into_iter().map(|it| it.join().expect("a start")))
+            .collect::<Vec<_>>()
+    });
+    site.nodes.extend((1..).zip(nodes.into_iter().map(|node| node.expect("a node that starts"))));
+    assert_eq!(site.cluster_id(), id);
+    site.assert_filled(0);
+}
+
+#[test]
+fn a_new_cluster_gets_the_id_that_is_set() {
+    let broker = Broker::ephemeral_with(&["--set=cluster.id=orders-prod"]);
+    assert!(super::run(&broker.bootstrap, "cluster info", "").stdout.contains("orders-prod"));
+}

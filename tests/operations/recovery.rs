@@ -1,0 +1,365 @@
+//! Each recovery of `deploy/RECOVERY.md`, by its own commands. Records, groups and transactions are checked afterwards.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::Write,
+    process::{Command, Stdio},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    thread,
+};
+
+use kafka_protocol::messages::MetadataRequest;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{MANUAL, Site, files, run};
+use crate::support::{
+    broker::{Broker, program},
+    cluster::{Fall, copy},
+    peer::Connection,
+    wait::{eventually, poll},
+};
+
+fn numbers(range: std::ops::Range<usize>) -> String {
+    range.map(|number| format!("{number}\n")).collect()
+}
+
+impl Site {
+    /// Writes 60 records into `orders`, of which a group reads 20, and a committed, an aborted and another committed transaction.
+    pub(super) fn fill(&self) {
+        self.run("topic create ledger -p 1 -r 3");
+        self.run("topic create orders -p 1 -r 3");
+        run(&self.brokers(), "user create alice", "secret-enough\n").succeeds();
+        run(&self.brokers(), "produce orders", &numbers(0..60)).succeeds();
+        self.run("consume orders -g billing -o start -n 20").succeeds();
+        self.run("produce ledger first --tx=a").succeeds();
+        let producer = OpenTransaction::start(self, "b", 3);
+        self.run("transaction abort b --yes").succeeds();
+        drop(producer);
+        self.run("produce ledger second --tx=a").succeeds();
+        eventually("every marker is written", || self.committed("ledger") == ["first", "second"]);
+        eventually("no transaction is open", || {
+            self.run("transaction list --unfinished -O json").succeeds().rows().is_empty()
+        });
+        self.wait_until_replicated();
+    }
+
+    /// Waits until every replica has all committed records on its disk.
+    fn wait_until_replicated(&self) {
+        let behind = |node: &Broker| {
+            let metrics = crate::support::broker::http_get(&node.admin, "/metrics");
+            metrics
+                .lines()
+                .any(|it| it.starts_with("alluvium_replication_bytes_behind") && !it.ends_with(" 0"))
+        };
+        eventually("all replicas have everything", || !self.nodes.values().any(behind));
+        self.wait_until_healthy();
+    }
+
+    fn committed(&self, topic: &str) -> Vec<String> {
+        let line = format!("consume {topic} -o start -e -f%v\\n --isolation read_committed");
+        let ran = poll(|| Some(self.run(&line)).filter(|it| it.code == 0))
+            .unwrap_or_else(|| self.run(&line).succeeds());
+        ran.stdout.lines().map(str::to_owned).collect()
+    }
+
+    /// Checks what [`Site::fill`] wrote, and that groups and transactions go on. `round` counts these checks.
+    #[track_caller]
+    pub(super) fn assert_filled(&self, round: usize) {
+        assert_eq!(self.committed("orders").join("\n") + "\n", numbers(0..60));
+        assert_eq!(
+            self.run("consume orders -g billing -n 1 -f%v").succeeds().stdout,
+            (20 + round).to_string()
+        );
+        self.run("produce ledger later --tx=a").succeeds();
+        let expected = [vec!["first", "second"], vec!["later"; round + 1]].concat();
+        eventually("the transactions are whole", || self.committed("ledger") == expected);
+        assert!(self.run("user list").succeeds().stdout.contains("alice"));
+    }
+
+    fn leader_epoch(&self, topic: &str) -> i32 {
+        let mut connection = Connection::open(&self.nodes[&1].bootstrap).expect("a connection");
+        let topics =
+            connection.call(&MetadataRequest::default().with_topics(None), 12).expect("metadata").topics;
+        topics
+            .iter()
+            .find(|it| it.name.as_ref().is_some_and(|name| ***name == *topic))
+            .expect(topic)
+            .partitions[0]
+            .leader_epoch
+    }
+
+    /// The manual's backup: all nodes are paused before the first is copied.
+    fn back_up_to(&self, other: &Self) {
+        assert!(
+            MANUAL.contains("kill -STOP")
+                && MANUAL.contains("once all are paused")
+                && MANUAL.contains("once all are copied")
+        );
+        self.nodes.values().for_each(|node| node.signal(Signal::STOP));
+        self.nodes.keys().for_each(|id| copy(&self.data(*id), &other.data(*id)));
+        self.nodes.values().for_each(|node| node.signal(Signal::CONT));
+    }
+}
+
+/// A producer whose transaction has a record in `ledger`. It is killed when dropped.
+struct OpenTransaction(std::process::Child);
+
+impl OpenTransaction {
+    /// Returns when the topic has so many records, markers included.
+    fn start(site: &Site, id: &str, records: u64) -> Self {
+        let mut command = Command::new(program());
+        command.args(["produce", "ledger", &format!("--tx={id}"), "-B", &site.brokers()]);
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("a producer");
+        writeln!(child.stdin.as_ref().expect("a pipe"), "unfinished").expect("a record");
+        let producer = Self(child);
+        eventually("the record is written", || {
+            site.run("topic offsets ledger -O json").rows().first().is_some_and(|it| it["records"] == records)
+        });
+        producer
+    }
+}
+
+impl Drop for OpenTransaction {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_survivor_serves_everything_and_new_nodes_join_it() {
+    let mut site = Site::of(3);
+    site.fill();
+    let (id, epoch) = (site.cluster_id(), site.leader_epoch("orders"));
+    let recover = "recover --data-dir /var/lib/alluvium --yes";
+    site.by_manual(recover, 1).fails(1, "in use by another process");
+    site.end(&[1], Fall::Killed);
+    let before = files(&site.data(1));
+    site.by_manual(recover, 1).fails(1, "they are a majority");
+    site.end(&[2, 3], Fall::Killed);
+    let preview = site.by_manual("recover --data-dir /var/lib/alluvium --dry-run", 1).succeeds();
+    assert!(preview.stderr.contains("(2, 3) are removed, and must stay off"), "{preview:?}");
+    assert!(preview.rows().contains(
+        &json!({"topic": "orders", "partition": 0, "end_offset": 60, "loss": "possible", "state": "online"})
+    ));
+    site.run(&format!("recover --data-dir {}", site.data(1).display())).fails(2, "--yes");
+    assert!(files(&site.data(1)) == before, "neither a preview nor a refusal changes a file");
+
+    site.by_manual(recover, 1).succeeds();
+    // as if it had been interrupted just before its end
+    fs::write(site.data(1).join("recovering"), "").expect("a file");
+    assert!(site.rejection(1, &[]).contains("was interrupted"));
+    site.by_manual(recover, 1).succeeds();
+    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("nothing to do"));
+    site.start(&[1]);
+    assert!(site.cluster_id() == id && site.leader_epoch("orders") > epoch + 1000);
+    site.assert_filled(0);
+    assert!(site.rejection(2, &[]).contains("Keep it"), "a lost node does not come back");
+
+    site.lose(&[2, 3]);
+    site.start(&[2, 3]);
+    let topics = ["orders", "ledger", "__consumer_offsets", "__transaction_state"];
+    eventually("the topics grow back", || {
+        topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3)
+    });
+    site.by_manual("cluster health --wait", 1).succeeds();
+    assert!(site.by_manual("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
+    eventually("three nodes vote", || !site.run("cluster quorum").stdout.contains("observer"));
+    site.wait_until_replicated();
+    site.lose(&[1]);
+    site.assert_filled(1);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn two_survivors_of_five_keep_what_either_has() {
+    let mut site = Site::of(5);
+    site.create_on("orders", &[2, 3, 4]);
+    site.create_on("ledger", &[1, 2, 5]);
+    site.create_on("elsewhere", &[3, 4, 5]);
+    site.fill();
+    for topic in ["__consumer_offsets", "__transaction_state"] {
+        site.run(&format!("cluster reassign {topic} 0:1,3,4 1:2,3,4 2:1,2,5 3:2,4,5 4:1,4,5")).succeeds();
+    }
+    site.wait_until_replicated();
+    site.lose(&[3, 4, 5]);
+    site.end(&[1], Fall::Stopped);
+    let recover = "recover --data-dir /var/lib/alluvium --survivors 1,2 --yes";
+    site.by_manual(recover, 1).fails(1, "--survivors");
+    site.end(&[2], Fall::Stopped);
+    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
+    site.by_manual(recover, 2).succeeds();
+    site.start(&[1, 2]);
+    eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
+    site.wait_until_healthy();
+    site.assert_filled(0);
+    site.run("produce elsewhere again").succeeds();
+    assert_eq!(site.committed("elsewhere"), ["again"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn partitions_continue_from_their_last_replicas() {
+    let mut site = Site::of(5);
+    site.create_on("orders", &[4, 5, 1]);
+    site.create_on("ledger", &[4, 2]);
+    site.create_on("single", &[5]);
+    site.fill();
+    for topic in ["__consumer_offsets", "__transaction_state"] {
+        site.run(&format!("cluster reassign {topic} 0:1,4,5 1:2,4,5 2:3,4,5 3:4,5,1 4:5,4,2")).succeeds();
+    }
+    site.wait_until_replicated();
+    let preview = "cluster recover orders:0 --dry-run";
+    site.by_manual(preview, 1).fails(1, "a majority of its replicas is online");
+    site.run("cluster recover orders:7 --yes").fails(3, "orders:7");
+    site.lose(&[4, 5]);
+    eventually("the nodes count as down", || site.by_manual(preview, 1).code == 0);
+    let expected = json!({"topic": "orders", "partition": 0, "leader": 1, "end_offset": 60, "loss": "possible", "result": "would be recovered"});
+    assert_eq!(site.by_manual(preview, 1).rows(), [expected]);
+    assert_eq!(site.run("cluster recover ledger --dry-run -O json").rows()[0]["loss"], "none");
+    site.run("cluster recover orders").fails(2, "--yes");
+    assert_eq!(site.assignment("orders"), [[4, 5, 1]]);
+
+    let recover = "cluster recover --all --yes";
+    site.by_manual(recover, 1).fails(1, "single-0");
+    site.by_manual("transaction abort-hanging --yes", 1).succeeds();
+    site.assert_filled(0);
+    site.start(&[4, 5]);
+    eventually("the empty replica is offered", || site.run("cluster recover single --dry-run").code == 0);
+    let emptied = site.by_manual(recover, 1).succeeds().rows();
+    assert!(
+        emptied.len() == 1 && emptied[0]["topic"] == "single" && emptied[0]["loss"] == "all",
+        "{emptied:?}"
+    );
+    site.wait_until_replicated();
+    site.lose(&[1]);
+    site.assert_filled(1);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_transaction_that_lost_its_marker_is_aborted() {
+    let mut site = Site::of(5);
+    site.create_on("ledger", &[4, 5, 1]);
+    let producer = OpenTransaction::start(&site, "a", 1);
+    site.run("cluster reassign __transaction_state 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
+    site.wait_until_replicated();
+    let abort = "transaction abort-hanging --yes";
+    assert!(site.by_manual(abort, 1).succeeds().rows().is_empty(), "its coordinator knows it");
+    site.end(&[1], Fall::Killed);
+    eventually("the coordinator aborts it", || site.run("transaction abort a --yes").code == 0);
+    eventually("the marker is written", || {
+        site.run("transaction list").stdout.contains("CompleteAbort")
+            || site.run("transaction list").stdout.contains("Empty")
+    });
+    drop(producer);
+    site.lose(&[4, 5]);
+    site.start(&[1]);
+    eventually("the partition is recovered", || site.run("cluster recover ledger --yes").code == 0);
+    site.run("produce ledger behind").succeeds();
+    assert_eq!(
+        site.run("transaction abort-hanging --dry-run -O json").succeeds().rows()[0]["start_offset"],
+        0
+    );
+    assert_eq!(site.by_manual(abort, 1).succeeds().rows()[0]["result"], "aborted");
+    assert_eq!(site.committed("ledger"), ["behind"]);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn each_of_three_disks_dies_in_turn() {
+    let mut site = Site::of(3);
+    site.fill();
+    for id in 1..=3 {
+        site.lose(&[id]);
+        site.start(&[id]);
+        site.by_manual("cluster health --wait", id).succeeds();
+        site.wait_until_healthy();
+        eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+    }
+    site.assert_filled(0);
+}
+
+/// Each transaction writes its number into all six partitions of `stream`, while the backups are taken.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_backup_keeps_transactions_whole_and_harms_nobody() {
+    let production = Site::of(3);
+    production.fill();
+    production.run("topic create stream -p 6 -r 3").succeeds();
+    let (mut moved, mut drill) = (Site::new(), Site::new());
+    let (stops, done, brokers) = (AtomicBool::new(false), AtomicUsize::new(0), production.brokers());
+    thread::scope(|scope| {
+        for writer in 0..3 {
+            let (stops, done, brokers) = (&stops, &done, &brokers);
+            scope.spawn(move || {
+                for number in (0..5000).take_while(|_| !stops.load(Relaxed)) {
+                    let records: String =
+                        (0..6).map(|index| format!("{index}:{writer}-{number}\n")).collect();
+                    let ran = run(brokers, &format!("produce stream -f%p:%v\\n --tx=w{writer}"), &records);
+                    done.fetch_add(usize::from(ran.code == 0), Relaxed);
+                }
+            });
+        }
+        for (site, count) in [(&moved, 10), (&drill, 20)] {
+            poll(|| (done.load(Relaxed) >= count).then_some(()));
+            production.back_up_to(site);
+        }
+        stops.store(true, Relaxed);
+    });
+    for id in 1..=3 {
+        moved.by_manual("doctor --data-dir /var/lib/alluvium", id).succeeds();
+        drill
+            .by_manual("recover --data-dir /var/lib/alluvium --new-cluster --survivors 1,2,3 --yes", id)
+            .succeeds();
+    }
+    production.wait_until_healthy();
+    for (site, is_same_cluster) in [(&mut moved, true), (&mut drill, false)] {
+        site.start(&[1, 2, 3]);
+        assert_eq!(site.cluster_id() == production.cluster_id(), is_same_cluster);
+        site.wait_until_healthy();
+        // a producer that starts again ends the transaction that was open at the backup
+        (0..3).for_each(|writer| _ = site.run(&format!("produce stream -p 0 end --tx=w{writer}")).succeeds());
+        let mut values = site.committed("stream");
+        values.retain(|it| it != "end");
+        let different: BTreeSet<_> = values.iter().collect();
+        assert!(
+            different.len() >= 10
+                && different.iter().all(|it| values.iter().filter(|other| other == it).count() == 6),
+            "{values:?}"
+        );
+        site.assert_filled(0);
+        site.end(&[1, 2, 3], Fall::Killed);
+    }
+    production.assert_filled(0);
+    for log in production.nodes.values().map(Broker::log) {
+        assert!(!log.contains("is running at") && !log.contains("lost records"), "{log}");
+    }
+}
+
+#[test]
+fn a_start_sets_an_unknown_segment_aside() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let [old, new] = [("old", "precious"), ("new", "")].map(|(name, input)| {
+        let data = folder.path().join(name);
+        let mut broker = Broker::on(&data, &[]);
+        run(&broker.bootstrap, "topic create orders -p 1", "").succeeds();
+        run(&broker.bootstrap, "produce orders", input).succeeds();
+        broker.terminate();
+        assert!(broker.wait().success());
+        data
+    });
+    let segment = "orders-0/00000000000000000000.log";
+    fs::create_dir_all(new.join("orders-0")).expect("a directory");
+    fs::copy(old.join(segment), new.join(segment)).expect("a copy");
+    Broker::on(&new, &[]).wait_for_log("an unknown segment was set aside");
+    assert_eq!(fs::read(new.join("unclaimed/segments").join(segment)).ok(), fs::read(old.join(segment)).ok());
+}
