@@ -70,6 +70,14 @@ fn what_lists_is_printed_to_the_letter() {
     }
 }
 
+#[test]
+fn csv_headers_outlast_those_of_tables() {
+    for (line, header) in [("cluster health", "check,well,wrong,which\n"), ("cluster moves", ",come,go\n")] {
+        let printed = well(&format!("{line} -O csv")).stdout;
+        assert!(printed.contains(header), "{printed}");
+    }
+}
+
 /// `api versions` has a line for each API that the broker offers, with its name.
 #[test]
 fn api_versions_names_each_api() {

@@ -64,6 +64,8 @@ impl ColorChoice {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Column {
     header: &'static str,
+    /// Scripts read it, so it stays when `header` changes.
+    csv_header: &'static str,
     field: &'static str,
     right: bool,
     wide: bool,
@@ -73,17 +75,23 @@ pub(crate) struct Column {
 impl Column {
     /// A left-aligned column.
     pub(crate) const fn left(header: &'static str, field: &'static str) -> Self {
-        Self { header, field, right: false, wide: false, width: 0 }
+        Self { header, csv_header: header, field, right: false, wide: false, width: 0 }
     }
 
     /// A right-aligned column, for numbers.
     pub(crate) const fn right(header: &'static str, field: &'static str) -> Self {
-        Self { header, field, right: true, wide: false, width: 0 }
+        Self { header, csv_header: header, field, right: true, wide: false, width: 0 }
     }
 
     /// The same, shown in `wide` (and `csv`) only.
     pub(crate) const fn wide(mut self) -> Self {
         self.wide = true;
+        self
+    }
+
+    /// The same, with another header in `csv`.
+    pub(crate) const fn in_csv(mut self, header: &'static str) -> Self {
+        self.csv_header = header;
         self
     }
 
@@ -180,7 +188,7 @@ impl Report {
                 Ok(())
             }
             OutputMode::Csv => {
-                write_csv(out, self.columns.iter().map(|column| column.header.to_lowercase()))?;
+                write_csv(out, self.columns.iter().map(|column| column.csv_header.to_lowercase()))?;
                 for row in &self.rows {
                     write_csv(out, self.columns.iter().map(|column| raw_cell(row, column)))?;
                 }
@@ -349,7 +357,7 @@ impl<'a> RowStream<'a> {
                 write!(out, "{{\"v\":{ENVELOPE_VERSION},\"command\":{command},\"data\":[")?;
             }
             OutputMode::Csv => {
-                write_csv(&mut out, columns.iter().map(|column| column.header.to_lowercase()))?
+                write_csv(&mut out, columns.iter().map(|column| column.csv_header.to_lowercase()))?
             }
             OutputMode::Table | OutputMode::Wide => {
                 let headers: Vec<String> = columns.iter().map(|column| column.header.to_owned()).collect();

@@ -181,8 +181,8 @@ pub(super) async fn moves(context: &Context) -> Result<Exit, CommandError> {
         Column::left("TOPIC", "topic"),
         Column::right("PARTITION", "partition"),
         Column::left("REPLICAS", "replicas"),
-        Column::left("ADDING", "adding"),
-        Column::left("REMOVING", "removing"),
+        Column::left("ADDING", "adding").in_csv("come"),
+        Column::left("REMOVING", "removing").in_csv("go"),
     ];
     let mut report = Report::new("cluster moves", &columns);
     for topic in client.moving().await? {

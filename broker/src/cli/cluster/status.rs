@@ -87,9 +87,9 @@ fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
 fn report(checks: &[HealthCheck]) -> Report {
     let columns = [
         Column::left("CHECK", "check"),
-        Column::left("OK", "well"),
-        Column::right("COUNT", "wrong"),
-        Column::left("FAILING", "which"),
+        Column::left("OK", "well").in_csv("well"),
+        Column::right("COUNT", "wrong").in_csv("wrong"),
+        Column::left("FAILING", "which").in_csv("which"),
     ];
     let mut report = Report::new("cluster health", &columns);
     for HealthCheck { name, failures, first } in checks {
