@@ -346,10 +346,20 @@ fn format_2_of_a_killed_node_opens_whole() {
     opens_whole("format-2", "killed");
 }
 
-/// Three nodes that were killed, opened at other addresses.
 #[test]
 fn format_3_of_a_cluster_opens_whole() {
-    let (temporary, expected) = unpack("format-3", "cluster");
+    cluster_opens_whole("format-3");
+}
+
+/// After both kinds of recovery, with explicit assignments.
+#[test]
+fn format_9_of_a_cluster_opens_whole() {
+    cluster_opens_whole("format-9");
+}
+
+/// Three nodes that were killed, opened at other addresses.
+fn cluster_opens_whole(format: &str) {
+    let (temporary, expected) = unpack(format, "cluster");
     let settings = ["--set=log.retention.ms=-1", "--set=offsets.retention.minutes=2147483647"];
     let mut settings = || settings.map(str::to_owned).to_vec();
     let mut cluster = Cluster::on(temporary, "data".as_ref(), &mut settings);
