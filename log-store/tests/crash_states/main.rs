@@ -24,7 +24,13 @@ mod recording;
 
 use std::{collections::HashSet, hash::Hash, path::Path, sync::Arc};
 
-use log_store::{Entry, LogSlice, LogStoreError, disk::Disk, log::Waiting, recovery::Mutation};
+use log_store::{
+    Entry, LogSlice, LogStoreError,
+    disk::Disk,
+    log::Waiting,
+    recovery::Mutation,
+    unclaimed::{UNCLAIMED, unclaimed},
+};
 
 use crate::{
     model::{Allowed, ModelGroup, World},
@@ -715,7 +721,10 @@ fn compare(disk: &RecordingDisk, started: &mut Started, world: &World) -> Result
     }
     for entry in disk.list(Path::new(DATA)).map_err(|error| error.to_string())? {
         let name = entry.name.to_string_lossy().into_owned();
-        let known = groups.iter().any(|group| group.state.directory() == name) || name == "wal";
+        // an unacknowledged segment that lost its `.raft` file is set aside, but no partition may be
+        let has_only_segments = name == UNCLAIMED && unclaimed(disk, Path::new(DATA)).is_empty();
+        let known =
+            groups.iter().any(|group| group.state.directory() == name) || name == "wal" || has_only_segments;
         if entry.is_dir != known && (entry.is_dir || name.ends_with(".tmp")) {
             return Err(format!("{name} is left over"));
         }
