@@ -796,13 +796,18 @@ fn check_rest(values: &Values) -> Vec<ConfigError> {
     wrong.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()
 }
 
+pub(crate) fn check_cluster_id(id: &str) -> Result<(), &'static str> {
+    let is_valid =
+        id.len() <= 255 && id.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+    is_valid.then_some(()).ok_or("it takes up to 255 letters, digits, '.', '_' and '-'")
+}
+
 /// The settings of the node's peers, if it has any.
 fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     let text = |name: &str| values[name].0.clone();
     let id = text("cluster.id");
-    if id.len() > 255 || !id.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')) {
-        let reason = "it takes up to 255 letters, digits, '.', '_' and '-'".to_owned();
-        errors.push(invalid(values, "cluster.id", &id, reason));
+    if let Err(reason) = check_cluster_id(&id) {
+        errors.push(invalid(values, "cluster.id", &id, reason.to_owned()));
     }
     let (listen, seeds) = (text("peer.listen"), text("peer.seeds"));
     let seeds: Vec<String> =

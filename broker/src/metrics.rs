@@ -543,7 +543,8 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
             }
             let in_sync = leader.in_sync.len();
             behind += i64::from(in_sync < replicas.len());
-            let fewest = (topic.config.min_insync_replicas as usize).min(replicas.len());
+            let factor = replicas.len().max(topic.info.former_factor(index));
+            let fewest = (topic.config.min_insync_replicas as usize).min(factor);
             under_fewest += i64::from(in_sync < fewest);
             at_fewest += i64::from(in_sync == fewest);
             if by_partition {

@@ -44,6 +44,8 @@ pub const LOCK: &str = ".lock";
 pub const PROMISES: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
+/// Marks a survivor that takes another one's metadata at its next start.
+pub const SUPERSEDED: &str = "metadata-superseded";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 
@@ -163,7 +165,7 @@ impl DataDirectory {
         }
     }
 
-    /// Writes another cluster ID, or none. [`DataDirectory::meta`] keeps the one from the start.
+    /// Writes another cluster ID. [`DataDirectory::meta`] keeps the one from the start.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].

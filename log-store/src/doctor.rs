@@ -27,7 +27,9 @@ use crate::{
     batch::HEADER_BYTES,
     checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
     config::LogConfig,
-    data_directory::{DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, identity, own_wal_dir},
+    data_directory::{
+        DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, SUPERSEDED, identity, own_wal_dir,
+    },
     disk::{Access, Disk, write_file_atomically},
     inspect::{offset_entries, time_entries},
     last_round::LAST_ROUND,
@@ -198,7 +200,7 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
 
 /// Whether this is one of Alluvium's own names in a data directory, other than a partition's.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 11] = [
+    const NAMES: [&str; 12] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -206,6 +208,7 @@ fn is_ours(name: &str) -> bool {
         LAST_ROUND,
         PROMISES,
         RECOVERING,
+        SUPERSEDED,
         UNCLAIMED,
         DAMAGED,
         "wal",

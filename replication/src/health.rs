@@ -77,6 +77,8 @@ impl Node {
         let nodes = others.map(|voter| self.place_of(&self.metadata, ReplicaId(voter)));
         found.down_voters =
             nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
+        // after a recovery, topics grow back once there are three nodes
+        let room = Some(image.brokers.len()).filter(|nodes| *nodes >= 3).unwrap_or(0);
         for topic in image.topics.values() {
             for (index, replicas) in (0..).zip(&topic.partitions) {
                 let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
@@ -85,7 +87,7 @@ impl Node {
                     && (in_sync == 0 || !topic.is_moving(index))
                 {
                     found.offline.push((Arc::clone(&topic.name), index));
-                } else if in_sync < replicas.len() {
+                } else if in_sync < replicas.len().max(topic.former_factor(index).min(room)) {
                     found.under_replicated.push((Arc::clone(&topic.name), index));
                 }
             }

@@ -180,6 +180,12 @@ impl TopicInfo {
         placed.filter(|(_, it)| !(joining.contains(it) && added.contains(it))).map(|(node, _)| node)
     }
 
+    /// How many replicas a partition had before a recovery dropped some; 0 if none did.
+    pub fn former_factor(&self, partition: i32) -> usize {
+        let factor = self.moves.former_factor.unwrap_or(0);
+        if self.is_pinned(partition) { factor.min(self.wanted(partition).count()) } else { factor }
+    }
+
     /// The nodes of [`TopicInfo::wanted`].
     pub(crate) fn wanted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));

@@ -3,7 +3,7 @@
 //! ```text
 //!  first survivor    becomes the metadata's only voter -> fences the lost nodes and drops their replicas -> becomes the only voter of each
 //!                    partition that no other survivor has
-//!  other survivors   set their metadata aside, keep their partitions, and get the first one's metadata when they start
+//!  other survivors   keep their partitions. Their next start sets their metadata aside, once the first has accepted them
 //! ```
 //! A file in the data directory keeps a server from starting between these steps. Each step can be repeated.
 
@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures_util::{FutureExt, future::join_all};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
-    data_directory::{PROMISES, RECOVERING, identity, kafka_uuid},
+    data_directory::{PROMISES, RECOVERING, SUPERSEDED, kafka_uuid},
     disk::write_file_atomically,
 };
 use uuid::Uuid;
@@ -22,7 +22,6 @@ use crate::{
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
     peers::{probe::probe, promises::former_life},
-    replicas::Fate,
 };
 
 /// How many replica IDs and producer IDs are skipped. The lost nodes may have given out some that the survivor never heard of.
@@ -33,8 +32,13 @@ const SKIPPED_IDS: u32 = 1 << 24;
 pub struct Recovery {
     /// The nodes that stay, the one whose metadata counts first. Empty: only this one.
     pub survivors: Vec<i32>,
-    /// Whether they become a cluster with a new ID.
-    pub new_cluster: bool,
+    /// The ID of the new cluster that they become.
+    pub new_cluster: Option<String>,
+}
+
+/// An ID for a new cluster.
+pub fn new_cluster_id(entropy: impl Fn() -> u64) -> String {
+    kafka_uuid(Uuid::from_u128(u128::from(entropy()) << 64 | u128::from(entropy())))
 }
 
 /// What becomes of a partition.
@@ -77,8 +81,10 @@ pub struct Report {
     node: i32,
     /// The last entry of this node's metadata before it.
     pub metadata_end: Option<LogId>,
-    /// The cluster's ID afterwards; empty on a survivor that learns it from the first.
+    /// The cluster's ID afterwards.
     pub cluster_id: String,
+    /// Whether that ID is new.
+    pub is_new_cluster: bool,
     /// The nodes that cannot come back.
     pub lost: Vec<i32>,
     /// Empty on all survivors but the first.
@@ -122,8 +128,9 @@ impl Report {
             false => "stop them, and name every node that stays with --survivors",
         };
         Err(ReplicationError::Refused(format!(
-            "nodes {running:?} of cluster {} respond: {advice}",
-            image.cluster_id
+            "other nodes of cluster {} respond ({}): {advice}",
+            image.cluster_id,
+            running.iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
         )))
     }
 }
@@ -131,6 +138,20 @@ impl Report {
 /// Whether a recovery of the directory was begun and not finished.
 pub(crate) fn is_interrupted(options: &NodeOptions) -> bool {
     options.disk.exists(&options.data_dir.join(RECOVERING)).unwrap_or(false)
+}
+
+/// Whether the node's replica of the metadata is to be replaced by another survivor's.
+pub(crate) fn is_superseded(options: &NodeOptions) -> bool {
+    options.disk.exists(&options.data_dir.join(SUPERSEDED)).unwrap_or(false)
+}
+
+/// Durably removes a file of the data directory, if it exists.
+pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreError> {
+    let (disk, path) = (&*options.disk, options.data_dir.join(name));
+    if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+        disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+    }
+    disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))
 }
 
 /// Recovers the data directory of a stopped node. On a disk that keeps no write, this is a preview.
@@ -152,19 +173,21 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     };
     let voters = held.map(|it| crate::doctor::voters_of(&it.state)).unwrap_or_default();
     let survivors = if recovery.survivors.is_empty() { vec![own] } else { recovery.survivors.clone() };
+    let old_id = &unopened.directory.meta().cluster_id;
     let mut report = Report {
         voters: voters.into_iter().map(node_of).collect(),
         node: own,
         metadata_end: held.and_then(|it| it.state.end.last),
-        cluster_id: unopened.directory.meta().cluster_id.clone(),
+        cluster_id: recovery.new_cluster.as_ref().unwrap_or(old_id).clone(),
+        is_new_cluster: recovery.new_cluster.as_ref().is_some_and(|id| id != old_id || was_interrupted),
         lost: image.brokers.keys().copied().filter(|it| !survivors.contains(it)).collect(),
         before: Arc::clone(&image),
         ..Report::default()
     };
     let (is_first, has_metadata) = (survivors[0] == own, held.is_some());
     let is_done = match is_first {
-        true => report.lost.is_empty() && report.voters == [Some(own)],
-        false => !has_metadata,
+        true => report.lost.is_empty() && report.voters == [Some(own)] && !is_superseded(&options),
+        false => !has_metadata || is_superseded(&options),
     };
     let unknown = survivors.iter().find(|it| !image.brokers.contains_key(it)).filter(|_| has_metadata);
     let refusal = if !survivors.contains(&own) {
@@ -174,36 +197,32 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     } else {
         unknown.map(|node| format!("this node's metadata has no node {node}"))
     };
-    if refusal.is_some() || is_done && !was_interrupted && !recovery.new_cluster {
+    if refusal.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
         return refusal.map_or(Ok(report), |reason| Err(ReplicationError::Refused(reason)));
     }
-    let (disk, marker) = (&*options.disk, options.data_dir.join(RECOVERING));
-    write_file_atomically(disk, &marker, b"").map_err(LogStoreError::io("write", &marker))?;
-    if recovery.new_cluster {
-        unopened.directory.set_cluster("")?;
+    let mark = |name: &str| {
+        let path = options.data_dir.join(name);
+        write_file_atomically(&*options.disk, &path, b"").map_err(LogStoreError::io("write", &path))
+    };
+    mark(RECOVERING)?;
+    if report.is_new_cluster {
+        unopened.directory.set_cluster(&report.cluster_id)?;
     }
     if is_first {
+        remove(&options, SUPERSEDED)?;
         let (node, _) = unopened.open().await?;
-        let recovered = node.take_over_cluster(&survivors).await;
+        let recovered = node.take_over_cluster(&survivors, &report.cluster_id).await;
         node.shutdown().await;
         report.partitions = recovered?;
     } else {
-        let given_up = match held {
-            Some(held) => unopened.replicas.give_up(unopened.replicas.unopened(held), Fate::Replaced).await,
-            None => Ok(()),
-        };
+        let marked = mark(SUPERSEDED);
         unopened.close().await;
-        given_up?;
+        marked?;
     }
     // what the survivors remember of each other may be from after the time of a backup
-    for path in [options.data_dir.join(PROMISES), marker] {
-        if disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
-            disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
-        }
-        disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))?;
-    }
-    report.cluster_id = identity(disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
+    remove(&options, PROMISES)?;
+    remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })
 }
 
@@ -246,7 +265,11 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
 
 impl Node {
     /// The first survivor's part.
-    async fn take_over_cluster(&self, survivors: &[i32]) -> Result<Vec<PartitionReport>, ReplicationError> {
+    async fn take_over_cluster(
+        &self,
+        survivors: &[i32],
+        cluster_id: &str,
+    ) -> Result<Vec<PartitionReport>, ReplicationError> {
         if self.metadata.applied_offsets()?.is_none() {
             let reason =
                 "this node was catching up, and its metadata is incomplete: name another survivor first";
@@ -254,11 +277,7 @@ impl Node {
         }
         self.metadata.lead_alone().await?;
         let (image, own) = (self.controller.advance()?, self.options.broker.id);
-        let held = identity(&*self.options.disk, &self.options.data_dir)?.map(|meta| meta.cluster_id);
-        let entropy = || u128::from((self.options.entropy)());
-        let new_id = held
-            .is_none_or(|id| id.is_empty())
-            .then(|| kafka_uuid(Uuid::from_u128(entropy() << 64 | entropy())));
+        let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
         let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
         records.extend(self.fence_others(&image, survivors, new_id.is_some()));
         let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
@@ -276,9 +295,6 @@ impl Node {
         }
         self.replicas.reconcile(&self.metadata()).await.serve().await?;
         drop(turn);
-        if let Some(id) = new_id {
-            self.directory.set_cluster(&id)?;
-        }
         let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
             let here = self.partition(topic.id, partition);
             let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());

@@ -40,8 +40,8 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
     [cluster.arguments(at), vec!["--data-dir".to_owned(), directory]].concat()
 }
 
-/// An empty directory under an old number, the directory of another node, a number that another node has, and the directory of another
-/// cluster are refused. The nodes that are there go on, and so does the right directory.
+/// The directory of another node, an empty one under the ID of a running node, and the directory of another cluster
+/// are rejected. The nodes that are there go on, and so does the right directory.
 ///
 /// Proves: fault D17, fault D18.
 #[test]
@@ -51,14 +51,12 @@ fn a_node_on_the_wrong_directory_is_refused() {
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
     cluster.end(2, Fall::Killed);
 
-    let empty = refused(&on(&cluster, 2, "empty"));
-    assert!(empty.contains("node 3 of cluster") && empty.contains("--node-id"), "{empty}");
     let swapped = refused(&on(&cluster, 2, "1"));
     assert!(swapped.contains("belongs to node 1, this is node 3"), "{swapped}");
     let mut taken = on(&cluster, 2, "taken");
     taken[1] = "2".to_owned();
     let taken = refused(&taken);
-    assert!(taken.contains("has the number 2 already") || taken.contains("node 2 of cluster"), "{taken}");
+    assert!(taken.contains("node 2 is running at") && taken.contains("--node-id"), "{taken}");
 
     let own = free_addresses(1);
     let alone = cluster.folder.path().join("alone");

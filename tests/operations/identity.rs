@@ -99,6 +99,20 @@ fn empty_nodes_found_no_second_cluster() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
+fn the_only_seed_rejoins_after_losing_its_disk() {
+    let mut site = Site::new();
+    site.seeds = site.hosts[&1].peer.clone();
+    [1, 2, 3].into_iter().for_each(|id| site.start(&[id]));
+    site.fill();
+    eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+    site.lose(&[1]);
+    site.start(&[1]);
+    site.wait_until_healthy();
+    site.assert_filled(0);
+}
+
+#[test]
 fn a_new_cluster_gets_the_id_that_is_set() {
     let broker = Broker::ephemeral_with(&["--set=cluster.id=orders-prod"]);
     assert!(super::run(&broker.bootstrap, "cluster info", "").stdout.contains("orders-prod"));

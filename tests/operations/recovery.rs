@@ -167,10 +167,11 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.lose(&[2, 3]);
     site.start(&[2, 3]);
     let topics = ["orders", "ledger", "__consumer_offsets", "__transaction_state"];
-    eventually("the topics grow back", || {
-        topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3)
-    });
     site.by_manual("cluster health --wait", 1).succeeds();
+    assert!(
+        topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3),
+        "the topics have grown back"
+    );
     assert!(site.by_manual("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
     eventually("three nodes vote", || !site.run("cluster quorum").stdout.contains("observer"));
     site.wait_until_replicated();
@@ -195,8 +196,11 @@ fn two_survivors_of_five_keep_what_either_has() {
     let recover = "recover --data-dir /var/lib/alluvium --survivors 1,2 --yes";
     site.by_manual(recover, 1).fails(1, "--survivors");
     site.end(&[2], Fall::Stopped);
-    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
+    // a wrong order, by which each would take the other's metadata
+    site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display())).succeeds();
     site.by_manual(recover, 2).succeeds();
+    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
+    assert!(site.by_manual(recover, 2).succeeds().stderr.contains("nothing to do"));
     site.start(&[1, 2]);
     eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
     site.wait_until_healthy();
@@ -232,6 +236,10 @@ fn partitions_continue_from_their_last_replicas() {
     site.by_manual(recover, 1).fails(1, "single-0");
     site.by_manual("transaction abort-hanging --yes", 1).succeeds();
     site.assert_filled(0);
+    site.run("topic config set orders min.insync.replicas=2").succeeds();
+    eventually("one replica is too few", || {
+        site.run("produce orders x --timeout 1s").stderr.contains("1 of 3 replicas are in sync")
+    });
     site.start(&[4, 5]);
     eventually("the empty replica is offered", || site.run("cluster recover single --dry-run").code == 0);
     let emptied = site.by_manual(recover, 1).succeeds().rows();
@@ -318,9 +326,12 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
     for id in 1..=3 {
         moved.by_manual("doctor --data-dir /var/lib/alluvium", id).succeeds();
         drill
-            .by_manual("recover --data-dir /var/lib/alluvium --new-cluster --survivors 1,2,3 --yes", id)
+            .by_manual("recover --data-dir /var/lib/alluvium --new-cluster=drill --survivors 1,2,3 --yes", id)
             .succeeds();
     }
+    let seeds = std::mem::replace(&mut drill.seeds, production.seeds.clone());
+    assert!(drill.rejection(2, &[]).contains("to cluster drill"), "a copy with the wrong seeds");
+    drill.seeds = seeds;
     production.wait_until_healthy();
     for (site, is_same_cluster) in [(&mut moved, true), (&mut drill, false)] {
         site.start(&[1, 2, 3]);
@@ -343,6 +354,21 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
     for log in production.nodes.values().map(Broker::log) {
         assert!(!log.contains("is running at") && !log.contains("lost records"), "{log}");
     }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn one_nodes_backup_rejoins_on_a_new_host() {
+    let (mut site, backup) = (Site::of(3), Site::new());
+    site.run("topic create orders -p 1 -r 3").succeeds();
+    site.back_up_to(&backup);
+    site.fill();
+    site.lose(&[3]);
+    copy(&backup.data(3), &site.data(3));
+    site.hosts.insert(3, super::Host::new());
+    site.start(&[3]);
+    site.wait_until_healthy();
+    site.assert_filled(0);
 }
 
 #[test]

@@ -241,6 +241,7 @@ fn all_signals_agree_about_nodes_and_links() {
                 site.run("topic create late --timeout 1s").fails(4, "no active controller");
                 site.run("cluster config set replica.absence.max.ms=900000 --timeout 1s")
                     .fails(4, "no active controller");
+                site.run("cluster recover --all --yes --timeout 1s").fails(4, "no active controller");
                 assert_ne!(site.run("cluster quorum --timeout 1s").code, 0);
                 assert!(begun.elapsed() < Duration::from_secs(25), "the broker's own limit is 30 s");
                 site.start(&[2, 3]);

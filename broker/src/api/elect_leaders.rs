@@ -42,8 +42,8 @@ pub(crate) async fn handle(
     }
     let timeout = Duration::from_millis(request.timeout_ms.max(1000).unsigned_abs().into());
     if kind != PREFERRED
-        && !broker.node.decides()
         && !context.is_passed_on
+        && broker.node.deciding().await.is_none()
         && let Ok(response) = ask_decider(broker, &request, FORWARDED_VERSION, timeout).await
     {
         return response;

@@ -419,7 +419,9 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
                 return Some(Bytes::new());
             };
-            let _deciding = match key_and_version(&frame).is_some_and(|(key, _)| is_decided_by_one(key)) {
+            // of all elections, only the unclean ones are forwarded
+            let needs_controller = |(key, _)| is_decided_by_one(key) || key == ElectLeadersRequest::KEY;
+            let _deciding = match key_and_version(&frame).is_some_and(needs_controller) {
                 true => Some(broker.node.deciding().await?),
                 false => None,
             };

@@ -304,12 +304,13 @@ fn lacks_replicas(topic: &Topic, partition: &Partition) -> Option<String> {
     let index = usize::try_from(partition.index()).ok()?;
     let replicas =
         topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
-    if replicas == 1 || partition.is_led_elsewhere() {
+    let factor = replicas.max(topic.info.former_factor(partition.index()));
+    if factor == 1 || partition.is_led_elsewhere() {
         return None;
     }
-    let needed = (topic.config.min_insync_replicas as usize).min(replicas).max(replicas / 2 + 1);
-    let in_sync = partition.replicas_in_sync(replicas);
-    (in_sync < needed).then(|| format!("{in_sync} of {replicas} replicas are in sync, {needed} are needed"))
+    let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
+    let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(replicas) };
+    (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
 }
 
 /// Turns an answer into that of a refused batch.

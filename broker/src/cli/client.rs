@@ -219,8 +219,9 @@ impl Client {
                 && connection.ask(&request).await.is_ok_and(|it| it.controller_id < 0)
             {
                 let message = "the cluster has no active controller; a change may still take effect if one is elected soon";
-                return Failure::local(Exit::Unreachable, "NO_CONTROLLER", address, message)
-                    .hint("alluvium cluster health");
+                return Failure::local(Exit::Unreachable, "NO_CONTROLLER", address, message).hint(
+                    "alluvium cluster health; if most nodes are lost for good, alluvium recover --help",
+                );
             }
         }
     }

@@ -10,7 +10,7 @@ use log_store::{
 use prometheus::IntGauge;
 use replication::{
     Sealing,
-    recover::{self, Outcome, Recovery, recover},
+    recover::{self, Outcome, Recovery, new_cluster_id, recover},
 };
 use serde_json::json;
 
@@ -23,7 +23,8 @@ use super::{
     output::{Column, Report, count_of},
 };
 use crate::{
-    config::Config,
+    clock::entropy,
+    config::{Config, check_cluster_id},
     security::tls::{Tls, nodes::NodeTls},
     server::offline_options,
 };
@@ -39,11 +40,19 @@ pub(super) struct RecoverArgs {
     /// The IDs of all nodes that stay; the metadata of the first one counts [default: only this node]
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     survivors: Vec<i32>,
-    /// Give the cluster a new ID, so that a restored backup can run beside the cluster that it came from
-    #[arg(long)]
-    new_cluster: bool,
+    /// Give the cluster a new ID, so that a restored backup can run beside the cluster that it came from. Several survivors need the same ID
+    /// [default: a random one]
+    #[arg(long, value_name = "ID", require_equals = true, value_parser = parse_cluster_id)]
+    new_cluster: Option<Option<String>>,
     #[command(flatten)]
     consent: Consent,
+}
+
+fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
+    if id.is_empty() {
+        return Err("it is empty");
+    }
+    check_cluster_id(id).map(|()| id.to_owned())
 }
 
 pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Exit, CommandError> {
@@ -59,7 +68,15 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         )
         .into());
     };
-    let recovery = Recovery { survivors: arguments.survivors.clone(), new_cluster: arguments.new_cluster };
+    if arguments.new_cluster == Some(None) && arguments.survivors.len() > 1 {
+        return Err(Failure::usage(
+            "--new-cluster",
+            "several survivors need the same new ID: give each --new-cluster=ID",
+        )
+        .into());
+    }
+    let new_cluster = arguments.new_cluster.clone().map(|id| id.unwrap_or_else(|| new_cluster_id(entropy)));
+    let recovery = Recovery { survivors: arguments.survivors.clone(), new_cluster };
     let recover_on = async |disk: Arc<dyn Disk>| {
         let options = offline_options(&config, meta.node_id, disk).map_err(|error| failed(&error))?;
         recover(options, &recovery).await.map_err(|error| failed(&error))
@@ -69,7 +86,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         note("nothing to do: this node needs no lost node to start");
         return report(&result).print(&context.terminal);
     }
-    if !arguments.new_cluster {
+    if !result.is_new_cluster {
         let sealing = peer_tls(&config).map_err(|error| failed(&error))?;
         result
             .check_others_are_down(sealing)
@@ -84,12 +101,13 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
             hand_over(folder).map_err(|error| failed(&error))?;
         }
-        match &*result.cluster_id {
-            "" => note("recovered: start it with the first survivor among its seeds"),
-            id => note(format!(
-                "recovered: it belongs to cluster {id}. Start it, and run 'alluvium transaction abort-hanging'"
-            )),
-        }
+        note(match recovery.survivors.first().filter(|first| **first != meta.node_id) {
+            Some(first) => format!("recovered: start it with node {first} among its seeds"),
+            None => format!(
+                "recovered: it belongs to cluster {}. Start it, and run 'alluvium transaction abort-hanging'",
+                result.cluster_id
+            ),
+        });
     }
     report(&result).print(&context.terminal)
 }
@@ -115,12 +133,15 @@ fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<Stri
         ),
     }];
     let lost = result.lost.iter().map(i32::to_string).collect::<Vec<_>>().join(", ");
-    if recovery.new_cluster {
+    if result.is_new_cluster {
         lines.push("the cluster gets a new ID, and no node of the old one can connect to it".to_owned());
     } else if !lost.is_empty() {
         lines.push(format!(
             "the lost nodes ({lost}) are removed, and must stay off: together they could still serve clients"
         ));
+    }
+    if !lost.is_empty() {
+        lines.push("topics with min.insync.replicas above 1 reject acks=all until they have enough replicas again, or it is lowered".to_owned());
     }
     for (outcome, words) in [
         (Outcome::Served, "may lack the last acknowledged records"),

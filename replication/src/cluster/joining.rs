@@ -25,6 +25,8 @@ use crate::{
 
 /// How long a node that was here before waits for answers of the seeds. A node that is up answers within milliseconds.
 const GREETING: Duration = Duration::from_millis(300);
+/// With [`Founding::All`]: how long a founder waits for a call from a cluster that it belonged to before it lost its disk.
+const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 /// How often a node that waits for the others says so.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
 
@@ -43,7 +45,7 @@ impl Cluster {
         let Hello { address, founders, .. } = self.wire.book.own();
         let others: Vec<Arc<str>> =
             founders.iter().filter(|founder| **founder != address).map(|it| Arc::from(it.as_str())).collect();
-        let mut said = None;
+        let (mut said, begun) = (None, Instant::now());
         loop {
             let asked =
                 others.iter().map(|other| self.wire.ask(other, Question::Pulse, Bytes::new(), PATIENCE));
@@ -59,14 +61,22 @@ impl Cluster {
             }
             let (is_enough, awaited) = match needed {
                 Founding::Majority => (there > founders.len() / 2, "a majority of the seeds"),
-                Founding::All => (missing.is_empty(), "every seed, or one that belongs to a cluster"),
-                Founding::Never => (false, "a seed that has the cluster's metadata"),
+                Founding::All => (
+                    missing.is_empty() && begun.elapsed() >= FOUNDING_DELAY,
+                    "every seed, or one that belongs to a cluster",
+                ),
+                Founding::Never => (
+                    false,
+                    "a seed that has the cluster's metadata, such as the first of 'recover --survivors'",
+                ),
             };
             if is_enough || self.wire.book.has_met_cluster() {
                 return Ok(());
             }
             let missing = missing.join("; ");
-            say(&mut said, || tracing::info!("waiting for {awaited}; missing: {missing}"));
+            if !missing.is_empty() || needed == Founding::Never {
+                say(&mut said, || tracing::info!("waiting for {awaited}; missing: {missing}"));
+            }
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -238,8 +248,12 @@ impl Node {
     async fn ask_to_register(&self, cluster: &Cluster, registration: &Bytes) -> Result<Bytes, Failure> {
         let asked = self.ask_leader(cluster, Question::Register, registration.clone(), PATIENCE).await;
         let own = cluster.wire.book.own();
-        let has_moved = self.metadata().peer(own.node).is_some_and(|known| known.address != own.address);
-        if !has_moved || matches!(asked, Ok(_) | Err(Failure::Refused(_))) {
+        // a node that has rejoined does not know its registered address
+        let may_have_moved = self
+            .metadata()
+            .peer(own.node)
+            .map_or(!own.cluster.is_empty(), |known| known.address != own.address);
+        if !may_have_moved || matches!(asked, Ok(_) | Err(Failure::Refused(_))) {
             return asked;
         }
         let others = cluster.wire.book.others();

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use log_store::{
     LogStoreError, ReplicaId,
-    data_directory::{DataDirectory, META, Opener, identity, kafka_uuid},
+    data_directory::{DataDirectory, META, Opener, SUPERSEDED, identity, kafka_uuid},
     recovery::{self, Progress, RecoveredGroup, RecoveryOptions},
     segment::{PoolLimits, SegmentPool},
     wal::RING_FILES,
@@ -28,7 +28,8 @@ use crate::{
         promises::{Promises, Run},
     },
     progress::watch_progress,
-    replicas::{Replicas, end_cores},
+    recover,
+    replicas::{Fate, Replicas, end_cores},
     space::Space,
     supervise,
     transport::{NoPeers, Transport},
@@ -44,6 +45,8 @@ pub(crate) struct Unopened {
     cluster: Option<Cluster>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
+    /// The replica of the metadata that another survivor's replaces. It is not among `groups`.
+    superseded: Option<RecoveredGroup>,
     /// The metadata in the log, committed or not.
     pub(crate) known: Arc<MetadataImage>,
     /// This node's replica of the metadata.
@@ -69,7 +72,9 @@ impl Unopened {
         faults: Faults,
         transport: Arc<dyn Transport>,
     ) -> Result<Self, ReplicationError> {
-        let Opened { directory, pool, recovered } = Opened::recover(&options)?;
+        let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
+        let is_superseded = options.cluster.is_some() && recover::is_superseded(&options);
+        let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
         let known = Arc::new(known_metadata(&directory, &recovered.groups)?);
         let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
         let own = match (recovered.groups.iter().find(is_metadata), &options.cluster) {
@@ -137,6 +142,7 @@ impl Unopened {
             cluster,
             groups,
             lost,
+            superseded,
             known,
             own,
             joins: false,
@@ -178,7 +184,22 @@ impl Unopened {
             cluster.wire.book.tell(|hello| hello.replica = own);
             (self.own, self.joins) = (own, true);
         }
-        Ok(())
+        self.drop_superseded().await
+    }
+
+    /// Sets the old metadata aside, now that the first survivor has given this node a new replica.
+    async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
+        match self.superseded.take() {
+            // the old cluster has responded, and counts on this replica's votes
+            Some(held) if held.state.replica == self.own => {
+                self.groups.push(held);
+                self.joins = false;
+            }
+            Some(held) => self.replicas.give_up(self.replicas.unopened(&held), Fate::Replaced).await?,
+            None if !recover::is_superseded(&self.options) => return Ok(()),
+            None => {}
+        }
+        Ok(recover::remove(&self.options, SUPERSEDED)?)
     }
 
     /// Ends a start that was rejected. A directory that it created is removed again.
@@ -267,7 +288,7 @@ fn needs_peers(options: &NodeOptions) -> ReplicationError {
 /// Rejects a directory of another cluster than `cluster.id`, or one whose recovery was interrupted, before anything is written.
 fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
     let dir = options.data_dir.display();
-    if crate::recover::is_interrupted(options) {
+    if recover::is_interrupted(options) {
         return Err(ReplicationError::Refused(format!(
             "'alluvium recover' was interrupted on {dir}: run it again"
         )));

@@ -173,6 +173,7 @@ impl Plan {
             abandoned.extend(Some(*replica).filter(|it| !online(*it)));
         }
         planned.moves.added.insert(winner);
+        planned.moves.former_factor = planned.moves.former_factor.max(Some(before.len()));
         (planned.partitions[index], planned.replicas[index]) = (vec![node], vec![winner]);
         self.count(topic.id, &before, -1);
         self.count(topic.id, &wanted, 1);

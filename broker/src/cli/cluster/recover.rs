@@ -1,5 +1,7 @@
 //! `alluvium cluster recover`: unclean elections, with a preview.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use serde_json::json;
 
@@ -75,13 +77,28 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     let previewed = elect(&client, UNCLEAN_PREVIEW, (!arguments.all).then(|| named.collect())).await?;
     let (mut results, others): (Vec<_>, Vec<_>) =
         previewed.into_iter().partition(|(_, it)| it.error_code == 0);
+    if !results.is_empty() {
+        note(
+            "the lost nodes must stay off until this is done, and until they can reach the controller: they could still serve clients",
+        );
+    }
     let shown = results.iter().map(|(topic, result)| in_words(topic, result)).collect();
     if arguments.consent.allows("Recover", shown, "partition").await? {
         let agreed = results.chunk_by(|a, b| a.0 == b.0).map(|of_topic| TopicPartitions {
             topic: of_topic[0].0.clone(),
             partitions: of_topic.iter().map(|(_, it)| it.partition_id).collect(),
         });
-        results = elect(&client, UNCLEAN, Some(agreed.collect())).await?;
+        let agreed: Vec<_> = agreed.collect();
+        // a survivor may have failed while the question was open
+        let words = |results: &[(Str, PartitionResult)]| {
+            results.iter().map(|(topic, it)| in_words(topic, it)).collect::<BTreeSet<_>>()
+        };
+        if words(&elect(&client, UNCLEAN_PREVIEW, Some(agreed.clone())).await?) != words(&results) {
+            let message =
+                "the replicas have changed since the preview, and nothing was done: run the command again";
+            return Err(Failure::local(Exit::Failed, "NOT_RECOVERED", "preview", message).into());
+        }
+        results = elect(&client, UNCLEAN, Some(agreed)).await?;
     }
     let columns = [
         Column::left("TOPIC", "topic"),
