@@ -368,6 +368,8 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(1),
             Checkpoint,
         ],
+        // a checkpoint promises batches that recovery found in the page cache, and that no append has touched since
+        vec![Create("a"), a(&[800, 900]), Kill, Checkpoint, Vote(0)],
     ]
 }
 
@@ -945,7 +947,7 @@ fn every_crash_state_recovers_legally() {
 ///
 /// Proves: fault C02 (at the disk).
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run system"]
 fn every_planted_bug_of_the_node_is_found() {
     let bugs = [
         Bug::AckBeforeSync,
@@ -979,7 +981,7 @@ fn every_planted_bug_of_the_node_is_found() {
 ///
 /// Proves: fault C02 (in recovery).
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run system"]
 fn every_planted_bug_of_recovery_is_found() {
     let bugs = [
         Mutation::EqualBytesSkipped,

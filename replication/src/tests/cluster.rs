@@ -838,7 +838,7 @@ fn on_virtual_time<T>(run: impl Future<Output = T>) -> T {
 
 /// The simulation finds each of these bugs. `tests/durability.rs` shows that the flusher's own are found.
 #[test]
-#[ignore = ".ci/run cluster"]
+#[ignore = ".ci/run system"]
 fn planted_bugs_are_found() {
     let bugs = [
         (Mutation::AnswerBeforeSync, None),
