@@ -15,11 +15,13 @@
 //!
 //! A replica stands only if a majority has no more entries than it, in both sets of voters while these change: else it could not win, and
 //! would only use up the term in which another one can. That two replicas stand at the same time does no harm, because Raft's votes decide.
+//! A replica may still stand in vain, if it counts on one whose vote comes too late. So after an election without a winner, a candidate
+//! first catches up with the highest term of the others: it could otherwise stay one term behind for ever.
 
 mod balance;
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{Arc, Mutex, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -70,21 +72,27 @@ impl Partition {
 
     /// Gives up its lead and stands for election.
     pub(crate) async fn lead_anew(self: &Arc<Self>) {
-        let (Some(core), Some(vote)) = (self.core(), self.vote()) else { return };
-        // openraft lets no leader stand: a vote for nobody in the next term ends its lead. Replicas vote only for those that have no
-        // fewer entries, and an entry of that term comes after all of this log.
-        let next = Vote { term: vote.term + 1, node: NO_REPLICA.0, committed: false };
-        let last = LogId { term: next.term, index: 0 };
-        let mut request = VoteRequest::new(vote_to_raft(next), Some(to_raft(last)));
-        request.leadership_transfer = true;
-        // a core that ended has no vote
-        let _ = core.vote(request).await;
+        let Some(vote) = self.vote() else { return };
+        // openraft lets no leader stand
+        self.enter_term(vote.term + 1).await;
         self.stand().await;
     }
 
-    /// Whether those that elect a leader have no more entries than this replica, as far as it needs them.
-    async fn could_win(&self, transport: &dyn Transport) -> bool {
-        let Some(vote) = self.vote().filter(|_| self.is_online()) else { return true };
+    /// Votes for nobody in a term, if that is later than this replica's.
+    async fn enter_term(&self, term: u64) {
+        let Some(core) = self.core() else { return };
+        // Replicas vote only for those that have no fewer entries, and an entry of that term comes after all of this log.
+        let vote = Vote { term, node: NO_REPLICA.0, committed: false };
+        let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
+        request.leadership_transfer = true;
+        // a core that ended has no vote
+        let _ = core.vote(request).await;
+    }
+
+    /// Asks the other voters, and changes nothing. `None` unless those that elect a leader have no more entries than this replica, as far
+    /// as it needs them. Otherwise the term that it has to enter before it stands, if any.
+    async fn pre_vote(&self, transport: &dyn Transport) -> Option<Option<u64>> {
+        let Some(vote) = self.vote().filter(|_| self.is_online()) else { return Some(None) };
         let electorates = self.electorates();
         let wins = |granted: &BTreeSet<u64>| {
             electorates.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
@@ -98,17 +106,24 @@ impl Partition {
                 let target =
                     Target { topic: self.topic_id(), partition: self.index(), replica: ReplicaId(replica) };
                 let answer = transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await;
-                answer.is_ok_and(|answer| answer.vote_granted).then_some(replica)
+                answer.ok().filter(|it| it.vote_granted).map(|it| (replica, it.vote.leader_id.term))
             })
             .collect();
-        let mut granted = BTreeSet::from([own]);
-        while !wins(&granted) {
-            match asked.next().await {
-                Some(answer) => granted.extend(answer),
-                None => return false,
-            }
+        let mut terms = BTreeMap::from([(own, vote.term)]);
+        while !wins(&terms.keys().copied().collect()) {
+            terms.extend(asked.next().await?);
         }
-        true
+        if vote.committed {
+            return Some(None);
+        }
+        // the rival in the last election need not be among the first to respond
+        let rest = async {
+            while let Some(granted) = asked.next().await {
+                terms.extend(granted);
+            }
+        };
+        let _ = tokio::time::timeout(LOOK, rest).await;
+        Some(terms.into_values().max().filter(|term| *term > vote.term))
     }
 }
 
@@ -368,8 +383,12 @@ impl Line {
             let is_due = |need| need == Need::Gone || !partition.is_flushing();
             partition.vote() == vote && node.needs_election(&partition, &nodes).is_some_and(is_due)
         };
-        if !(is_needed() && partition.could_win(&*node.cluster.as_ref()?.wire).await && is_needed()) {
+        if !is_needed() {
             return None;
+        }
+        let later_term = partition.pre_vote(&*node.cluster.as_ref()?.wire).await.filter(|_| is_needed())?;
+        if let Some(term) = later_term {
+            partition.enter_term(term).await;
         }
         partition.stand().await;
         let _ = tokio::time::timeout(LEADERLESS, partition.serving()).await;

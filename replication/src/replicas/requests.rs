@@ -68,7 +68,9 @@ impl Replicas {
             let may_lead = request.last_log_id >= last;
             if before {
                 // `elections` asks: only the logs are compared, for it knows that nobody leads
-                return Ok(VoteResponse::new(request.vote, last, may_lead));
+                let own = partition.vote().map_or(request.vote, vote_to_raft);
+                // a stalled disk could not store the vote
+                return Ok(VoteResponse::new(own, last, may_lead && !self.progress().is_disk_stalled()));
             }
             if !may_lead && let Some(vote) = partition.vote() {
                 // openraft would take over the candidate's term and end the leader that is there, also for a replica that has left

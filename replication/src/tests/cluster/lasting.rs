@@ -101,6 +101,44 @@ fn a_leader_with_a_broken_disk_is_replaced() {
     leader_suffers(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
 }
 
+/// One healthy replica has the longest log, and the other one the highest term. The third would vote for either, if its disk let it.
+#[test]
+fn a_replica_that_cannot_win_does_not_use_up_every_term() {
+    for round_time in [40 * SECOND, SECOND * 3 / 2] {
+        on_virtual_time(async {
+            let (cluster, [behind, slow, ahead]) = Cluster::led_by_controller(90).await;
+            let topic = &cluster.topics[0];
+            cluster.node(behind).move_leader(topic, 0, cluster.members[ahead].id).await.unwrap();
+            pass(200).await;
+            let replica = |at| cluster.node(at).partition(topic.id, 0).unwrap();
+            let reject_entries = |is_on: bool| {
+                for at in [behind, slow] {
+                    let id = if is_on { replica(at).replica().0 } else { 0 };
+                    cluster
+                        .node(at)
+                        .cluster
+                        .as_ref()
+                        .unwrap()
+                        .wire
+                        .rejects_entries_of
+                        .store(id, Ordering::Relaxed);
+                }
+            };
+            reject_entries(true);
+            timeout(SECOND / 10, replica(ahead).append_committed(batch(&["uncommitted"]))).await.unwrap_err();
+            cluster.slow_down(&[cluster.members[slow].id], round_time);
+            for _ in 0..3 {
+                cluster.node(behind).take_over(replica(behind).replica()).await;
+                pass(20).await;
+            }
+            reject_entries(false);
+            cluster.assert_serves(slow).await;
+            cluster.slow_down(&[], Duration::ZERO);
+            cluster.end().await;
+        });
+    }
+}
+
 /// No write arrives that would show the crash to a follower.
 #[test]
 fn crashed_raft_tasks_are_restarted() {
