@@ -51,6 +51,11 @@ const LOOK: Duration = Duration::from_millis(50);
 const NEXT_IN_LINE: Duration = Duration::from_millis(150);
 /// How long a group may have no leader although all its nodes are there: an election may be under way.
 const LEADERLESS: Duration = Duration::from_millis(600);
+/// Each term without a leader doubles [`NEXT_IN_LINE`], up to this factor, and from the third on also [`LEADERLESS`]. On slow disks or
+/// overloaded nodes, replicas would otherwise split the vote, or depose each new leader before it shows itself, for ever.
+const MOST_BACKOFF: u32 = 16;
+/// How long a candidate waits for its disk. After that the disk counts as stalled, and the node's replicas do not stand.
+const VOTE_STORED: Duration = Duration::from_secs(2);
 /// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
 const ELECTIONS_AT_ONCE: usize = 256;
 /// How long a leader may take to hand over. After that the other replica takes over by itself.
@@ -68,6 +73,24 @@ impl Partition {
             // a core that ended has no vote
             let _ = core.trigger().elect(false).await;
         }
+    }
+
+    /// Stands, after entering a later term if one is given, and waits for the result. `false` if another replica stood first.
+    async fn campaign(self: &Arc<Self>, later_term: Option<u64>) -> bool {
+        if let Some(term) = later_term {
+            self.enter_term(term).await;
+            if self.vote().is_none_or(|now| now.term != term || now.committed) {
+                return false;
+            }
+        }
+        let (before, begun) = (self.vote(), Instant::now());
+        self.stand().await;
+        let _ = tokio::time::timeout(LEADERLESS, self.serving()).await;
+        // standing again before the disk has stored the vote would only use up terms
+        while self.vote() == before && begun.elapsed() < VOTE_STORED {
+            tokio::time::sleep(LOOK).await;
+        }
+        true
     }
 
     /// Gives up its lead and stands for election.
@@ -145,6 +168,17 @@ enum Need {
     Gone,
     /// No node leads, or the one that does cannot commit.
     Leaderless,
+}
+
+/// A replica's wait for its turn to stand.
+#[derive(Clone, Copy)]
+struct Wait {
+    since: Instant,
+    need: Need,
+    /// The replica's vote at the last look.
+    vote: Option<Vote>,
+    /// How often its term has changed since the group last had a leader, or lacked a majority.
+    terms: u32,
 }
 
 impl Node {
@@ -364,6 +398,8 @@ impl Node {
 /// The replicas of a node that are to stand for election.
 struct Line {
     waiting: Mutex<HashSet<ReplicaId>>,
+    /// Those that stand now. Their votes change only once the disk has stored them.
+    standing: Mutex<HashSet<ReplicaId>>,
     turns: Semaphore,
 }
 
@@ -387,21 +423,24 @@ impl Line {
             return None;
         }
         let later_term = partition.pre_vote(&*node.cluster.as_ref()?.wire).await.filter(|_| is_needed())?;
-        if let Some(term) = later_term {
-            partition.enter_term(term).await;
+        if !lock(&self.standing).insert(partition.replica()) {
+            return None;
         }
-        partition.stand().await;
-        let _ = tokio::time::timeout(LEADERLESS, partition.serving()).await;
-        Some(partition)
+        let has_stood = partition.campaign(later_term).await;
+        lock(&self.standing).remove(&partition.replica());
+        has_stood.then_some(partition)
     }
 }
 
 /// Finds groups here that need a leader, and has their replicas stand for election, as long as the node exists.
 pub(crate) async fn watch_leaders(node: Weak<Node>) {
-    // since when a group needs an election, and whom this replica had voted for then
-    let mut needs: HashMap<ReplicaId, (Instant, Need, Option<Vote>)> = HashMap::new();
+    let mut needs: HashMap<ReplicaId, Wait> = HashMap::new();
     let mut seen = None;
-    let line = Arc::new(Line { waiting: Mutex::default(), turns: Semaphore::new(ELECTIONS_AT_ONCE) });
+    let line = Arc::new(Line {
+        waiting: Mutex::default(),
+        standing: Mutex::default(),
+        turns: Semaphore::new(ELECTIONS_AT_ONCE),
+    });
     loop {
         // a look at thousands of groups takes time from their elections
         let ahead = lock(&line.waiting).len() / ELECTIONS_AT_ONCE;
@@ -432,25 +471,29 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             // another replica that stood, or won, gets the time to lead
             let is_same =
                 |last: Option<Vote>| vote == last || vote.is_some_and(|it| it.node == partition.replica().0);
-            let known =
-                before.get(&partition.replica()).filter(|(_, known, last)| *known == need && is_same(*last));
-            let since = known.map_or_else(Instant::now, |(since, ..)| *since);
+            let last = before.get(&partition.replica());
+            let since = last
+                .filter(|it| it.need == need && is_same(it.vote))
+                .map_or_else(Instant::now, |it| it.since);
+            let term = |vote: Option<Vote>| vote.map(|it| it.term);
+            let terms = last.map_or(0, |it| it.terms + u32::from(term(it.vote) != term(vote)));
             let Some(place) = node.place_in_line(&nodes) else {
-                needs.insert(partition.replica(), (Instant::now(), need, vote));
+                needs.insert(partition.replica(), Wait { since: Instant::now(), need, vote, terms: 0 });
                 continue;
             };
             let place =
                 if partition.health() == Health::Damaged { place + nodes.len() as u32 } else { place };
-            let patience =
-                NEXT_IN_LINE * place + if need == Need::Gone { Duration::ZERO } else { LEADERLESS };
+            let backoff = 2_u32.saturating_pow(terms).min(MOST_BACKOFF);
+            let patience = match need {
+                Need::Gone => NEXT_IN_LINE * place,
+                Need::Leaderless => NEXT_IN_LINE * place * backoff + LEADERLESS * (backoff / 4).max(1),
+            };
             let is_in_line = lock(&line.waiting).contains(&partition.replica());
-            if since.elapsed() >= patience || is_in_line {
-                stand.extend((!is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
-                // after an election without a winner the next one comes later
-                needs.insert(partition.replica(), (Instant::now() + LEADERLESS, need, vote));
-            } else {
-                needs.insert(partition.replica(), (since, need, vote));
-            }
+            let stands = since.elapsed() >= patience || is_in_line;
+            stand.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
+            // after an election without a winner the next one comes later
+            let since = if stands { Instant::now() + LEADERLESS } else { since };
+            needs.insert(partition.replica(), Wait { since, need, vote, terms });
         }
         if let Some(cluster) = &node.cluster {
             cluster.set_leaderless(needs.keys().copied());

@@ -139,6 +139,29 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     }
 }
 
+/// A vote, the winner's own record of it and its first entry each take most of the time that the others give an election.
+#[test]
+fn an_election_ends_although_all_disks_are_slow() {
+    for round_ms in [200, 300, 450] {
+        on_virtual_time(async {
+            let (mut cluster, [leader, other, _]) = Cluster::led_by_controller(91).await;
+            let epoch = cluster.led(0).await.offsets().unwrap().epoch;
+            cluster.slow_down(&[1, 2, 3], Duration::from_millis(round_ms));
+            cluster.end_node(leader, Fall::Killed).await;
+            let gap = cluster.longest_gap(leader, 20 * SECOND).await;
+            let replica = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
+            let terms = replica.vote().unwrap().term - u64::from(epoch.unsigned_abs());
+            assert!(
+                gap < 12 * SECOND && terms < 7,
+                "{terms} terms and no write for {gap:?} with rounds of {round_ms} ms"
+            );
+            drop(replica);
+            cluster.slow_down(&[], Duration::ZERO);
+            cluster.end().await;
+        });
+    }
+}
+
 /// No write arrives that would show the crash to a follower.
 #[test]
 fn crashed_raft_tasks_are_restarted() {
