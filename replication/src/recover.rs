@@ -194,8 +194,16 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         Some(format!("this is node {own}, which is not among the survivors"))
     } else if is_first && !image.brokers.contains_key(&own) {
         Some(format!("node {own} has no complete metadata: name another survivor first"))
+    } else if !is_first && report.voters == [Some(own)] && !is_superseded(&options) {
+        // after a recovery its partitions have terms that would win against any other replica
+        Some(format!(
+            "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
+             and recover the others without it"
+        ))
     } else {
-        unknown.map(|node| format!("this node's metadata has no node {node}"))
+        unknown.map(|node| {
+            format!("this node's metadata has no node {node}. If an earlier recovery removed it, keep it off, or recover it apart with --new-cluster")
+        })
     };
     if refusal.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
