@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use log_store::{ReplicaId, unclaimed::unclaimed};
 
-use crate::{Node, partition::Health};
+use crate::{Node, partition::Health, replicas::log_config};
 
 /// What can be wrong on a node that responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +80,10 @@ impl Node {
         // after a recovery, topics grow back once there are three nodes
         let room = Some(image.brokers.len()).filter(|nodes| *nodes >= 3).unwrap_or(0);
         for topic in image.topics.values() {
+            // with fewer nodes it is still a fault if a topic rejects acks=all
+            let needed =
+                || log_config(topic, &self.replicas.log_defaults(&image)).min_insync_replicas as usize;
+            let room = if room == 0 && topic.moves.former_factor.is_some() { needed() } else { room };
             for (index, replicas) in (0..).zip(&topic.partitions) {
                 let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
                 let in_sync = leader.map_or(0, |leader| leader.in_sync.len());

@@ -162,6 +162,8 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.start(&[1]);
     assert!(site.cluster_id() == id && site.leader_epoch("orders") > epoch + 1000);
     site.assert_filled(0);
+    site.run("topic config set orders min.insync.replicas=2").succeeds();
+    assert!(site.run("cluster health").stdout.contains("orders-0"), "it rejects acks=all");
     assert!(site.rejection(2, &[]).contains("Keep it"), "a lost node does not come back");
 
     site.lose(&[2, 3]);
@@ -201,6 +203,9 @@ fn two_survivors_of_five_keep_what_either_has() {
     site.by_manual(recover, 2).succeeds();
     assert!(site.by_manual(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
     assert!(site.by_manual(recover, 2).succeeds().stderr.contains("nothing to do"));
+    // node 1's partitions now have terms that would win against longer logs
+    site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display()))
+        .fails(1, "cannot be undone");
     site.start(&[1, 2]);
     eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
     site.wait_until_healthy();

@@ -414,8 +414,13 @@ impl Plan {
         if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
             return refuse(format!("node {leaves} leaves the cluster"));
         }
-        // from now on the number of replicas is what was asked for
-        let is_resized = planned.wanted(partition).count() != wanted.len();
+        // the factor before a recovery is the whole topic's, and holds until every partition has it or the number that was asked for
+        let mut sizes = planned.indexes().map(|it| (it, planned.wanted(it).count()));
+        let is_resized = planned.moves.former_factor.is_some()
+            && sizes.all(|(it, size)| match it == partition {
+                true => size != wanted.len(),
+                false => size == wanted.len() || size >= planned.former_factor(it),
+            });
         let moves = &mut self.place(&known, index, &wanted).moves;
         moves.fixed |= wanted.len() < USUAL_REPLICAS;
         moves.former_factor.take_if(|_| is_resized);
@@ -467,6 +472,21 @@ mod tests {
         let moves = plan.think(|_| true, &Meter::default()).is_some();
         plan.into_records().into_iter().for_each(|record| image.apply(record));
         moves
+    }
+
+    #[test]
+    fn the_factor_before_a_recovery_holds_until_every_partition_is_resized() {
+        let mut image = cluster("     ", vec![vec![1], vec![2]]);
+        let mut topic = (*image.topics["orders"]).clone();
+        topic.moves.former_factor = Some(3);
+        image.apply(MetadataRecord::Topic(topic));
+        for (partition, factor) in [(0, 3), (1, 0)] {
+            let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
+            let (topic, to) = (image.topics["orders"].id, Some(vec![1, 2]));
+            plan.reassign(Move { topic, partition, to, pinning: Pinning::Pin }).unwrap();
+            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            assert_eq!(image.topics["orders"].former_factor(1), factor);
+        }
     }
 
     /// Where the partitions are once nothing moves any more.
