@@ -143,6 +143,8 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     let cluster =
         Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
     cluster.set_for_all("log.cleaner.backoff.ms", "100");
+    // `Topic` keeps its connections to the first leaders, which the balancer would move by their traffic.
+    cluster.set_for_all("replica.moves.enable", "false");
     let bootstrap = &cluster.bootstrap[0];
     let compacted =
         ["cleanup.policy=compact", "internal.segment.bytes=4000", "min.cleanable.dirty.ratio=0.01"];
