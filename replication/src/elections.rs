@@ -484,12 +484,12 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             let place =
                 if partition.health() == Health::Damaged { place + nodes.len() as u32 } else { place };
             let backoff = 2_u32.saturating_pow(terms).min(MOST_BACKOFF);
-            let patience = match need {
+            let delay = match need {
                 Need::Gone => NEXT_IN_LINE * place,
                 Need::Leaderless => NEXT_IN_LINE * place * backoff + LEADERLESS * (backoff / 4).max(1),
             };
             let is_in_line = lock(&line.waiting).contains(&partition.replica());
-            let stands = since.elapsed() >= patience || is_in_line;
+            let stands = since.elapsed() >= delay || is_in_line;
             stand.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
             // after an election without a winner the next one comes later
             let since = if stands { Instant::now() + LEADERLESS } else { since };
