@@ -12,37 +12,28 @@
 //! openraft could elect by timers of each group, but then each group would need heartbeats of its own. Here two nodes exchange one
 //! sign of life for all their groups. A node counts as gone for a group if no majority of the group's nodes hears it: one cut
 //! link deposes nobody.
-//!
-//! A replica stands only if a majority has no more entries than it, in both sets of voters while these change: else it could not win, and
-//! would only use up the term in which another one can. That two replicas stand at the same time does no harm, because Raft's votes decide.
-//! A replica may still stand in vain, if it counts on one whose vote comes too late. So after an election without a winner, a candidate
-//! first catches up with the highest term of the others: it could otherwise stay one term behind for ever.
 
 mod balance;
+mod candidate;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     sync::{Arc, Mutex, Weak, atomic::Ordering},
     time::Duration,
 };
 
 use bytes::{BufMut, BytesMut};
-use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
-use log_store::{LogId, ReplicaId, Vote};
-use openraft::raft::VoteRequest;
+use futures_util::future::join_all;
+use log_store::{ReplicaId, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
-pub(crate) use self::balance::balance_leaders;
+pub(crate) use self::{balance::balance_leaders, candidate::Candidacy};
 use crate::{
-    Node, Partition,
-    cluster::NO_REPLICA,
-    entry::{to_raft, vote_to_raft},
-    lock,
+    Node, Partition, lock,
     metadata::{MetadataImage, TopicInfo},
     partition::Health,
     peers::Question,
     placement::NodeState,
-    transport::{Target, Transport},
 };
 
 /// How often groups without a leader are looked for.
@@ -54,8 +45,6 @@ const LEADERLESS: Duration = Duration::from_millis(600);
 /// Each term without a leader doubles [`NEXT_IN_LINE`], up to this factor, and from the third on also [`LEADERLESS`]. On slow disks or
 /// overloaded nodes, replicas would otherwise split the vote, or depose each new leader before it shows itself, for ever.
 const MOST_BACKOFF: u32 = 16;
-/// How long a candidate waits for its disk. After that the disk counts as stalled, and the node's replicas do not stand.
-const VOTE_STORED: Duration = Duration::from_secs(2);
 /// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
 const ELECTIONS_AT_ONCE: usize = 256;
 /// How long a leader may take to hand over. After that the other replica takes over by itself.
@@ -64,91 +53,6 @@ const HAND_OVER: Duration = Duration::from_millis(500);
 const LEAVING: Duration = Duration::from_secs(3);
 /// How long it stays after that, so that it can name the new leaders to its clients.
 const FAREWELL: Duration = Duration::from_millis(300);
-
-impl Partition {
-    /// Stands for election.
-    async fn stand(self: &Arc<Self>) {
-        if let Some(core) = self.awake().await {
-            tracing::debug!(partition = ?self, replica = %self.replica(), "stands for election");
-            // a core that ended has no vote
-            let _ = core.trigger().elect(false).await;
-        }
-    }
-
-    /// Stands, after entering a later term if one is given, and waits for the result. `false` if another replica stood first.
-    async fn campaign(self: &Arc<Self>, later_term: Option<u64>) -> bool {
-        if let Some(term) = later_term {
-            self.enter_term(term).await;
-            if self.vote().is_none_or(|now| now.term != term || now.committed) {
-                return false;
-            }
-        }
-        let (before, begun) = (self.vote(), Instant::now());
-        self.stand().await;
-        let _ = tokio::time::timeout(LEADERLESS, self.serving()).await;
-        // standing again before the disk has stored the vote would only use up terms
-        while self.vote() == before && begun.elapsed() < VOTE_STORED {
-            tokio::time::sleep(LOOK).await;
-        }
-        true
-    }
-
-    /// Gives up its lead and stands for election.
-    pub(crate) async fn lead_anew(self: &Arc<Self>) {
-        let Some(vote) = self.vote() else { return };
-        // openraft lets no leader stand
-        self.enter_term(vote.term + 1).await;
-        self.stand().await;
-    }
-
-    /// Votes for nobody in a term, if that is later than this replica's.
-    async fn enter_term(&self, term: u64) {
-        let Some(core) = self.core() else { return };
-        // Replicas vote only for those that have no fewer entries, and an entry of that term comes after all of this log.
-        let vote = Vote { term, node: NO_REPLICA.0, committed: false };
-        let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
-        request.leadership_transfer = true;
-        // a core that ended has no vote
-        let _ = core.vote(request).await;
-    }
-
-    /// Asks the other voters, and changes nothing. `None` unless those that elect a leader have no more entries than this replica, as far
-    /// as it needs them. Otherwise the term that it has to enter before it stands, if any.
-    async fn pre_vote(&self, transport: &dyn Transport) -> Option<Option<u64>> {
-        let Some(vote) = self.vote().filter(|_| self.is_online()) else { return Some(None) };
-        let electorates = self.electorates();
-        let wins = |granted: &BTreeSet<u64>| {
-            electorates.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
-        };
-        let last = self.log().last_log_id().map(to_raft);
-        let own = self.replica().0;
-        let others: BTreeSet<u64> = electorates.iter().flatten().copied().filter(|it| *it != own).collect();
-        let mut asked: FuturesUnordered<_> = others
-            .into_iter()
-            .map(async |replica| {
-                let target =
-                    Target { topic: self.topic_id(), partition: self.index(), replica: ReplicaId(replica) };
-                let answer = transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await;
-                answer.ok().filter(|it| it.vote_granted).map(|it| (replica, it.vote.leader_id.term))
-            })
-            .collect();
-        let mut terms = BTreeMap::from([(own, vote.term)]);
-        while !wins(&terms.keys().copied().collect()) {
-            terms.extend(asked.next().await?);
-        }
-        if vote.committed {
-            return Some(None);
-        }
-        // the rival in the last election need not be among the first to respond
-        let rest = async {
-            while let Some(granted) = asked.next().await {
-                terms.extend(granted);
-            }
-        };
-        let _ = tokio::time::timeout(LOOK, rest).await;
-        Some(terms.into_values().max().filter(|term| *term > vote.term))
-    }
-}
 
 /// Why a leader was not moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -398,8 +302,6 @@ impl Node {
 /// The replicas of a node that are to stand for election.
 struct Line {
     waiting: Mutex<HashSet<ReplicaId>>,
-    /// Those that stand now. Their votes change only once the disk has stored them.
-    standing: Mutex<HashSet<ReplicaId>>,
     turns: Semaphore,
 }
 
@@ -423,11 +325,7 @@ impl Line {
             return None;
         }
         let later_term = partition.pre_vote(&*node.cluster.as_ref()?.wire).await.filter(|_| is_needed())?;
-        if !lock(&self.standing).insert(partition.replica()) {
-            return None;
-        }
         let has_stood = partition.campaign(later_term).await;
-        lock(&self.standing).remove(&partition.replica());
         has_stood.then_some(partition)
     }
 }
@@ -436,11 +334,7 @@ impl Line {
 pub(crate) async fn watch_leaders(node: Weak<Node>) {
     let mut needs: HashMap<ReplicaId, Wait> = HashMap::new();
     let mut seen = None;
-    let line = Arc::new(Line {
-        waiting: Mutex::default(),
-        standing: Mutex::default(),
-        turns: Semaphore::new(ELECTIONS_AT_ONCE),
-    });
+    let line = Arc::new(Line { waiting: Mutex::default(), turns: Semaphore::new(ELECTIONS_AT_ONCE) });
     loop {
         // a look at thousands of groups takes time from their elections
         let ahead = lock(&line.waiting).len() / ELECTIONS_AT_ONCE;

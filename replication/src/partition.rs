@@ -272,6 +272,7 @@ pub struct Partition {
     in_sync: AtomicU32,
     /// On the leader: a [`Commits`].
     commits: AtomicU8,
+    candidacy: crate::elections::Candidacy,
     /// Its log contradicts the leader's, so it may have acknowledged records that no other replica has.
     has_diverged: AtomicBool,
 }

@@ -146,6 +146,10 @@ impl Partition {
         }
     }
 
+    pub(crate) fn candidacy(&self) -> &crate::elections::Candidacy {
+        &self.candidacy
+    }
+
     /// See [`Commits::Stuck`].
     pub(crate) fn is_stuck(&self) -> bool {
         self.commits.load(Ordering::Relaxed) == Commits::Stuck as u8

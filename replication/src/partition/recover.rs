@@ -80,6 +80,7 @@ impl Partition {
             in_sync: AtomicU32::new(u32::MAX),
             restart: Default::default(),
             commits: Default::default(),
+            candidacy: Default::default(),
             has_diverged: AtomicBool::new(false),
         })
     }

@@ -67,10 +67,12 @@ impl Replicas {
             let last = partition.log().last_log_id().map(to_raft);
             let may_lead = request.last_log_id >= last;
             if before {
-                // `elections` asks: only the logs are compared, for it knows that nobody leads
+                // `elections` asks, and knows that nobody leads
                 let own = partition.vote().map_or(request.vote, vote_to_raft);
                 // a stalled disk could not store the vote
-                return Ok(VoteResponse::new(own, last, may_lead && !self.progress().is_disk_stalled()));
+                let grants = partition.grants_pre_vote(request.last_log_id.as_ref().map(from_raft))
+                    && !self.progress().is_disk_stalled();
+                return Ok(VoteResponse::new(own, last, grants));
             }
             if !may_lead && let Some(vote) = partition.vote() {
                 // openraft would take over the candidate's term and end the leader that is there, also for a replica that has left

@@ -152,7 +152,7 @@ fn an_election_ends_although_all_disks_are_slow() {
             let replica = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
             let terms = replica.vote().unwrap().term - u64::from(epoch.unsigned_abs());
             assert!(
-                gap < 12 * SECOND && terms < 7,
+                gap < 12 * SECOND && terms < 3,
                 "{terms} terms and no write for {gap:?} with rounds of {round_ms} ms"
             );
             drop(replica);

@@ -152,6 +152,7 @@ fn a_healthy_majority_keeps_serving() {
 #[ignore = ".ci/run cluster"]
 fn more_seeds_keep_serving() {
     // 202: a node did not start, because it had asked one that was decommissioned and still ran
+    // 911: two replicas with the same log split the vote
     // 3110: a new controller could not commit its first entry, and stayed
-    simulate_all((5..60).chain([202, 3110]), "a_healthy_majority_keeps_serving", history);
+    simulate_all((5..60).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
 }
