@@ -393,6 +393,7 @@ impl Plan {
             return Ok(());
         }
         let pins = pinning == Pinning::Pin && to.is_some();
+        let (sets_factor, is_cancelled) = (!pins && to.is_some(), to.is_none());
         let wanted = match to {
             Some(wanted) => wanted,
             // the request may come twice: the second one must not bring back what the first one took back
@@ -414,17 +415,17 @@ impl Plan {
         if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
             return refuse(format!("node {leaves} leaves the cluster"));
         }
-        // the factor before a recovery is the whole topic's, and holds until every partition has it or the number that was asked for
-        let mut sizes = planned.indexes().map(|it| (it, planned.wanted(it).count()));
-        let is_resized = planned.moves.former_factor.is_some()
-            && sizes.all(|(it, size)| match it == partition {
-                true => size != wanted.len(),
-                false => size == wanted.len() || size >= planned.former_factor(it),
-            });
+        // Only a change of the topic's replication factor replaces the one from before a recovery. An explicit assignment overrides it for
+        // its own partition (`TopicInfo::former_factor`).
+        let is_resized = sets_factor && planned.wanted(partition).count() != wanted.len();
         let moves = &mut self.place(&known, index, &wanted).moves;
         moves.fixed |= wanted.len() < USUAL_REPLICAS;
         moves.former_factor.take_if(|_| is_resized);
         moves.pinned.extend(pins.then_some(partition));
+        // nobody asked for the few replicas that a recovery left
+        if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
+            moves.pinned.remove(&partition);
+        }
         Ok(())
     }
 }
@@ -475,17 +476,21 @@ mod tests {
     }
 
     #[test]
-    fn the_factor_before_a_recovery_holds_until_every_partition_is_resized() {
-        let mut image = cluster("     ", vec![vec![1], vec![2]]);
+    fn the_factor_before_a_recovery_holds_until_the_topics_factor_is_set() {
+        let mut image = cluster("     ", vec![vec![1], vec![1]]);
         let mut topic = (*image.topics["orders"]).clone();
         topic.moves.former_factor = Some(3);
         image.apply(MetadataRecord::Topic(topic));
-        for (partition, factor) in [(0, 3), (1, 0)] {
+        for (to, pinning, factors) in [
+            (Some(vec![1, 2]), Pinning::Pin, [2, 3]),
+            (None, Pinning::Pin, [3, 3]),
+            (Some(vec![1]), Pinning::Pin, [1, 3]),
+            (Some(vec![1, 2]), Pinning::Keep, [0, 0]),
+        ] {
             let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
-            let (topic, to) = (image.topics["orders"].id, Some(vec![1, 2]));
-            plan.reassign(Move { topic, partition, to, pinning: Pinning::Pin }).unwrap();
+            plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();
             plan.into_records().into_iter().for_each(|record| image.apply(record));
-            assert_eq!(image.topics["orders"].former_factor(1), factor);
+            assert_eq!([0, 1].map(|partition| image.topics["orders"].former_factor(partition)), factors);
         }
     }
 
