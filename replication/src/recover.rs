@@ -5,7 +5,8 @@
 //!                    partition that no other survivor has
 //!  other survivors   keep their partitions. Their next start sets their metadata aside, once the first has accepted them
 //! ```
-//! A file in the data directory keeps a server from starting between these steps. Each step can be repeated.
+//! A file in the data directory keeps a server from starting between these steps. Each step can be repeated. The file lists the partitions
+//! that start empty, because the metadata no longer shows that when the command is repeated.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +14,7 @@ use futures_util::{FutureExt, future::join_all};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
     data_directory::{PROMISES, RECOVERING, SUPERSEDED, kafka_uuid},
-    disk::write_file_atomically,
+    disk::{Access, write_file_atomically},
 };
 use uuid::Uuid;
 
@@ -213,7 +214,9 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         let path = options.data_dir.join(name);
         write_file_atomically(&*options.disk, &path, b"").map_err(LogStoreError::io("write", &path))
     };
-    mark(RECOVERING)?;
+    if !was_interrupted {
+        mark(RECOVERING)?;
+    }
     if report.is_new_cluster {
         unopened.directory.set_cluster(&report.cluster_id)?;
     }
@@ -243,7 +246,8 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
             let count = nodes.len();
             (*nodes, *replicas) =
                 nodes.iter().zip(&*replicas).filter(|(node, _)| survivors.contains(node)).unzip();
-            let voters = before.counted_nodes(index).count();
+            // an earlier recovery may have dropped voters already
+            let voters = before.counted_nodes(index).count().max(before.former_factor(index));
             let left = before.counted_nodes(index).filter(|node| survivors.contains(node)).count();
             if nodes.len() < count {
                 topic.moves.pinned.remove(&index);
@@ -271,6 +275,26 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     outcomes
 }
 
+/// Durably lists the partitions that start empty, and marks those that an interrupted run has listed.
+fn remember_empty(
+    options: &NodeOptions,
+    partitions: &mut [(&Arc<TopicInfo>, i32, Outcome)],
+) -> Result<(), LogStoreError> {
+    let path = options.data_dir.join(RECOVERING);
+    let listed = options.disk.open(&path, Access::Read).and_then(|file| file.read_all());
+    let listed = listed.map_err(LogStoreError::io("read", &path))?;
+    let listed: BTreeSet<&[u8]> = listed.split_inclusive(|byte| *byte == b'\n').collect();
+    let mut list = String::new();
+    for (topic, index, outcome) in partitions {
+        let line = format!("{}-{index}\n", topic.name);
+        if *outcome == Outcome::Empty || listed.contains(line.as_bytes()) {
+            *outcome = Outcome::Empty;
+            list.push_str(&line);
+        }
+    }
+    write_file_atomically(&*options.disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
+}
+
 impl Node {
     /// The first survivor's part.
     async fn take_over_cluster(
@@ -295,6 +319,7 @@ impl Node {
             partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
             records.push(MetadataRecord::Topic(kept));
         }
+        remember_empty(&self.options, &mut partitions)?;
         records.push(MetadataRecord::Replicas { next: next_replica });
         records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
         let turn = self.controller.turn().await;

@@ -153,11 +153,16 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.run(&format!("recover --data-dir {}", site.data(1).display())).fails(2, "--yes");
     assert!(files(&site.data(1)) == before, "neither a preview nor a refusal changes a file");
 
-    site.by_manual(recover, 1).succeeds();
-    // as if it had been interrupted just before its end
-    fs::write(site.data(1).join("recovering"), "").expect("a file");
+    let first = site.by_manual(recover, 1).succeeds();
+    // as if it had been interrupted just before its end, and had found no replica of one partition
+    fs::write(site.data(1).join("recovering"), "ledger-0\n").expect("a file");
     assert!(site.rejection(1, &[]).contains("was interrupted"));
-    site.by_manual(recover, 1).succeeds();
+    let repeated = site.by_manual(recover, 1).succeeds();
+    let loss = |rows: Vec<serde_json::Value>, topic: &str| {
+        rows.into_iter().find(|row| row["topic"] == topic).expect("its row")["loss"].clone()
+    };
+    assert_eq!([loss(first.rows(), "orders"), loss(repeated.rows(), "orders")], ["possible"; 2]);
+    assert_eq!(loss(repeated.rows(), "ledger"), "all");
     assert!(site.by_manual(recover, 1).succeeds().stderr.contains("nothing to do"));
     site.start(&[1]);
     assert!(site.cluster_id() == id && site.leader_epoch("orders") > epoch + 1000);

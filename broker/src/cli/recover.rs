@@ -103,6 +103,12 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
         }
         note(match recovery.survivors.first().filter(|first| **first != meta.node_id) {
             Some(first) => format!("recovered: start it with node {first} among its seeds"),
+            None if recovery.survivors.len() > 1 => format!(
+                "recovered: it belongs to cluster {}. Run the same command, with --survivors {} in this order, on each other survivor. Then \
+                 start them all, and run 'alluvium transaction abort-hanging'",
+                result.cluster_id,
+                recovery.survivors.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
+            ),
             None => format!(
                 "recovered: it belongs to cluster {}. Start it, and run 'alluvium transaction abort-hanging'",
                 result.cluster_id
@@ -126,7 +132,10 @@ fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<Stri
         .map_or("is empty".to_owned(), |end| format!("ends at epoch {}, entry {}", end.term, end.index));
     let mut lines = vec![match recovery.survivors.first().filter(|first| **first != node) {
         Some(first) => {
-            format!("node {node} keeps its partitions, and takes the metadata of node {first}; its own {end}")
+            format!(
+                "node {node} takes the metadata of node {first}; its own {end}. It keeps the replicas that this metadata assigns to it. If its \
+                 own is newer, later topics and moved replicas are set aside in unclaimed/, and are not served"
+            )
         }
         None => format!(
             "node {node} becomes the controller. Its metadata {end}; later changes of topics, users and settings are lost"
