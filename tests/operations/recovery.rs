@@ -281,12 +281,13 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     drop(producer);
     site.lose(&[4, 5]);
     site.start(&[1]);
+    eventually("it names what it cannot check", || {
+        site.run("transaction abort-hanging --dry-run --timeout 1s").stderr.contains("could not be checked")
+    });
     eventually("the partition is recovered", || site.run("cluster recover ledger --yes").code == 0);
     site.run("produce ledger behind").succeeds();
-    assert_eq!(
-        site.run("transaction abort-hanging --dry-run -O json").succeeds().rows()[0]["start_offset"],
-        0
-    );
+    let preview = site.run("transaction abort-hanging --dry-run -O json").succeeds();
+    assert!(preview.rows().first().is_some_and(|row| row["start_offset"] == 0), "{preview:?}");
     assert_eq!(site.by_manual(abort, 1).succeeds().rows()[0]["result"], "aborted");
     assert_eq!(site.committed("ledger"), ["behind"]);
 }

@@ -16,7 +16,8 @@ use crate::{
         client::Client,
         connection::{ConnectionError, answered, succeeded},
         failure::Failure,
-        output::{Column, Report},
+        notice::warn,
+        output::{Column, Report, count_of},
     },
     protocol::{
         ErrorCode, Str,
@@ -40,8 +41,13 @@ struct Open {
     start_offset: i64,
 }
 
-async fn open_in_partitions(client: &Client) -> Result<BTreeSet<Open>, Failure> {
+/// How long a partition without a leader is waited for. Just after a recovery, a broker may not know the new leaders yet.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+
+/// The open transactions, and the names of the partitions that have no leader to ask.
+async fn look_once(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
     let mut by_leader: BTreeMap<i32, BTreeMap<Str, Vec<i32>>> = BTreeMap::new();
+    let mut offline = Vec::new();
     for topic in client.metadata(None).await?.topics {
         let name = topic.name.unwrap_or_default();
         for partition in topic.partitions {
@@ -61,6 +67,8 @@ async fn open_in_partitions(client: &Client) -> Result<BTreeSet<Open>, Failure> 
                     &format!("{item} is offline"),
                     why,
                 ));
+            } else {
+                offline.push(format!("{name}-{}", partition.partition_index));
             }
         }
     }
@@ -91,20 +99,31 @@ async fn open_in_partitions(client: &Client) -> Result<BTreeSet<Open>, Failure> 
             }
         }
     }
-    Ok(open)
+    Ok((open, offline))
+}
+
+/// [`look_once`], repeated while leaders change.
+async fn open_in_partitions(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
+    let begun = Instant::now();
+    loop {
+        let found = look_once(client).await;
+        let wait = match &found {
+            Ok((_, offline)) if offline.is_empty() => Duration::ZERO,
+            Ok(_) => LEADER_WAIT.min(client.timeout()),
+            Err(_) => client.timeout(),
+        };
+        if begun.elapsed() >= wait {
+            return found;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// A coordinator knows of a partition from before the first record until after the marker. So a transaction hangs if it is open both
 /// before and after the coordinators have said that they do not know it.
-async fn hanging(client: &Client) -> Result<BTreeSet<Open>, Failure> {
-    // just after a recovery, a broker may not know the new leaders yet
-    let deadline = Instant::now() + client.timeout();
-    let mut open = loop {
-        match open_in_partitions(client).await {
-            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(100)).await,
-            open => break open?,
-        }
-    };
+/// Also returns the partitions that could not be checked.
+async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), Failure> {
+    let (mut open, offline) = open_in_partitions(client).await?;
     let request =
         ListTransactionsRequest { state_filters: OPEN.map(Str::from_static).into(), ..Default::default() };
     let (responses, failures) = client.ask_each(&request, "transactions", |it| it.error_code).await?;
@@ -120,7 +139,8 @@ async fn hanging(client: &Client) -> Result<BTreeSet<Open>, Failure> {
             open.retain(|it| it.producer.0 != listed.producer_id || !has(it));
         }
     }
-    Ok(&open & &open_in_partitions(client).await?)
+    let (still_open, offline_now) = open_in_partitions(client).await?;
+    Ok((&open & &still_open, offline.into_iter().chain(offline_now).collect()))
 }
 
 async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
@@ -156,7 +176,7 @@ pub(super) async fn abort(
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new(command, &columns);
-    let mut found = hanging(client).await?;
+    let (mut found, mut unchecked) = hanging(client).await?;
     let shown = found.iter().map(|it| {
         format!(
             "producer {} in {}-{}, from offset {}",
@@ -164,9 +184,15 @@ pub(super) async fn abort(
         )
     });
     let is_real = consent.allows("Abort", shown.collect(), "transaction").await?;
-    if is_real {
+    if is_real && !found.is_empty() {
         // one may have ended while the user was asked
-        found = &found & &hanging(client).await?;
+        let (still_hanging, offline) = hanging(client).await?;
+        found = &found & &still_hanging;
+        unchecked.extend(offline);
+    }
+    if let Some(first) = unchecked.first() {
+        let count = count_of(unchecked.len(), "offline partition");
+        warn(format!("{count} could not be checked, such as {first}: repeat this once they have leaders"));
     }
     for open in found {
         if is_real && let Err(failure) = write_marker(client, &open).await {
