@@ -16,7 +16,8 @@
 //! leader begins one.
 //!
 //! The log stays bounded without compaction: when it is longer than `rewrite_above` allows, the whole live state is
-//! appended as ordinary records and, once they are committed, everything before them is trimmed.
+//! appended as ordinary records and, once all of them are committed, everything before them is trimmed. So the time of a failover
+//! depends on the size of the state, and not on the age of the cluster.
 //!
 //! Invariants: records are appended in the order of the operations (both under one lock); no answer shows state that is not
 //! committed; only one task at a time loads a partition.
@@ -53,8 +54,13 @@ use crate::{broker::Broker, clock::Clock, partitions::Lookup, records::joined};
 const BATCH_BYTES: usize = 512 << 10;
 /// Bytes of one read while loading.
 const LOAD_BYTES: usize = 1 << 20;
-/// A log smaller than this is not rewritten.
-const REWRITE_ABOVE: u64 = 16 << 20;
+/// A log smaller than this is not rewritten. A node that takes over replays this much for each partition before it serves it.
+const REWRITE_ABOVE: u64 = 256 << 10;
+/// Time between a rewrite and its trim. It limits how often a busy partition is rewritten, and lets followers and consumers of the topic
+/// pass the trimmed records.
+const TRIM_DELAY: Duration = Duration::from_secs(1);
+/// A load that takes longer than this is logged.
+const SLOW_LOAD: Duration = Duration::from_secs(1);
 /// How long requests wait for the commit of an append; the default of Kafka's `offsets.commit.timeout.ms`.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often waiting requests check whether another node may have taken over, which ends them sooner.
@@ -301,8 +307,7 @@ struct Active<M: StateMachine> {
     appends: VecDeque<Append<M::Response>>,
     /// Bytes that a load would replay.
     log_bytes: u64,
-    /// The part of `log_bytes` that is trimmed once the running rewrite is committed.
-    superseded: Option<u64>,
+    rewrite: Option<Rewrite>,
     /// The correction of the clock that all deadlines include already.
     correction_ms: i64,
 }
@@ -314,8 +319,16 @@ struct Append<R> {
     answers: Vec<(oneshot::Sender<R>, R)>,
     /// Callers that have their result, and wait for its commit.
     waiting: Vec<oneshot::Sender<()>>,
-    /// Whether this is the first batch of a rewrite: once it is committed, the log is trimmed to it.
-    begins_rewrite: bool,
+}
+
+/// A rewrite of the log that has not been trimmed to yet.
+struct Rewrite {
+    /// The tokens of its first and last append.
+    tokens: (u64, u64),
+    /// Its first offset, once the first append is committed.
+    offset: Option<i64>,
+    /// The part of `log_bytes` before it.
+    superseded_bytes: u64,
 }
 
 impl<M: StateMachine> Active<M> {
@@ -327,7 +340,7 @@ impl<M: StateMachine> Active<M> {
             next_token: 0,
             appends: VecDeque::new(),
             log_bytes,
-            superseded: None,
+            rewrite: None,
             correction_ms: clock.now_and_correction_ms().1,
         }
     }
@@ -344,8 +357,7 @@ impl<M: StateMachine> Active<M> {
         now_ms
     }
 
-    fn append(&mut self, host: &Host<M>, records: &[Record], asked: Option<Question>, begins_rewrite: bool) {
-        let mut begins_rewrite = begins_rewrite;
+    fn append(&mut self, host: &Host<M>, records: &[Record], asked: Option<Question>) {
         for batch in batches(records, host.clock.now_ms()) {
             let token = host.next_append.fetch_add(1, Ordering::Relaxed);
             self.appends.push_back(Append {
@@ -353,9 +365,7 @@ impl<M: StateMachine> Active<M> {
                 begun: Instant::now(),
                 answers: Vec::new(),
                 waiting: Vec::new(),
-                begins_rewrite,
             });
-            begins_rewrite = false;
             self.log_bytes += batch.size() as u64;
             let completion = Completion::Queue(Arc::clone(&host.completions), token);
             host.partition.append_in_transaction(batch, Acks::All, completion, asked);
@@ -363,7 +373,7 @@ impl<M: StateMachine> Active<M> {
     }
 
     fn take(&mut self, host: &Host<M>, outcome: Outcome<M::Response>, asked: Option<Question>) {
-        self.append(host, &outcome.records, asked, false);
+        self.append(host, &outcome.records, asked);
         for (token, response) in outcome.replies {
             let Some(asker) = self.askers.remove(&token) else { continue };
             match self.appends.back_mut() {
@@ -388,7 +398,7 @@ impl<M: StateMachine> Active<M> {
 
     /// Appends the whole live state if the log is far larger than it.
     fn rewrite_if_long(&mut self, host: &Host<M>) {
-        if self.superseded.is_some() || self.log_bytes <= rewrite_above(self.machine.live_bytes()) {
+        if self.rewrite.is_some() || self.log_bytes <= rewrite_above(self.machine.live_bytes()) {
             return;
         }
         let records = self.machine.snapshot_records();
@@ -398,8 +408,21 @@ impl<M: StateMachine> Active<M> {
         {
             return;
         }
-        self.superseded = Some(self.log_bytes);
-        self.append(host, &records, None, true);
+        let (superseded_bytes, before) = (self.log_bytes, self.appends.len());
+        self.append(host, &records, None);
+        if let (Some(first), Some(last)) = (self.appends.get(before), self.appends.back()) {
+            self.rewrite =
+                Some(Rewrite { tokens: (first.token, last.token), offset: None, superseded_bytes });
+        }
+    }
+
+    /// Notes a committed append. If it completes a rewrite, returns the offset to which the log can be trimmed.
+    fn completes_rewrite(&mut self, token: u64, base_offset: i64) -> Option<i64> {
+        let rewrite = self.rewrite.as_mut()?;
+        if token == rewrite.tokens.0 {
+            rewrite.offset = Some(base_offset);
+        }
+        rewrite.offset.filter(|_| token == rewrite.tokens.1)
     }
 }
 
@@ -555,13 +578,7 @@ impl<M: StateMachine> Host<M> {
         self.partition.end_transaction(producer, marker, bumped, completion)?;
         let (sender, ended) = oneshot::channel();
         let answers = Vec::new();
-        active.appends.push_back(Append {
-            token,
-            begun: Instant::now(),
-            answers,
-            waiting: vec![sender],
-            begins_rewrite: false,
-        });
+        active.appends.push_back(Append { token, begun: Instant::now(), answers, waiting: vec![sender] });
         let now_ms = active.now_ms(&self.clock);
         active.machine.end_transaction(producer.0, marker.commits, now_ms);
         drop(state);
@@ -628,9 +645,13 @@ impl<M: StateMachine> Host<M> {
     /// Loads the partition, then serves it until an append fails; repeats this until the topic is deleted.
     async fn run(self: Arc<Self>) {
         loop {
-            let host = Arc::clone(&self);
+            let (host, begun) = (Arc::clone(&self), Instant::now());
             match tokio::task::spawn_blocking(move || host.load()).await {
                 Ok(Ok((machine, epoch, log_bytes))) => {
+                    if begun.elapsed() > SLOW_LOAD {
+                        let (partition, took) = (&self.partition, begun.elapsed());
+                        tracing::info!(?partition, log_bytes, "the coordinator took {took:.1?} to load");
+                    }
                     self.begin(machine, epoch, log_bytes);
                     self.serve().await;
                 }
@@ -799,10 +820,9 @@ impl<M: StateMachine> Host<M> {
                 for (asker, response) in append.answers {
                     drop(asker.send(response));
                 }
-                if append.begins_rewrite {
-                    tokio::spawn(Arc::clone(self).trim(appended.base_offset));
-                } else {
-                    active.rewrite_if_long(self);
+                match active.completes_rewrite(token, appended.base_offset) {
+                    Some(offset) => drop(tokio::spawn(Arc::clone(self).trim(offset))),
+                    None => active.rewrite_if_long(self),
                 }
                 return;
             }
@@ -814,16 +834,20 @@ impl<M: StateMachine> Host<M> {
         *state = State::loading();
     }
 
+    /// Trims the log to a rewrite that is committed as a whole. That is safe in any later leader epoch, too.
     async fn trim(self: Arc<Self>, offset: i64) {
+        tokio::time::sleep(TRIM_DELAY).await;
         let trimmed = self.partition.trim(offset).await;
-        if let Err(error) = &trimmed {
+        if let Err(error @ ReplicationError::Storage(_)) = &trimmed {
             tracing::warn!(partition = ?self.partition, "the coordinator's log is not trimmed: {error}");
         }
-        if let Some(active) = self.state().active() {
-            let superseded = active.superseded.take().unwrap_or(0);
-            if trimmed.is_ok() {
-                active.log_bytes = active.log_bytes.saturating_sub(superseded);
-            }
+        // the state may have been loaded again meanwhile
+        if let Some(active) = self.state().active()
+            && let Some(rewrite) = active.rewrite.take_if(|it| it.offset == Some(offset))
+            && trimmed.is_ok()
+        {
+            active.log_bytes = active.log_bytes.saturating_sub(rewrite.superseded_bytes);
+            active.rewrite_if_long(&self);
         }
     }
 }
@@ -926,9 +950,18 @@ mod tests {
         assert!(made.iter().all(|batch| batch.header().is_transactional() == (batch.producer_id() >= 0)));
     }
 
+    /// A trim before the last batch is committed could outlive that batch, and lose its part of the state.
+    #[test]
+    fn a_log_is_trimmed_only_after_the_whole_rewrite() {
+        let mut active = Active::new(Alarm(0), 0, 0, &Clock::starting_at(0));
+        active.rewrite = Some(Rewrite { tokens: (5, 7), offset: None, superseded_bytes: 0 });
+        let trims = [4, 5, 6, 7, 8].map(|token| active.completes_rewrite(token, token as i64 * 10));
+        assert_eq!(trims, [None, None, None, Some(50), None]);
+    }
+
     #[test]
     fn a_log_is_rewritten_when_it_is_long_and_mostly_dead() {
-        assert_eq!(rewrite_above(0), 16 << 20);
+        assert_eq!(rewrite_above(0), 256 << 10);
         assert_eq!(rewrite_above(100 << 20), 400 << 20);
     }
 }

@@ -794,6 +794,33 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     }
 }
 
+/// What a new coordinator has to replay does not grow with the number of commits, so an old cluster fails over as fast as a new one.
+#[test]
+fn small_commits_leave_a_short_log() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let broker = Broker::on(data.path(), &["--set", "offsets.topic.num.partitions=1"]);
+    let mut wire = Wire::open(&broker.bootstrap);
+    create(&mut wire, "few", 100, &[]);
+    find_coordinator(&mut wire, "g");
+    for committed_offset in 0..300 {
+        let partition = |partition_index| OffsetCommitRequestPartition {
+            partition_index,
+            committed_offset,
+            ..Default::default()
+        };
+        let topic =
+            OffsetCommitRequestTopic { name: "few".into(), partitions: (0..100).map(partition).collect() };
+        let commit = OffsetCommitRequest { group_id: "g".into(), topics: vec![topic], ..Default::default() };
+        assert_eq!(wire.call(&commit, 8).topics[0].partitions[0].error_code, 0);
+    }
+    let mut offset_at = |timestamp| {
+        let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: "__consumer_offsets".into(), partitions }];
+        wire.call(&ListOffsetsRequest { topics, ..Default::default() }, 7).topics[0].partitions[0].offset
+    };
+    eventually("most of the 30,000 records are trimmed", || offset_at(-1) - offset_at(-2) < 7000);
+}
+
 /// Asks until the coordinator of this group is there and loaded.
 pub(crate) fn find_coordinator(wire: &mut Wire, group: &str) {
     let find = FindCoordinatorRequest { key: group.into(), ..FindCoordinatorRequest::default() };
