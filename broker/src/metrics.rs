@@ -544,9 +544,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
             let in_sync = leader.in_sync.len();
             let factor = replicas.len().max(topic.info.former_factor(index));
             let fewest = (topic.config.min_insync_replicas as usize).min(factor);
-            // as in the health assessment: after a recovery, topics grow back once there are three nodes
-            let wanted = if image.brokers.len() >= 3 { factor.min(image.brokers.len()) } else { fewest };
-            behind += i64::from(in_sync < replicas.len().max(wanted));
+            behind += i64::from(in_sync < topic.info.full_replication(index, image.brokers.len(), || fewest));
             under_fewest += i64::from(in_sync < fewest);
             at_fewest += i64::from(in_sync == fewest);
             if by_partition {

@@ -560,8 +560,7 @@ async fn watch_replicas(node: Weak<Node>) {
                 let voters = node.tend_partition(&partition, wanted, expected.unwrap_or(u64::MAX));
                 settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));
             }
-            let expected = expected.unwrap_or(0);
-            partition.forget_unsent(expected);
+            partition.forget_unsent(expected.unwrap_or(0));
             let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
             let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index))
             else {
@@ -569,8 +568,9 @@ async fn watch_replicas(node: Weak<Node>) {
             };
             let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
                 let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-                let counts = !topic.moves.joining.contains(replica);
-                **replica == partition.replica() || counts && has >= expected && node.is_alive(**it)
+                // Readers leave a joining replica out. It has its bit early, so that no node sees it out of sync when the move ends.
+                let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
+                **replica == partition.replica() || has >= expected.unwrap_or(unknown) && node.is_alive(**it)
             });
             let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
             if !moves && in_sync != partition.in_sync() {

@@ -205,6 +205,7 @@ impl Node {
                 in_sync >> place & 1 == 1
                     && *node != own
                     && voters.contains(&replica.0)
+                    && !topic.moves.joining.contains(replica)
                     && image.node_state(*node) == NodeState::Serves
             })
             .map(|(_, placed)| placed)

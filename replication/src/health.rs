@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use log_store::{ReplicaId, unclaimed::unclaimed};
 
-use crate::{Node, partition::Health, replicas::log_config};
+use crate::{Node, metadata::TopicInfo, partition::Health, replicas::log_config};
 
 /// What can be wrong on a node that responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +63,24 @@ impl Assessment {
     }
 }
 
+impl TopicInfo {
+    /// With fewer replicas in sync than this, a partition is under-replicated. After a recovery it grows back once the cluster has three
+    /// `nodes`; with fewer, it only needs enough to accept `acks=all`.
+    pub fn full_replication(
+        &self,
+        partition: i32,
+        nodes: usize,
+        min_in_sync: impl FnOnce() -> usize,
+    ) -> usize {
+        let regrown = match self.former_factor(partition) {
+            0 => 0,
+            factor if nodes >= 3 => factor.min(nodes),
+            factor => factor.min(min_in_sync()),
+        };
+        self.replicas_of(partition).len().max(regrown)
+    }
+}
+
 impl Node {
     /// Assesses the cluster. It looks at every partition, and lists a directory.
     pub fn assess(&self) -> Assessment {
@@ -77,21 +95,17 @@ impl Node {
         let nodes = others.map(|voter| self.place_of(&self.metadata, ReplicaId(voter)));
         found.down_voters =
             nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
-        // after a recovery, topics grow back once there are three nodes
-        let room = Some(image.brokers.len()).filter(|nodes| *nodes >= 3).unwrap_or(0);
         for topic in image.topics.values() {
-            // with fewer nodes it is still a fault if a topic rejects acks=all
-            let needed =
+            let min_in_sync =
                 || log_config(topic, &self.replicas.log_defaults(&image)).min_insync_replicas as usize;
-            let room = if room == 0 && topic.moves.former_factor.is_some() { needed() } else { room };
-            for (index, replicas) in (0..).zip(&topic.partitions) {
+            for index in topic.indexes() {
                 let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
                 let in_sync = leader.map_or(0, |leader| leader.in_sync.len());
                 if 2 * in_sync <= topic.counted_nodes(index).count()
                     && (in_sync == 0 || !topic.is_moving(index))
                 {
                     found.offline.push((Arc::clone(&topic.name), index));
-                } else if in_sync < replicas.len().max(topic.former_factor(index).min(room)) {
+                } else if in_sync < topic.full_replication(index, image.brokers.len(), min_in_sync) {
                     found.under_replicated.push((Arc::clone(&topic.name), index));
                 }
             }

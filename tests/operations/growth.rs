@@ -105,3 +105,26 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
     site.run("cluster decommission 2 --wait").succeeds();
     assert!(site.assignment("mine").iter().all(|nodes| nodes.len() == 3 && !nodes.contains(&2)));
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_partition_is_never_reported_offline_while_it_gets_replicas() {
+    let site = Site::of(3);
+    site.run("topic create orders -p 6 -r 1").succeeds();
+    site.wait_until_healthy();
+    for factor in [2, 3] {
+        thread::scope(|scope| {
+            let line = format!("topic set-replication orders -r {factor} --wait");
+            let (brokers, mut done) = (site.brokers(), None::<Instant>);
+            let change = scope.spawn(move || super::run(&brokers, &line, "").succeeds());
+            while done.is_none_or(|it| it.elapsed() < Duration::from_secs(1)) {
+                for node in site.nodes.values() {
+                    let health = crate::support::broker::http_get(&node.admin, "/healthz");
+                    assert!(!health.contains("offline partitions"), "{health}");
+                }
+                done = done.or(change.is_finished().then(Instant::now));
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+    }
+}

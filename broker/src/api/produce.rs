@@ -309,7 +309,7 @@ fn lacks_replicas(topic: &Topic, partition: &Partition) -> Option<String> {
         return None;
     }
     let needed = (topic.config.min_insync_replicas as usize).min(factor).max(replicas / 2 + 1);
-    let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(replicas) };
+    let in_sync = if replicas == 1 { 1 } else { partition.replicas_in_sync(&topic.info) };
     (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
 }
 

@@ -19,6 +19,7 @@ use crate::{
     entry::{Committed, Proposal, Responder},
     invariants::Violation,
     lock,
+    metadata::TopicInfo,
 };
 
 /// How long a leader waits for the others to confirm that it leads.
@@ -65,9 +66,13 @@ impl Partition {
         })
     }
 
-    /// On the leader: how many of the partition's replicas are in sync, itself among them.
-    pub fn replicas_in_sync(&self, replicas: usize) -> usize {
-        (self.in_sync().count_ones() as usize).min(replicas)
+    /// On the leader: how many replicas are in sync, itself among them. Those that a reassignment adds do not count yet.
+    pub fn replicas_in_sync(&self, topic: &TopicInfo) -> usize {
+        let in_sync = self.in_sync();
+        let counts = |(place, replica): &(usize, &ReplicaId)| {
+            **replica == self.replica || in_sync >> place & 1 == 1 && !topic.moves.joining.contains(replica)
+        };
+        topic.replicas_of(self.index).iter().enumerate().filter(counts).count()
     }
 
     /// Asks the other replicas whether this one still leads. What it has committed after that is all there is.
