@@ -417,10 +417,9 @@ impl Plan {
         }
         // Only a change of the topic's replication factor replaces the one from before a recovery. An explicit assignment overrides it for
         // its own partition (`TopicInfo::former_factor`).
-        let is_resized = sets_factor && planned.wanted(partition).count() != wanted.len();
         let moves = &mut self.place(&known, index, &wanted).moves;
         moves.fixed |= wanted.len() < USUAL_REPLICAS;
-        moves.former_factor.take_if(|_| is_resized);
+        moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
         // nobody asked for the few replicas that a recovery left
         if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
@@ -485,7 +484,7 @@ mod tests {
             (Some(vec![1, 2]), Pinning::Pin, [2, 3]),
             (None, Pinning::Pin, [3, 3]),
             (Some(vec![1]), Pinning::Pin, [1, 3]),
-            (Some(vec![1, 2]), Pinning::Keep, [0, 0]),
+            (Some(vec![1]), Pinning::Keep, [0, 0]),
         ] {
             let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
             plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();

@@ -147,23 +147,25 @@ impl Change {
     }
 }
 
-/// Asks for the reassignments. Those that are rejected go into the report, and are returned.
+/// Asks for the reassignments, also those that change no replica: a topic would otherwise grow back after a recovery. Those that are rejected go into the report, and are returned.
 async fn submit(
     client: &Client,
     changes: &[Change],
     report: &mut Report,
 ) -> Result<BTreeSet<TopicPartition>, Failure> {
     let mut rejected = BTreeSet::new();
-    let due: Vec<_> = changes.iter().filter(|it| it.is_due()).collect();
+    let due: Vec<_> = changes.iter().filter(|it| !it.is_running).collect();
     for of_topic in due.chunk_by(|left, right| left.partition.topic == right.partition.topic) {
         let topic = &of_topic[0].partition.topic;
         let moves: Vec<_> =
             of_topic.iter().map(|it| (it.partition.partition, Some(it.new.clone()))).collect();
+        let real =
+            BTreeSet::from_iter(of_topic.iter().filter(|it| it.is_due()).map(|it| it.partition.partition));
         for (index, code, message) in client
             .reassign(topic, &moves, crate::protocol::messages::alter_partition_reassignments::KEEP_PINNING)
             .await?
             .into_iter()
-            .filter(|it| it.1 != 0)
+            .filter(|it| it.1 != 0 && real.contains(&it.0))
         {
             let partition = TopicPartition { topic: Arc::clone(topic), partition: index };
             let item = partition.to_string();
