@@ -8,13 +8,13 @@
 //! A file in the data directory keeps a server from starting between these steps. Each step can be repeated. The file lists the partitions
 //! that start empty, because the metadata no longer shows that when the command is repeated.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use futures_util::{FutureExt, future::join_all};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
     data_directory::{PROMISES, RECOVERING, SUPERSEDED, kafka_uuid},
-    disk::{Access, write_file_atomically},
+    disk::{Access, Disk, write_file_atomically},
 };
 use uuid::Uuid;
 
@@ -277,11 +277,12 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
 
 /// Durably lists the partitions that start empty, and marks those that an interrupted run has listed.
 fn remember_empty(
-    options: &NodeOptions,
+    disk: &dyn Disk,
+    data_dir: &Path,
     partitions: &mut [(&Arc<TopicInfo>, i32, Outcome)],
 ) -> Result<(), LogStoreError> {
-    let path = options.data_dir.join(RECOVERING);
-    let listed = options.disk.open(&path, Access::Read).and_then(|file| file.read_all());
+    let path = data_dir.join(RECOVERING);
+    let listed = disk.open(&path, Access::Read).and_then(|file| file.read_all());
     let listed = listed.map_err(LogStoreError::io("read", &path))?;
     let listed: BTreeSet<&[u8]> = listed.split_inclusive(|byte| *byte == b'\n').collect();
     let mut list = String::new();
@@ -292,7 +293,7 @@ fn remember_empty(
             list.push_str(&line);
         }
     }
-    write_file_atomically(&*options.disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
+    write_file_atomically(disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
 impl Node {
@@ -319,7 +320,7 @@ impl Node {
             partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
             records.push(MetadataRecord::Topic(kept));
         }
-        remember_empty(&self.options, &mut partitions)?;
+        remember_empty(&*self.options.disk, &self.options.data_dir, &mut partitions)?;
         records.push(MetadataRecord::Replicas { next: next_replica });
         records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
         let turn = self.controller.turn().await;
@@ -374,5 +375,35 @@ impl Node {
             }
         }
         records
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use log_store::disk::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_repeated_recovery_still_knows_which_partitions_started_empty() {
+        let data = tempfile::tempdir().unwrap();
+        std::fs::write(data.path().join(RECOVERING), "").unwrap();
+        let topic = Arc::new(TopicInfo {
+            name: "orders".into(),
+            id: Uuid::nil(),
+            partitions: Vec::new(),
+            replicas: Vec::new(),
+            configs: Default::default(),
+            moves: Default::default(),
+        });
+        let run = |outcomes: [Outcome; 2]| {
+            let mut partitions = [(&topic, 1, outcomes[0]), (&topic, 11, outcomes[1])];
+            remember_empty(&RealDisk, data.path(), &mut partitions).unwrap();
+            partitions.map(|it| it.2)
+        };
+        assert_eq!(run([Outcome::Served, Outcome::Empty]), [Outcome::Served, Outcome::Empty]);
+        for _ in 0..2 {
+            assert_eq!(run([Outcome::Served; 2]), [Outcome::Served, Outcome::Empty]);
+        }
     }
 }

@@ -169,16 +169,21 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.assert_filled(0);
     site.run("topic config set orders min.insync.replicas=2").succeeds();
     assert!(site.run("cluster health").stdout.contains("orders-0"), "it rejects acks=all");
+    let metrics = crate::support::broker::http_get(&site.nodes[&1].admin, "/metrics");
+    assert!(metrics.contains("\nkafka_server_replicamanager_underreplicatedpartitions 1\n"), "{metrics}");
+    site.run("topic set-replication ledger -r 1").succeeds();
     assert!(site.rejection(2, &[]).contains("Keep it"), "a lost node does not come back");
 
     site.lose(&[2, 3]);
     site.start(&[2, 3]);
-    let topics = ["orders", "ledger", "__consumer_offsets", "__transaction_state"];
+    let topics = ["orders", "__consumer_offsets", "__transaction_state"];
     site.by_manual("cluster health --wait", 1).succeeds();
     assert!(
         topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3),
         "the topics have grown back"
     );
+    assert_eq!(site.assignment("ledger"), [[1]], "its factor was set after the recovery");
+    site.run("topic set-replication ledger -r 3 --wait").succeeds();
     assert!(site.by_manual("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
     eventually("three nodes vote", || !site.run("cluster quorum").stdout.contains("observer"));
     site.wait_until_replicated();
@@ -217,6 +222,29 @@ fn two_survivors_of_five_keep_what_either_has() {
     site.assert_filled(0);
     site.run("produce elsewhere again").succeeds();
     assert_eq!(site.committed("elsewhere"), ["again"]);
+}
+
+/// The operator has named each survivor first, or has forgotten `--survivors` on the second.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn survivors_that_were_recovered_apart_do_not_stop_each_other() {
+    let mut site = Site::of(3);
+    site.fill();
+    site.end(&[1, 2, 3], Fall::Stopped);
+    for (id, survivors) in [(1, "1,2"), (2, "2,1"), (3, "3")] {
+        site.run(&format!("recover --data-dir {} --survivors {survivors} --yes", site.data(id).display()))
+            .succeeds();
+    }
+    site.start(&[1]);
+    for id in [2, 3] {
+        let log = site.rejection(id, &[]);
+        assert!(log.contains("were recovered apart"), "{log}");
+    }
+    site.lose(&[2]);
+    site.start(&[2]);
+    eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
+    site.wait_until_healthy();
+    site.assert_filled(0);
 }
 
 #[test]

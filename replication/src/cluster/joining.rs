@@ -124,7 +124,12 @@ impl Cluster {
                 welcomes += 1;
             }
         }
-        Ok(())
+        // of two nodes that were recovered apart, the one that runs goes on
+        self.wire
+            .book
+            .split()
+            .filter(|_| welcomes == 0)
+            .map_or(Ok(()), |it| Err(ReplicationError::Refused(it)))
     }
 
     /// Asks the cluster for a replica of the metadata, which this node does not have yet.

@@ -44,6 +44,8 @@ pub(crate) struct Book {
     disowned: watch::Sender<Option<ReplicationError>>,
     /// Whether this node was taken out of the cluster.
     is_gone: watch::Sender<bool>,
+    /// See [`Book::note_split`].
+    split: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -86,6 +88,7 @@ impl Book {
             promises,
             disowned: watch::Sender::default(),
             is_gone: watch::Sender::default(),
+            split: Mutex::default(),
         }
     }
 
@@ -175,6 +178,31 @@ impl Book {
         self.image.load().gone.contains_key(&other.directory)
     }
 
+    /// Whether this node's metadata has dropped another node's directory, or the replicas that it greets with.
+    pub(super) fn has_dropped(&self, other: &Hello) -> bool {
+        let former = former_life(other.directory, other.replica);
+        self.is_gone(other) || !other.cluster.is_empty() && self.image.load().gone.contains_key(&former)
+    }
+
+    /// Notes that this node and another one have each dropped the other. Returns what the operator has to know.
+    pub(super) fn note_split(&self, other: &Hello) -> String {
+        let (own, Hello { node, address, .. }) = (self.own().node, other);
+        let advice = format!(
+            "nodes {own} and {node} (at {address}) were recovered apart: each was first in its own 'alluvium recover', so their metadata \
+             differs and they cannot form a cluster. Keep one, and start the other on an empty directory; then run 'alluvium cluster \
+             recover --all'. Keep the other's old directory: 'alluvium recover --new-cluster' serves its records separately"
+        );
+        if lock(&self.split).replace(advice.clone()).is_none() {
+            tracing::error!("{advice}");
+        }
+        advice
+    }
+
+    /// The last result of [`Book::note_split`].
+    pub(crate) fn split(&self) -> Option<String> {
+        lock(&self.split).clone()
+    }
+
     /// Whether a node has another address than the registered one, and was not accepted there.
     pub(super) fn has_moved(&self, other: &Hello) -> bool {
         let image = self.image.load();
@@ -225,20 +253,21 @@ impl Book {
             // it has rejoined, and this node's metadata does not say so yet
             return None;
         }
-        let evidence = match is_member
-            && image.gone.contains_key(&former_life(other.directory, other.replica))
-        {
-            true => "its replicas were replaced by others than those that it started with".to_owned(),
-            false => format!(
-                "it had written round {} of its write-ahead log, as node {} knows, and started with round {}",
-                self.promises.lost(other)?,
-                self.own().node,
-                other.run?.after
-            ),
-        };
+        if is_member && image.gone.contains_key(&former_life(other.directory, other.replica)) {
+            return Some(format!(
+                "node {} has replicas that were replaced: its data directory is an old copy, or 'alluvium recover' has not run on it with the \
+                 --survivors of node {}",
+                other.node,
+                self.own().node
+            ));
+        }
         Some(format!(
-            "node {} lost records or votes: {evidence}. Its disk forgot the rest, or an old copy of its data directory was put back",
-            other.node
+            "node {} lost records or votes: it had written round {} of its write-ahead log, as node {} knows, and started with round {}. Its \
+             disk forgot the rest, or an old copy of its data directory was put back",
+            other.node,
+            self.promises.lost(other)?,
+            self.own().node,
+            other.run?.after
         ))
     }
 

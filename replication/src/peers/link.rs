@@ -229,6 +229,10 @@ impl Dialer {
                     other.node, other.address
                 )));
             }
+            if (other.is_gone || other.lost > 0) && self.book.has_dropped(&other) {
+                // neither has a say about the other
+                return Err(Failure::Refused(self.book.note_split(&other)));
+            }
             if other.is_gone {
                 // it may have been away when that was decided, and now nobody else tells it
                 self.book.leaves();
