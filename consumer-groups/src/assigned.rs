@@ -340,7 +340,11 @@ impl AssignedGroup {
         self.catalog_version = version;
         let topics_of =
             |it: &Member| it.subscription.topics().filter_map(|name| catalog.topic(name)).collect();
-        let wishes: Vec<BTreeMap<_, _>> = self.members.values().map(topics_of).collect();
+        // a static member keeps its place when it restarts under a new member ID
+        let mut order: Vec<_> = self.members.iter().collect();
+        order.sort_by_key(|(id, it)| (it.instance_id.is_none(), it.instance_id.as_deref().unwrap_or(id)));
+        let order: Vec<Arc<str>> = order.into_iter().map(|(id, _)| Arc::clone(id)).collect();
+        let wishes: Vec<BTreeMap<_, _>> = order.iter().map(|id| &self.members[id]).map(topics_of).collect();
         let topics = wishes.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
         if !is_outdated {
             if topics == self.head.topics {
@@ -348,12 +352,11 @@ impl AssignedGroup {
             }
             self.raise_epoch(RebalanceCause::TopicsChanged, turn);
         }
-        let before: Vec<_> = self.members.values().map(|it| &it.target).collect();
+        let before: Vec<_> = order.iter().map(|id| &self.members[id].target).collect();
         let targets = self.assignor().assign(&wishes, &before);
-        for ((id, member), target) in self.members.iter_mut().zip(targets) {
-            if member.target != target {
-                member.target = target;
-                self.stored.touch(id);
+        for (id, target) in order.iter().zip(targets) {
+            if self.members[id].target != target {
+                self.edit(id).target = target;
             }
         }
         (self.head.target_epoch, self.head.topics, self.assigned_ms) =
