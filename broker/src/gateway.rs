@@ -14,6 +14,7 @@ mod guard;
 mod producing;
 mod queues;
 mod reading;
+mod redrive;
 mod rest_proxy;
 mod settings;
 mod topics;
@@ -189,6 +190,7 @@ fn router(guard: Arc<Guard>) -> Router {
         reading::routes(),
         groups::routes(),
         queues::routes(),
+        redrive::routes(),
         settings::routes(),
     ];
     let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();

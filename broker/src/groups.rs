@@ -230,6 +230,15 @@ impl Groups {
         commits
     }
 
+    /// The groups that have queues.
+    pub(crate) fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
+        let mut names = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.read(|groups| names.extend(groups.coordinator.ledger().groups().cloned()));
+        }
+        names
+    }
+
     /// The last rebalances of every group.
     pub(crate) fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
         let mut rebalances = Vec::new();
@@ -421,6 +430,9 @@ impl StateMachine for PartitionGroups {
         }
         if matches!(request, Request::JoinGroup(_) | Request::SyncGroup(_)) {
             self.coordinator.limit_records(self.max_record_bytes());
+        }
+        if matches!(request, Request::ListGroups(_)) {
+            self.coordinator.expire_consumers(now_ms);
         }
         let entropy = u128::from(entropy()) << 64 | u128::from(entropy());
         self.coordinator.handle(request, token, entropy, now_ms)

@@ -5,10 +5,12 @@
 //! partitions locks each one while its watermarks are copied, and each coordinator while its commits are copied; nothing is
 //! computed or written under any of these locks.
 
+mod queues;
+
 use std::{
     collections::BTreeMap,
     fmt::{Display, Write as _},
-    sync::{Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -57,6 +59,8 @@ pub struct Metrics {
     pub dead_letters: IntCounter,
     /// Offsets that retention removed before a share group had finished them.
     pub queue_expired: IntCounter,
+    /// Records that failed for good in a share group without a dead-letter topic.
+    pub queue_dropped: IntCounter,
     /// Requests by HTTP, by the status of their answers.
     pub http_requests: IntCounterVec,
     /// Connections closed by us, by reason.
@@ -181,6 +185,10 @@ impl Metrics {
                 "alluvium_queue_expired_total",
                 "Offsets that retention removed before a share group had finished them",
             )?,
+            queue_dropped: counter(
+                "alluvium_queue_dropped_total",
+                "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
+            )?,
             http_requests: counters("alluvium_http_requests_total", "Requests at http.listen", &["status"])?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
@@ -298,7 +306,7 @@ impl Room {
 }
 
 /// The whole text of `/metrics`.
-pub async fn render(broker: &Broker) -> String {
+pub async fn render(broker: &Arc<Broker>) -> String {
     let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
     let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
@@ -312,6 +320,7 @@ pub async fn render(broker: &Broker) -> String {
     let mut room = Room::new(&broker.config);
     // Groups come first, so that their lag, which people watch, is the last thing left out.
     groups(broker, &lags, &mut families, &mut room);
+    queues::add(broker, &mut families).await;
     topics(broker, &mut families, &mut room);
     if broker.config.metrics_partition_level == PartitionLevel::Auto {
         families.add(

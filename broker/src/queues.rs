@@ -11,10 +11,13 @@
 //! delivered only after a majority has confirmed the leader.
 
 pub(crate) mod calls;
+pub(crate) mod counts;
 pub(crate) mod dead_letters;
 mod hosted;
 pub(crate) mod reading;
+pub(crate) mod redrive;
 pub(crate) mod sessions;
+mod start;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -26,7 +29,7 @@ use std::{
 use consumer_groups::{
     GroupError,
     assigned::PartitionId,
-    share::queue::{Room, Sighting, Verdict},
+    share::queue::{Room, Sighting, Verdict, receipts::Settlement},
 };
 use futures_util::future::select_all;
 use serde::{Deserialize, Serialize};
@@ -68,6 +71,16 @@ pub(crate) struct Taken {
     pub(crate) batches: Vec<u8>,
 }
 
+/// What to do about a queue that is not loaded.
+#[derive(Clone, Copy)]
+enum Absent {
+    Leave,
+    /// Load it if it has begun.
+    Load,
+    /// Load it. A new one begins there, unless its group says otherwise.
+    Begin(Reset),
+}
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Queues {
@@ -75,6 +88,8 @@ pub(crate) struct Queues {
     pub(crate) sessions: Sessions,
     /// The groups whose dead letters this node is sending back.
     pub(crate) redrives: Mutex<HashSet<String>>,
+    /// Since when, and of which groups, the coordinators were told that they have consumers by HTTP.
+    pub(crate) reported: Mutex<(Option<Instant>, HashSet<String>)>,
 }
 
 impl Queues {
@@ -89,8 +104,10 @@ impl Queues {
         min_bytes: usize,
         wait: Duration,
     ) {
-        let queues: Vec<_> =
-            partitions.iter().filter_map(|id| self.open(broker, group, *id, Some(unset)).ok()?).collect();
+        let queues: Vec<_> = partitions
+            .iter()
+            .filter_map(|id| self.open(broker, group, *id, Absent::Begin(unset)).ok()?)
+            .collect();
         if queues.is_empty() || queues.len() < partitions.len() {
             return;
         }
@@ -128,7 +145,7 @@ impl Queues {
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
-            let taken = match self.open(broker, &reader.group, id, None) {
+            let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
                 Ok(Some(queue)) => queue.take(broker, &reader.member, &mut room).await,
                 other => other.map(|_| None),
             };
@@ -148,19 +165,38 @@ impl Queues {
         id: PartitionId,
         verdicts: &Verdicts,
     ) -> Result<impl Future<Output = Result<(), Refused>> + use<>, Refused> {
-        let queue = self.open(broker, &reader.group, id, None)?.ok_or(GroupError::NotLocked)?;
+        let queue = self.open(broker, &reader.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
         let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Renew).count();
         let applied =
             queue.change(broker, |queue, settings, now_ms| match renewals > 0 && !settings.may_renew {
-                true => Err(Refused::new(
-                    ErrorCode::InvalidRecordState,
-                    "the group has share.renew.acknowledge.enable=false",
-                )),
+                true => Err(no_renewals()),
                 false => Ok(queue.acknowledge(&reader.member, verdicts, now_ms)?),
             });
         applied?.ok_or(GroupError::NotLocked)??;
         let stores = renewals < verdicts.len();
         Ok(async move { if stores { queue.stored().await } else { Ok(()) } })
+    }
+
+    /// Settles records one by one. Returns those whose locks have ended, once the others are stored.
+    async fn settle(
+        &self,
+        broker: &Arc<Broker>,
+        reader: &Reader,
+        id: PartitionId,
+        offsets: Vec<i64>,
+        settlement: &Settlement,
+    ) -> Result<Vec<i64>, Refused> {
+        let Some(queue) = self.open(broker, &reader.group, id, Absent::Leave)? else { return Ok(offsets) };
+        let renews = settlement.verdict == Some(Verdict::Renew);
+        let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
+            true => Err(no_renewals()),
+            false => Ok(queue.settle(&reader.member, &offsets, settlement, now_ms)),
+        });
+        let Some(ended) = settled?.transpose()? else { return Ok(offsets) };
+        if ended.len() < offsets.len() && !renews && settlement.verdict.is_some() {
+            queue.stored().await?;
+        }
+        Ok(ended)
     }
 
     /// Frees all records of a reader.
@@ -180,13 +216,13 @@ impl Queues {
         lock(&self.by_group).get(group).into_iter().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// The queue of a partition that is led here. If there is none and `unset` is given, it begins to load.
+    /// The queue of a partition that is led here.
     fn open(
         &self,
         broker: &Arc<Broker>,
         group: &str,
         id: PartitionId,
-        unset: Option<Reset>,
+        absent: Absent,
     ) -> Result<Option<Arc<Hosted>>, Refused> {
         let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = match broker.partitions.partition(&topic, id.1) {
@@ -201,7 +237,11 @@ impl Queues {
         {
             return Ok(Some(Arc::clone(queue)));
         }
-        let Some(unset) = unset else { return Ok(None) };
+        let unset = match absent {
+            Absent::Leave => return Ok(None),
+            Absent::Load => None,
+            Absent::Begin(unset) => Some(unset),
+        };
         let queue = Hosted::start(broker, group, partition, epoch, unset);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
         Ok(Some(queue))
@@ -217,6 +257,10 @@ impl Queues {
             by_group.remove(&queue.group);
         }
     }
+}
+
+fn no_renewals() -> Refused {
+    Refused::new(ErrorCode::InvalidRecordState, "the group has share.renew.acknowledge.enable=false")
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

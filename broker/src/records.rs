@@ -1,5 +1,6 @@
 //! Single records, for those parts that look into batches: queues, HTTP and the command line.
 
+pub(crate) mod bounded;
 pub(crate) mod json;
 
 use std::{io, sync::Arc};
@@ -105,6 +106,24 @@ impl ConsumedRecord {
                 .collect(),
         }
     }
+}
+
+/// Whether a key, value or header has a text, also where JSON writes it with escapes such as `\u00fc`.
+pub(crate) fn has_text(bytes: &[u8], text: &str) -> bool {
+    let whole = String::from_utf8_lossy(bytes);
+    if whole.contains(text) || !whole.contains('\\') {
+        return whole.contains(text);
+    }
+    let mut rest = &*whole;
+    while let Some(quote) = rest.find('"') {
+        let mut strings = serde_json::Deserializer::from_str(&rest[quote..]).into_iter::<String>();
+        match strings.next() {
+            Some(Ok(string)) if string.contains(text) => return true,
+            Some(Ok(_)) => rest = &rest[quote + strings.byte_offset()..],
+            _ => break,
+        }
+    }
+    false
 }
 
 /// Most bytes that a batch adds to its records, and that a record adds to its key and value, or a header to its own.

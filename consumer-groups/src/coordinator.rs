@@ -701,6 +701,7 @@ impl Coordinator {
             filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(name))
         };
         let listed = self.groups.iter().map(|(id, group)| group.listed(id));
+        let listed = listed.map(|it| ListedGroup { state: self.shown_state(&it.group_id, it.state), ..it });
         listed
             .filter(|it| passes(&filter.types, it.kind) && passes(&filter.states, it.state.name()))
             .collect()

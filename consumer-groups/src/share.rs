@@ -15,7 +15,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Offsets in a page.
 const PAGE: i64 = 1024;
@@ -86,4 +86,15 @@ pub struct Progress {
     delay_ms: i64,
     /// By first offset; `None` where all records are finished now.
     pages: BTreeMap<i64, Option<Page>>,
+    /// How many records have gone to the dead letters.
+    #[serde(deserialize_with = "or_default")]
+    dead_lettered: u64,
+}
+
+/// Reads a last field that earlier versions do not write. They ignore the bytes behind the fields that they know.
+///
+/// # Errors
+/// None.
+pub fn or_default<'a, D: Deserializer<'a>, T: Default + Deserialize<'a>>(field: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(field).unwrap_or_default())
 }

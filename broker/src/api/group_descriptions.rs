@@ -72,8 +72,13 @@ async fn describe(
     let (mut groups, mut seen, image) = (Vec::new(), HashSet::new(), broker.node.metadata());
     ids.retain(|id| seen.insert(id.clone()));
     for group_id in ids {
-        let described =
-            broker.groups.act(broker, &group_id, |groups, _, _| groups.describe(&group_id, kind)).await;
+        let described = broker
+            .groups
+            .act(broker, &group_id, |groups, now_ms, _| {
+                groups.expire_consumers(now_ms);
+                groups.describe(&group_id, kind)
+            })
+            .await;
         groups.push(match described {
             Ok(group) => DescribedGroup {
                 group_id,

@@ -114,7 +114,7 @@ mod permissions;
 pub mod produce;
 mod sasl;
 mod share_fetch;
-mod share_offsets;
+pub(crate) mod share_offsets;
 pub mod sync_group;
 mod txn_offset_commit;
 mod unregister_broker;

@@ -136,7 +136,7 @@ pub(super) async fn known(client: &Client, group: &str) -> Result<Known, Failure
     let (described, committed) = (described(client, group).await?, client.committed(group).await?);
     if &*described.group_state == "Dead" && committed.is_empty() {
         let missing = answered(69, group, &format!("group '{group}'"), None);
-        return Err(match client.queues_of(group).await.is_ok_and(|queues| !queues.is_empty()) {
+        return Err(match client.queues_of(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
             true => missing
                 .worded(format!("'{group}' is a share group"))
                 .hint(format!("alluvium queue describe {group}")),

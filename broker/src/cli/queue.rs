@@ -1,46 +1,43 @@
 //! `alluvium queue`: where share groups stand, moving them, and sending dead letters back.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+mod redrive;
 
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     Context,
     client::{Client, TopicPartition},
     connection::answered,
-    consumer::{FetchOptions, Fetcher},
     failure::{CommandError, Exit, Failure},
-    group::settings_of,
-    group_member::commit_topics,
-    notice::warn,
     offset_spec::OffsetSpec,
-    output::{Column, Report},
-    producer::{Producer, ProducerOptions},
+    output::{Column, OutputMode, Report},
 };
 use crate::{
-    groups::settings::DEAD_LETTERS,
-    protocol::{
-        ErrorCode,
-        messages::{
-            alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-            offset_commit::OffsetCommitRequest,
-        },
+    protocol::messages::{
+        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+        describe_share_group_offsets::ResponsePartition,
     },
-    queues::dead_letters::{Return, redrive_group, way_back},
-    records::json::ProducedRecord,
+    queues::redrive::Selection,
 };
+
+const COUNTS: [Column; 5] = [
+    Column::right("READY", "ready"),
+    Column::right("IN-FLIGHT", "in_flight"),
+    Column::right("DELAYED", "delayed"),
+    Column::right("DEAD-LETTERED", "dead_lettered"),
+    Column::right("OLDEST-MS", "oldest_age_ms"),
+];
 
 /// Show and move the queues of share groups, and send dead letters back
 #[derive(Subcommand)]
 #[command(
-    after_help = "`consume --share-group` takes records; `group list`, `config` and `delete` work for queues, too."
+    after_help = "`consume --share-group` takes records; `group config` and `group delete` work for queues, too."
 )]
 pub(super) enum QueueCommand {
-    /// Show the first unfinished record of each partition, and how many there are
+    /// List the queues, with their records by state
+    List,
+    /// Show the first unfinished record of each partition, and the records by state
     Describe {
         /// The share group
         group: String,
@@ -55,16 +52,23 @@ pub(super) enum QueueCommand {
         #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
         to: String,
     },
-    /// Send back the dead letters that have come since the last time
+    /// Send back the dead letters that were not sent back yet
     Redrive {
         /// The share group
         group: String,
+        /// Only these letters, by their places in the dead-letter topic
+        #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
+        letters: Vec<String>,
+        /// Only letters with this text in their key, value or headers
+        #[arg(long, value_name = "TEXT")]
+        filter: Option<String>,
     },
 }
 
 impl QueueCommand {
     pub(super) fn name(&self) -> &'static str {
         match self {
+            Self::List => "queue list",
             Self::Describe { .. } => "queue describe",
             Self::Seek { .. } => "queue seek",
             Self::Redrive { .. } => "queue redrive",
@@ -76,29 +80,74 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
     let client = Client::connect(&context.settings).await?;
     let (QueueCommand::Describe { group }
     | QueueCommand::Seek { group, .. }
-    | QueueCommand::Redrive { group }) = &command;
+    | QueueCommand::Redrive { group, .. }) = &command
+    else {
+        return list(context, &client).await;
+    };
     if let QueueCommand::Seek { topic, to, .. } = &command {
         seek(context, &client, group, topic, to).await?;
     }
-    let queues = client.queues_of(group).await?;
+    let queues = client.queues_of(group, true).await?;
     if queues.is_empty() {
         return Err(answered(69, group, &format!("share group '{group}'"), None).into());
     }
-    if let QueueCommand::Redrive { .. } = command {
-        return redrive(context, &client, group, queues.into_keys().map(|it| it.topic).collect()).await;
+    if let QueueCommand::Redrive { letters, filter, .. } = &command {
+        let selection =
+            Selection::parse(letters, filter.clone()).map_err(|why| Failure::usage(group, why))?;
+        return redrive::run(
+            context,
+            &client,
+            group,
+            queues.into_keys().map(|it| it.topic).collect(),
+            &selection,
+        )
+        .await;
     }
-    let columns = [
+    let mut columns = vec![
         Column::left("TOPIC", "topic"),
         Column::right("PARTITION", "partition"),
         Column::right("START", "start"),
         Column::right("UNFINISHED", "unfinished"),
     ];
+    // scripts read CSV by the number of its columns
+    columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
     let mut report = Report::new(command.name(), &columns);
-    for (TopicPartition { topic, partition }, (start, unfinished)) in queues {
-        report
-            .row(json!({"topic": *topic, "partition": partition, "start": start, "unfinished": unfinished}));
+    for (TopicPartition { topic, partition }, it) in queues {
+        let row = json!({"topic": *topic, "partition": partition, "start": it.start_offset});
+        report.row(with_counts(row, &[&it]));
     }
     report.print(&context.terminal)
+}
+
+async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> {
+    let names =
+        [Column::left("GROUP", "group"), Column::left("TOPIC", "topic"), Column::left("STATE", "state")];
+    let mut report = Report::new("queue list", &[&names[..], &COUNTS].concat());
+    let (groups, failures) = client.groups().await?;
+    failures.into_iter().for_each(|failure| report.fail(failure));
+    for (group, (_, listed)) in groups.into_iter().filter(|(_, (_, it))| *it.protocol_type == *"share") {
+        let queues =
+            client.queues_of(&group, true).await.map_err(|failure| report.fail(failure)).unwrap_or_default();
+        for of_topic in Vec::from_iter(&queues).chunk_by(|one, next| one.0.topic == next.0.topic) {
+            let row = json!({"group": group, "topic": *of_topic[0].0.topic, "state": &*listed.group_state});
+            report.row(with_counts(row, &Vec::from_iter(of_topic.iter().map(|it| it.1))));
+        }
+    }
+    report.print(&context.terminal)
+}
+
+/// Adds the sums over some partitions to a row. A sum is null if a leader did not respond.
+fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
+    let sum = |of: fn(&ResponsePartition) -> i64| {
+        partitions.iter().map(|it| Some(of(it)).filter(|it| *it >= 0)).sum::<Option<i64>>()
+    };
+    row["unfinished"] = sum(|it| it.lag).into();
+    row["ready"] = sum(|it| it.ready).into();
+    row["in_flight"] = sum(|it| it.in_flight).into();
+    row["delayed"] = sum(|it| it.delayed).into();
+    row["dead_lettered"] = sum(|it| it.dead_lettered).into();
+    row["oldest_age_ms"] = partitions.iter().map(|it| it.oldest_age_ms).max().filter(|ms| *ms >= 0).into();
+    row
 }
 
 async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: &str) -> Result<(), Failure> {
@@ -121,115 +170,4 @@ async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: 
         codes.find(|code| *code != 0).unwrap_or(answer.error_code)
     });
     moved.await.map(drop)
-}
-
-/// `read`: the topics of the group's queues. Letters are committed after they were sent, so an interruption loses none.
-async fn redrive(
-    context: &Context,
-    client: &Arc<Client>,
-    group: &str,
-    mut read: BTreeSet<Arc<str>>,
-) -> Result<Exit, CommandError> {
-    for topic in client.settings_of(&Vec::from_iter(read.iter().cloned())).await? {
-        if topic.error_code != 0 {
-            warn(format!("'{}' may be compacted: its settings cannot be read", topic.resource_name));
-        }
-        let mut policies = topic.configs.iter().filter(|it| *it.name == *"cleanup.policy");
-        if policies.any(|it| it.value.as_deref().is_some_and(|policy| policy.contains("compact"))) {
-            read.remove(&*topic.resource_name);
-        }
-    }
-    let topic = settings_of(client, group)
-        .await?
-        .into_iter()
-        .find(|it| *it.name == *DEAD_LETTERS)
-        .and_then(|it| it.value)
-        .filter(|it| !it.is_empty());
-    let topic = topic.ok_or_else(|| {
-        Failure::usage(group, format!("group '{group}' keeps no dead letters"))
-            .hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC"))
-    })?;
-    let (progress, mut sent, mut omitted, mut refused) = (redrive_group(group), 0, 0, 0);
-    let before = client.committed(&progress).await?;
-    for (partition, (start, end)) in client.watermarks(&client.partitions(&[(*topic).into()]).await?).await? {
-        let mut next = before.get(&partition).map_or(start, |offset| start.max(*offset));
-        // Fails before anything is sent where the user may not commit.
-        commit(client, &progress, &partition, next).await?;
-        let mut fetcher =
-            Fetcher::start(Arc::clone(client), [(partition.clone(), next)].into(), FetchOptions::default());
-        while next < end
-            && let Some(fetched) = fetcher.next().await.transpose()?
-        {
-            let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for letter in fetched.records.into_iter().filter(|it| it.offset < end) {
-                match way_back(group, letter, |topic| read.contains(topic)) {
-                    Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
-                    Return::Omitted => omitted += 1,
-                    Return::Refused => refused += 1,
-                    Return::Foreign => {}
-                }
-            }
-            for (topic, records) in by_topic {
-                let (all, taken) = (records.len(), send(context, client, &topic, records).await?);
-                (sent, refused) = (sent + taken, refused + all - taken);
-            }
-            next = fetched.next_offset.min(end);
-            commit(client, &progress, &partition, next).await?;
-        }
-    }
-    let mut report = Report::new(
-        "queue redrive",
-        &[
-            Column::left("FROM", "topic"),
-            Column::right("SENT", "sent"),
-            Column::right("WITHOUT-RECORD", "omitted"),
-            Column::right("REFUSED", "refused"),
-        ],
-    );
-    report.row(json!({"topic": *topic, "sent": sent, "omitted": omitted, "refused": refused}));
-    report.print(&context.terminal).map(|exit| if refused > 0 { Exit::Failed } else { exit })
-}
-
-/// Returns how many records the topic took. One that it will never take holds up no other.
-async fn send(
-    context: &Context,
-    client: &Arc<Client>,
-    topic: &str,
-    records: Vec<ProducedRecord>,
-) -> Result<usize, Failure> {
-    let (mut producer, mut deliveries) =
-        Producer::new(Arc::clone(client), topic, ProducerOptions::default(), context.clock.clone()).await?;
-    for record in records {
-        producer.send(record, 0).await.unwrap_or_else(|failure| warn(failure.message));
-    }
-    drop(producer);
-    let (mut taken, lasting) =
-        (0, [ErrorCode::MessageTooLarge, ErrorCode::InvalidRecord].map(|it| Some(it.number())));
-    while let Some(delivery) = deliveries.recv().await {
-        match delivery.result {
-            Ok(_) => taken += 1,
-            Err(failure) if lasting.contains(&failure.code) => warn(failure.message),
-            Err(failure) => return Err(failure),
-        }
-    }
-    Ok(taken)
-}
-
-async fn commit(
-    client: &Client,
-    group: &str,
-    partition: &TopicPartition,
-    offset: i64,
-) -> Result<(), Failure> {
-    let request = OffsetCommitRequest {
-        group_id: group.into(),
-        topics: commit_topics(&[(partition.clone(), offset)].into()),
-        ..Default::default()
-    };
-    client
-        .ask_coordinator(group, &request, |it| {
-            it.topics.iter().flat_map(|it| &it.partitions).next().map_or(0, |it| it.error_code)
-        })
-        .await
-        .map(drop)
 }

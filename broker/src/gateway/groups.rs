@@ -52,6 +52,30 @@ struct ListedGroup {
     state: String,
 }
 
+/// The records of a queue, by state.
+#[derive(Clone, Copy, Default, Serialize, ToSchema)]
+struct QueueCounts {
+    ready: i64,
+    in_flight: i64,
+    delayed: i64,
+    /// All that have gone to the dead-letter topic.
+    dead_lettered: i64,
+    /// The age of the oldest unfinished one.
+    oldest_age_ms: Option<i64>,
+}
+
+impl QueueCounts {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            ready: self.ready + other.ready,
+            in_flight: self.in_flight + other.in_flight,
+            delayed: self.delayed + other.delayed,
+            dead_lettered: self.dead_lettered + other.dead_lettered,
+            oldest_age_ms: self.oldest_age_ms.max(other.oldest_age_ms),
+        }
+    }
+}
+
 /// List groups and queues
 #[utoipa::path(get, path = "/v1/groups",
     responses((status = 200, body = Groups), (status = "default", body = Failure)))]
@@ -86,6 +110,9 @@ struct Group {
     partitions: Vec<Standing>,
     /// The topic of a queue's dead letters.
     dead_letters: Option<String>,
+    /// Of a queue, if all its leaders respond.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counts: Option<QueueCounts>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -103,6 +130,9 @@ pub(super) struct Standing {
     offset: i64,
     /// How many are not; null while no leader answers.
     lag: Option<i64>,
+    /// Of a queue, if the leader responds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counts: Option<QueueCounts>,
 }
 
 /// A group without its partitions. Each kind has a request of its own, with alike answers.
@@ -133,8 +163,22 @@ async fn members(caller: &Caller, name: &str) -> Result<Group, Refused> {
     Err(Refused::new(ErrorCode::GroupIdNotFound, format!("there is no group '{name:.200}'")))
 }
 
+/// Offsets with their metadata, by partition.
+pub(super) type Commits = BTreeMap<i32, (i64, Str)>;
+
 /// What a group has committed, by topic.
 pub(super) async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, Positions>, Refused> {
+    let offsets =
+        |commits: Commits| commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect();
+    Ok(commits_of(caller, group)
+        .await?
+        .into_iter()
+        .map(|(topic, commits)| (topic, offsets(commits)))
+        .collect())
+}
+
+/// The same with the metadata.
+pub(super) async fn commits_of(caller: &Caller, group: &str) -> Result<BTreeMap<String, Commits>, Refused> {
     let request = OffsetFetchRequest {
         groups: vec![OffsetFetchRequestGroup { group_id: group.into(), ..Default::default() }],
         ..Default::default()
@@ -144,29 +188,37 @@ pub(super) async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<S
         Refused::check(group.error_code, None)?;
         let topics = group.topics.iter().map(|topic| {
             let stored = topic.partitions.iter().filter(|it| it.committed_offset >= 0);
-            (topic.name.to_string(), stored.map(|it| (it.partition_index, it.committed_offset)).collect())
+            let stored = stored.map(|it| {
+                (it.partition_index, (it.committed_offset, it.metadata.clone().unwrap_or_default()))
+            });
+            (topic.name.to_string(), stored.collect())
         });
         Ok(topics.collect())
     });
     fetched.await
 }
 
-/// Commits positions, as a member with its epoch or for a group without members.
+pub(super) fn without_metadata(positions: &Positions) -> Commits {
+    positions.iter().map(|(index, offset)| (*index, (*offset, Str::default()))).collect()
+}
+
+/// Commits offsets, as a member with its epoch or for a group without members.
 pub(super) async fn commit(
     caller: &Caller,
     group: &str,
     member: Option<(Str, i32)>,
     topic: &str,
-    positions: &Positions,
+    commits: Commits,
 ) -> Result<(), Refused> {
-    let partition = |(index, offset): (&i32, &i64)| OffsetCommitRequestPartition {
-        partition_index: *index,
-        committed_offset: *offset,
+    let partition = |(partition_index, (committed_offset, metadata))| OffsetCommitRequestPartition {
+        partition_index,
+        committed_offset,
+        committed_metadata: Some(metadata),
         ..Default::default()
     };
     let topics = vec![OffsetCommitRequestTopic {
         name: topic.into(),
-        partitions: positions.iter().map(partition).collect(),
+        partitions: commits.into_iter().map(partition).collect(),
     }];
     let (member_id, generation_id_or_member_epoch) = member.unwrap_or((Str::default(), -1));
     let request = OffsetCommitRequest {
@@ -186,6 +238,7 @@ pub(super) async fn commit(
 pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standing>, Refused> {
     let request = DescribeShareGroupOffsetsRequest {
         groups: vec![RequestGroup { group_id: group.into(), topics: None }],
+        with_counts: true,
     };
     let described = caller.insist(Site::Coordinator(group), &request, 1, |answer| {
         let group = only(answer.groups)?;
@@ -196,6 +249,13 @@ pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standi
                 partition: it.partition_index,
                 offset: it.start_offset,
                 lag: (it.lag >= 0).then_some(it.lag),
+                counts: (it.ready >= 0).then_some(QueueCounts {
+                    ready: it.ready,
+                    in_flight: it.in_flight,
+                    delayed: it.delayed,
+                    dead_lettered: it.dead_lettered,
+                    oldest_age_ms: (it.oldest_age_ms >= 0).then_some(it.oldest_age_ms),
+                }),
             })
         });
         Ok(all.collect())
@@ -215,8 +275,10 @@ pub(super) fn dead_letters_of(caller: &Caller, group: &str) -> Option<String> {
 async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
     let mut described = members(&user, &group).await?;
     if described.kind == "share" {
+        let partitions = queues_of(&user, &group).await?;
         return Ok(Json(Group {
-            partitions: queues_of(&user, &group).await?,
+            counts: partitions.iter().try_fold(QueueCounts::default(), |sum, it| Some(sum.plus(it.counts?))),
+            partitions,
             dead_letters: dead_letters_of(&user, &group),
             ..described
         }));
@@ -229,6 +291,7 @@ async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
             partition,
             offset,
             lag: ends.get(&partition).map(|end| (end - offset).max(0)),
+            counts: None,
         };
         described.partitions.extend(positions.into_iter().map(standing));
     }
@@ -275,7 +338,7 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
         });
         moved.await?;
     } else {
-        commit(&user, &group, None, &seek.topic, &positions).await?;
+        commit(&user, &group, None, &seek.topic, without_metadata(&positions)).await?;
     }
     describe_group(user, Path(group)).await
 }

@@ -1,9 +1,6 @@
 //! Queues without a session. Each `receive` is a reader of its own, which its receipts name, so any node takes them back.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     Json,
@@ -12,7 +9,7 @@ use axum::{
 };
 use consumer_groups::{
     assigned::PartitionId,
-    share::queue::{Room, Verdict},
+    share::queue::{Room, Verdict, receipts::Settlement},
 };
 use futures_util::{
     FutureExt,
@@ -20,39 +17,37 @@ use futures_util::{
 };
 use replication::{access::Quota, features::QUEUES};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Duration, Instant};
+use tokio::time::{Duration, Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 use uuid::Uuid;
 
 use super::{
     Failure, Reply, User,
-    cursor::{Cursor, locate, turned},
+    cursor::turned,
     failure::{Cause, status_of},
-    groups::{commit, committed, dead_letters_of, queues_of},
     guard::{BODY_BYTES, Sent, bounded, charge, pay},
-    producing::{append, check},
     reading::{Record, limit_of, wait_of},
     topics::{find, partition_of},
 };
 use crate::{
     api::Asker,
     caller::{Patience, Site, by_leader},
+    cli::time::parse_duration,
     features,
     partitions::Topic,
     protocol::{ErrorCode, Refused},
-    queues::{
-        Reader, Taken,
-        calls::Call,
-        dead_letters::{Return, redrive_group, way_back},
-        lock,
-        reading::damaged,
-    },
-    records::pick,
+    queues::{Reader, Taken, calls::Call, lock, reading::damaged},
+    records::bounded::{MAX_RECORD_BYTES, pick},
 };
 
+/// How often a group's coordinator is told that it has consumers here.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Most bytes of the reason for a rejection.
+const REASON_BYTES: usize = 1024;
+
 pub(super) fn routes() -> OpenApiRouter {
-    OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle)).routes(routes!(redrive))
+    OpenApiRouter::new().routes(routes!(receive)).routes(routes!(settle))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -86,6 +81,30 @@ async fn admit(user: &User, group: &str, topic: Uuid) -> Result<(), Refused> {
     features::raise(&user.broker, (QUEUES, 1)).await
 }
 
+/// Tells the coordinator now and then that a group has a consumer, so that it is not shown as empty.
+async fn report_consumer(user: &User, group: &str) {
+    let is_due = {
+        let (since, groups) = &mut *lock(&user.broker.queues.reported);
+        if since.is_none_or(|since| since.elapsed() >= REPORT_INTERVAL) {
+            (*since, *groups) = (Some(Instant::now()), Default::default());
+        }
+        !groups.contains(group) && groups.insert(group.to_owned())
+    };
+    if is_due {
+        let (broker, group) = (Arc::clone(&user.broker), group.to_owned());
+        let report = tokio::spawn(async move {
+            let reported = Call::Consumes { group: group.clone() }
+                .ask_at::<()>(&broker, Site::Coordinator(&group))
+                .await;
+            if reported.is_err_and(|it| it.error != ErrorCode::UnsupportedVersion) {
+                lock(&broker.queues.reported).1.remove(&group);
+            }
+        });
+        // locks are running, so a slow coordinator is not waited for
+        let _ = timeout(Duration::from_millis(50), report).await;
+    }
+}
+
 /// Take records, which are locked for `share.record.lock.duration.ms`
 #[utoipa::path(post, path = "/v1/queues/{group}/receive", params(Wanted),
     responses((status = 200, body = Received), (status = "default", body = Failure)))]
@@ -94,7 +113,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
         (limit_of(wanted.limit.unwrap_or(1))?, Instant::now() + wait_of(wanted.wait.as_deref())?);
     let (reader, mut patience) =
         (Reader { group, member: Uuid::new_v4().simple().to_string() }, Patience::new());
-    let mut records = Vec::new();
+    let (mut records, mut bytes_left) = (Vec::new(), BODY_BYTES / 2);
     pay(&user, Quota::Fetch, 0).await;
     while user.is_welcome() {
         let topic = find(&user, &wanted.topic, false).await?;
@@ -121,13 +140,18 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             {
                 Ok(all) => {
                     for (index, taken) in all {
-                        records.extend(deliveries(&user, &reader, &topic, index, taken).await?);
+                        records.extend(
+                            deliveries(&user, &reader, (&topic, index), taken, &mut bytes_left).await?,
+                        );
                     }
                 }
                 Err(refused) => failed = Some(refused.of(format_args!("queue '{:.200}'", reader.group))),
             }
-            // A record that came alone because it keeps failing has to stay alone.
-            if records.len() == limit || matches!(records[..], [Delivery { delivery_count: 2.., .. }]) {
+            // Records that keep failing have to stay apart from others.
+            if records.len() == limit
+                || bytes_left == 0
+                || records.iter().map(|it: &Delivery| it.delivery_count).min() > Some(1)
+            {
                 break;
             }
             waits.push(
@@ -136,6 +160,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
                     .boxed(),
             );
         }
+        report_consumer(&user, &reader.group).await;
         match failed {
             _ if !records.is_empty() => break,
             Some(refused) => patience.bear(refused).await?,
@@ -149,52 +174,74 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
     Ok(Json(Received { records }))
 }
 
+/// Decompresses as many of the records as `bytes_left` allows, and returns the others to the queue.
 async fn deliveries(
     user: &User,
     reader: &Reader,
-    topic: &Topic,
-    index: i32,
+    (topic, index): (&Topic, i32),
     taken: Taken,
+    bytes_left: &mut usize,
 ) -> Result<Vec<Delivery>, Refused> {
     // The next request waits for the quota: the locks of this one are running.
     charge(user, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
-    let records = pick(taken.batches.into(), &topic.info.name, index, |offset| counts.contains_key(&offset))
-        .map_err(damaged)?;
-    let deliveries = records.into_iter().map(|record| Delivery {
+    let picked = pick(taken.batches.into(), (&topic.info.name, index), bytes_left, |offset| {
+        counts.contains_key(&offset)
+    })
+    .map_err(damaged)?;
+    let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: format!("{}.{}.{index}.{}", reader.member, topic.info.id.simple(), record.offset),
         record: record.into(),
     });
     let deliveries = deliveries.collect();
-    if !counts.is_empty() {
-        // Compaction has removed these. If this fails, they come again.
-        let _ = acknowledge(
-            user,
-            reader.clone(),
-            (topic.info.id, index),
-            counts.into_keys().collect(),
-            Verdict::Accept,
-        )
-        .await;
+    picked.too_large.iter().for_each(|offset| _ = counts.remove(offset));
+    let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
+    let too_large = format!("HTTP delivers no record of more than {} MiB", MAX_RECORD_BYTES >> 20);
+    for (offsets, verdict, reason) in [
+        // compaction has removed these
+        (counts.into_keys().collect(), Some(Verdict::Accept), None),
+        (rest.into_keys().collect(), None, None),
+        (picked.too_large, Some(Verdict::Release), Some(too_large)),
+    ] {
+        if !offsets.is_empty() {
+            // If this fails, they come again when their locks end.
+            let settlement = Settlement { verdict, delay_ms: None, reason };
+            let _ = acknowledge(user, reader.clone(), (topic.info.id, index), offsets, &settlement).await;
+        }
     }
     Ok(deliveries)
 }
 
+/// Returns the offsets whose locks have ended.
 async fn acknowledge(
     user: &User,
     reader: Reader,
     partition: PartitionId,
     offsets: Vec<i64>,
-    verdict: Verdict,
-) -> Result<(), Refused> {
+    settlement: &Settlement,
+) -> Result<Vec<i64>, Refused> {
     admit(user, &reader.group, partition.0).await?;
     let topic = user.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-    let verdicts = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
-    Call::Acknowledge { reader, partition, verdicts }
-        .ask_at(&user.broker, Site::Leader(&topic.info, partition_of(&topic, partition.1)?))
-        .await
+    let leader = Site::Leader(&topic.info, partition_of(&topic, partition.1)?);
+    let settle = Call::Settle {
+        reader: reader.clone(),
+        partition,
+        offsets: offsets.clone(),
+        settlement: settlement.clone(),
+    };
+    match settle.ask_at(&user.broker, leader).await {
+        Err(Refused { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
+            let verdict = settlement.verdict.unwrap_or(Verdict::Release);
+            let verdicts = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
+            Call::Acknowledge { reader, partition, verdicts }
+                .ask_at(&user.broker, leader)
+                .await
+                .map(|()| Vec::new())
+        }
+        settled => settled,
+    }
 }
 
 /// `ack` finishes records, `release` has them delivered again, `reject` gives up on them, `renew` begins their locks anew.
@@ -212,11 +259,48 @@ enum Verb {
 struct Receipts {
     #[serde(deserialize_with = "bounded")]
     receipts: Vec<String>,
+    /// For `reject` and `release`: what the dead letter says, up to 1 KiB.
+    reason: Option<String>,
+    /// For `release`: when the records are delivered again, in seconds or as a duration such as `"1h30m"`.
+    #[schema(value_type = Option<String>)]
+    delay: Option<Box<serde_json::value::RawValue>>,
+}
+
+impl Receipts {
+    fn settlement(&mut self, verb: &Verb) -> Result<Settlement, Refused> {
+        let verdict = match verb {
+            Verb::Ack => Verdict::Accept,
+            Verb::Release => Verdict::Release,
+            Verb::Reject => Verdict::Reject,
+            Verb::Renew => Verdict::Renew,
+        };
+        if self.delay.is_some() && verdict != Verdict::Release {
+            return Err(Refused::invalid("only release takes a delay"));
+        }
+        if self.reason.is_some() && !matches!(verdict, Verdict::Release | Verdict::Reject) {
+            return Err(Refused::invalid("only reject and release take a reason"));
+        }
+        let delay_ms = self.delay.as_ref().map(|json| {
+            let text = json.get().trim_matches('"');
+            let seconds = text.parse().ok().filter(|it: &f64| it.is_finite());
+            seconds
+                .map(|it| (it * 1e3) as i64)
+                .or_else(|| parse_duration(text))
+                .filter(|ms| *ms >= 0)
+                .ok_or_else(|| {
+                    Refused::invalid(format!(
+                        "the delay '{text:.100}' is neither seconds nor a duration such as 1h30m"
+                    ))
+                })
+        });
+        let reason = self.reason.take().map(|it| it[..it.floor_char_boundary(REASON_BYTES)].to_owned());
+        Ok(Settlement { verdict: Some(verdict), delay_ms: delay_ms.transpose()?, reason })
+    }
 }
 
 #[derive(Serialize, ToSchema)]
 struct Settled {
-    /// The receipts that were not taken. Those of one `receive` and one partition fail together.
+    /// The receipts that were not taken. All others were.
     failed: Vec<String>,
     /// Why the first of them was not.
     #[serde(flatten)]
@@ -235,21 +319,16 @@ fn read_receipt(receipt: &str) -> Option<((String, PartitionId), i64)> {
 async fn settle(
     user: User,
     Path((group, verb)): Path<(String, Verb)>,
-    Sent(sent): Sent<Receipts>,
+    Sent(mut sent): Sent<Receipts>,
 ) -> Result<(StatusCode, Json<Settled>), Refused> {
-    let verdict = match verb {
-        Verb::Ack => Verdict::Accept,
-        Verb::Release => Verdict::Release,
-        Verb::Reject => Verdict::Reject,
-        Verb::Renew => Verdict::Renew,
-    };
+    let settlement = sent.settlement(&verb)?;
     let mut parts: BTreeMap<_, BTreeMap<i64, String>> = BTreeMap::new();
     for (at, receipt) in sent.receipts.into_iter().enumerate() {
         let (part, offset) = read_receipt(&receipt)
             .ok_or_else(|| Refused::invalid(format!("receipts[{at}] is no receipt")))?;
         parts.entry(part).or_default().insert(offset, receipt);
     }
-    let (mut failed, mut first) = (Vec::new(), None);
+    let (mut failed, mut first, parts_are_empty) = (Vec::new(), None, parts.is_empty());
     for some in Vec::from_iter(parts).chunks(64) {
         let asked = some.iter().map(|((member, partition), receipts)| {
             acknowledge(
@@ -257,89 +336,26 @@ async fn settle(
                 Reader { group: group.clone(), member: member.clone() },
                 *partition,
                 receipts.keys().copied().collect(),
-                verdict,
+                &settlement,
             )
         });
         for ((_, receipts), result) in some.iter().zip(join_all(asked.collect::<Vec<_>>()).await) {
-            failed.extend(receipts.values().filter(|_| result.is_err()).cloned());
-            first = first.or(result.err());
+            let (offsets, refused) = match result {
+                Ok(ended) if ended.is_empty() => continue,
+                Ok(ended) => {
+                    (ended, Refused::new(ErrorCode::InvalidRecordState, "the lock of a receipt has ended"))
+                }
+                Err(refused) => (receipts.keys().copied().collect(), refused),
+            };
+            failed.extend(offsets.iter().filter_map(|offset| receipts.get(offset)).cloned());
+            first.get_or_insert(refused);
         }
+    }
+    if first.is_none() && !parts_are_empty {
+        report_consumer(&user, &group).await;
     }
     Ok((
         first.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
         Json(Settled { failed, failure: first.into() }),
     ))
-}
-
-#[derive(Default, Serialize, ToSchema)]
-struct Redriven {
-    sent: usize,
-    /// Letters that do not have their records.
-    omitted: usize,
-    /// Letters whose topics do not take them, are compacted, are not read by the group, or are hidden from the user.
-    refused: usize,
-}
-
-/// Send back the dead letters that have come since the last time
-#[utoipa::path(post, path = "/v1/queues/{group}/redrive",
-    responses((status = 200, body = Redriven), (status = "default", body = Failure)))]
-async fn redrive(user: User, Path(group): Path<String>) -> Reply<Redriven> {
-    let broker = Arc::clone(&user.broker);
-    Asker::new(&broker, &user.context).joins(&redrive_group(&group))?;
-    if !lock(&broker.queues.redrives).insert(group.clone()) {
-        return Err(Refused::new(ErrorCode::DuplicateResource, "its letters are being sent back already"));
-    }
-    // It goes on if the client gives up: letters that were sent and not committed would be sent again.
-    let sending = tokio::spawn(async move {
-        let sent = tokio::spawn(send_back(user, group.clone())).await;
-        lock(&broker.queues.redrives).remove(&group);
-        sent
-    });
-    sending.await.flatten().map_err(|_| ErrorCode::UnknownServerError)?
-}
-
-async fn send_back(user: User, group: String) -> Reply<Redriven> {
-    let read: BTreeSet<_> = queues_of(&user, &group).await?.into_iter().map(|it| it.topic).collect();
-    let name = dead_letters_of(&user, &group).filter(|_| !read.is_empty());
-    let name = name.ok_or_else(|| {
-        Refused::new(
-            ErrorCode::GroupIdNotFound,
-            format!("there is no queue '{group:.200}' with dead letters"),
-        )
-    })?;
-    let (letters, progress) = (find(&user, &name, false).await?, redrive_group(&group));
-    let is_compacted =
-        |it: &str| user.broker.partitions.topic(it).is_some_and(|it| it.config.cleanup_policy.compact);
-    let (before, mut done) =
-        (committed(&user, &progress).await?.remove(&name).unwrap_or_default(), Redriven::default());
-    for (index, end) in locate(&user, &letters, None, "end").await? {
-        let mut cursor =
-            Cursor::new(letters.clone(), [(index, before.get(&index).copied().unwrap_or(0))].into());
-        while cursor.positions[&index] < end {
-            let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for letter in
-                cursor.next(&user, 1000, Duration::ZERO).await?.into_iter().filter(|it| it.offset < end)
-            {
-                match way_back(&group, letter, |topic| read.contains(topic) && !is_compacted(topic)) {
-                    Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
-                    Return::Omitted => done.omitted += 1,
-                    Return::Refused => done.refused += 1,
-                    Return::Foreign => {}
-                }
-            }
-            for (topic, mut records) in by_topic {
-                let (topic, now_ms) = (find(&user, &topic, false).await?, user.broker.clock.now_ms());
-                done.refused += records.extract_if(.., |it| check(&topic, it, now_ms).is_err()).count();
-                append(&user, &topic, &records, None)
-                    .await?
-                    .into_iter()
-                    .try_for_each(|(_, offset)| offset.map(drop))?;
-                done.sent += records.len();
-            }
-            commit(&user, &progress, None, &name, &[(index, cursor.positions[&index].min(end))].into())
-                .await?;
-            pay(&user, Quota::Produce, 0).await;
-        }
-    }
-    Ok(Json(done))
 }

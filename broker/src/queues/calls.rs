@@ -1,14 +1,18 @@
 //! What nodes ask each other about queues. Only the port between nodes takes these; permissions are checked before.
 //!
 //! A call is the API key -1 and a [`Call`], and its answer a `Result` whose error is (code, reason), both encoded by `postcard`. Nodes of
-//! two versions work together, so variants are only ever added at the end.
+//! two versions work together, so variants are only ever added at the end. A node that does not know one answers with no bytes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use consumer_groups::{
     assigned::{Kind, PartitionId},
-    share::{Progress, ledger::Lease, queue::Room},
+    share::{
+        Progress,
+        ledger::Lease,
+        queue::{Room, receipts::Settlement},
+    },
 };
 use futures_util::{
     FutureExt,
@@ -16,8 +20,9 @@ use futures_util::{
 };
 use replication::features::QUEUES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use uuid::Uuid;
 
-use super::{Reader, Verdicts};
+use super::{Reader, Verdicts, counts};
 use crate::{
     broker::Broker,
     caller::{ANSWER, Patience, Site, among_handlers},
@@ -31,7 +36,7 @@ const UNSET: Reset = Reset::Earliest;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
-    /// To a group's coordinator; the answer is the [`Progress`].
+    /// To a group's coordinator that does not know [`Call::Open`]; the answer is the [`Progress`].
     Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
     /// To a group's coordinator.
     Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
@@ -41,8 +46,18 @@ pub(crate) enum Call {
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
     /// To the leader of partitions; the answer has (partition, [`super::Taken`]) for those with records.
     Take { reader: Reader, partitions: Vec<PartitionId>, room: Room },
-    /// To the leader of a partition.
+    /// To the leader of a partition that does not know [`Call::Settle`].
     Acknowledge { reader: Reader, partition: PartitionId, verdicts: Verdicts },
+    /// To a group's coordinator; the answer is the [`Progress`], if the queue has begun.
+    Open { group: String, partition: PartitionId, lease: Lease, log_start: i64 },
+    /// To a group's coordinator: the start position of a new queue.
+    Begin { group: String, topic: Uuid, starts: BTreeMap<i32, i64> },
+    /// To the leader of a partition; the answer has the offsets whose locks have ended.
+    Settle { reader: Reader, partition: PartitionId, offsets: Vec<i64>, settlement: Settlement },
+    /// To the leader of partitions; the answer has (partition, [`counts::Counted`]).
+    Count { group: String, partitions: Vec<PartitionId> },
+    /// To a group's coordinator: it has a consumer by HTTP.
+    Consumes { group: String },
 }
 
 impl Call {
@@ -58,7 +73,14 @@ impl Call {
     ) -> Result<T, Refused> {
         let answer = match node == broker.config.node_id {
             true => among_handlers(broker, self.answer(Arc::clone(broker))).await,
-            false => broker.node.ask_node(node, encode(&(KEY, self)), ANSWER).await?,
+            false => Some(broker.node.ask_node(node, encode(&(KEY, self)), ANSWER).await?)
+                .filter(|answer| !answer.is_empty())
+                .ok_or_else(|| {
+                    Refused::new(
+                        ErrorCode::UnsupportedVersion,
+                        format!("node {node} runs an earlier version"),
+                    )
+                })?,
         };
         let answer: Result<T, (i16, String)> =
             postcard::from_bytes(&answer).map_err(|_| ErrorCode::NetworkException)?;
@@ -76,11 +98,15 @@ impl Call {
     }
 
     /// Asks again after errors that pass.
-    pub(super) async fn insist(self, broker: &Arc<Broker>, site: Site<'_>) -> Result<Progress, Refused> {
+    pub(super) async fn insist<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+        site: Site<'_>,
+    ) -> Result<T, Refused> {
         let patience = Patience::new();
         loop {
             match self.clone().ask_at(broker, site).await {
-                Ok(progress) => return Ok(progress),
+                Ok(answer) => return Ok(answer),
                 Err(refused) => patience.bear(refused).await?,
             }
         }
@@ -143,6 +169,38 @@ impl Call {
             }
             Self::Acknowledge { reader, partition, verdicts } => {
                 queues.acknowledge(broker, &reader, partition, &verdicts)?.await?
+            }
+            Self::Open { group, partition, lease, log_start } => {
+                let opened = groups.act(broker, &group, |groups, _, outcome| {
+                    if !groups.ledger().has_begun(&group, partition.0) {
+                        return Ok(None);
+                    }
+                    groups
+                        .ledger_for(&group, false)?
+                        .load(&group, partition, lease, log_start, &mut outcome.records)
+                        .map(Some)
+                });
+                return Ok(done(opened.await?));
+            }
+            Self::Begin { group, topic, starts } => {
+                let begun = groups.act(broker, &group, |groups, now_ms, outcome| {
+                    groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
+                    groups.ledger_for(&group, false)?.begin(&group, topic, &starts, &mut outcome.records);
+                    Ok(())
+                });
+                begun.await?;
+            }
+            Self::Settle { reader, partition, offsets, settlement } => {
+                return queues.settle(broker, &reader, partition, offsets, &settlement).await.map(done);
+            }
+            Self::Count { group, partitions } => {
+                return Ok(done(counts::here(broker, &group, partitions).await));
+            }
+            Self::Consumes { group } => {
+                let noted = groups.act(broker, &group, |groups, now_ms, _| {
+                    groups.ledger_for(&group, false).map(|ledger| ledger.note_consumer(&group, now_ms))
+                });
+                noted.await?;
             }
         }
         Ok(done(()))

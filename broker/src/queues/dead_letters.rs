@@ -16,7 +16,7 @@ use crate::{
     groups::settings::takes_dead_letters,
     protocol::{ErrorCode, Refused},
     records::{
-        self,
+        self, bounded,
         json::{ConsumedRecord, ProducedRecord},
     },
 };
@@ -26,15 +26,28 @@ const PREFIX: &str = "__dlq.errors.";
 /// The header of a letter without its record.
 const OMITTED: &str = "record.omitted";
 
-/// Writes the letters of the first few of these records. Returns of how many.
+/// About how much memory the letters take that are written at a time.
+const LETTERS_BYTES: usize = 4 << 20;
+
+/// A record that has failed for good.
+pub(super) struct Dead {
+    pub(super) offset: i64,
+    /// Its deliveries.
+    pub(super) count: i16,
+    pub(super) cause: Cause,
+    /// What its consumer said.
+    pub(super) reason: Option<Arc<str>>,
+}
+
+/// Writes the letters of the first few of these records. Returns of how many; `None` if the group has no topic for them.
 pub(super) async fn write(
     broker: &Arc<Broker>,
     queue: &Hosted,
     settings: &Settings,
-    dead: &[(i64, i16, Cause)],
-) -> Result<usize, Refused> {
+    dead: &[Dead],
+) -> Result<Option<usize>, Refused> {
     if settings.dead_letters.is_empty() {
-        return Ok(dead.len());
+        return Ok(None);
     }
     let topic = broker.partitions.topic(&settings.dead_letters).filter(|it| {
         !it.config.cleanup_policy.compact && takes_dead_letters(&broker.node.metadata(), &it.info.name)
@@ -45,27 +58,24 @@ pub(super) async fn write(
     ))?;
     // A group that reads its own dead letters would make new ones for ever.
     if topic.info.id == queue.id().0 {
-        return Ok(dead.len());
+        return Ok(None);
     }
-    let offsets: Vec<_> = dead.iter().map(|(offset, ..)| *offset).collect();
+    let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
     let (found, next) = reading::aside(&queue.partition, move |partition| {
         let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
-        Ok((
-            records::pick(bytes, partition.topic(), partition.index(), |it| {
-                offsets.binary_search(&it).is_ok()
-            })
-            .map_err(damaged)?,
-            next,
-        ))
+        let (place, mut room) = ((partition.topic(), partition.index()), LETTERS_BYTES);
+        let picked = bounded::pick(bytes, place, &mut room, |it| offsets.binary_search(&it).is_ok())
+            .map_err(damaged)?;
+        Ok((picked.records, picked.rest.unwrap_or(next)))
     })
     .await?;
     let (mut found, max_bytes) = (found.into_iter().peekable(), topic.config.max_message_bytes as usize);
-    let letters = dead.iter().take_while(|(offset, ..)| *offset < next).map(|dead| {
-        let record = found.next_if(|record| record.offset == dead.0).filter(|_| settings.copies_records);
-        Some(letter(queue, *dead, record))
+    let letters = dead.iter().take_while(|it| it.offset < next).map(|dead| {
+        let record = found.next_if(|record| record.offset == dead.offset).filter(|_| settings.copies_records);
+        Some(letter(queue, dead, record))
             .filter(|letter| letter.batch_bytes() <= max_bytes)
-            .unwrap_or_else(|| letter(queue, *dead, None))
+            .unwrap_or_else(|| letter(queue, dead, None))
     });
     let letters: Vec<_> = letters.collect();
     let index = queue.id().1 % topic.info.partitions.len() as i32;
@@ -78,12 +88,12 @@ pub(super) async fn write(
         }
     }
     broker.metrics.dead_letters.inc_by(written as u64);
-    Ok(written)
+    Ok(Some(written))
 }
 
 fn letter(
     queue: &Hosted,
-    (offset, count, cause): (i64, i16, Cause),
+    Dead { offset, count, cause, reason }: &Dead,
     record: Option<ConsumedRecord>,
 ) -> ProducedRecord {
     let message = match cause {
@@ -98,7 +108,7 @@ fn letter(
         ("offset", offset.to_string()),
         ("group", queue.group.clone()),
         ("delivery.count", count.to_string()),
-        ("message", message.to_owned()),
+        ("message", reason.as_ref().map_or(message.to_owned(), |reason| format!("{message}: {reason}"))),
     ];
     let facts = facts.into_iter().chain(record.is_none().then(|| (OMITTED, "true".to_owned())));
     let mut letter = record.map(copy).unwrap_or_default();

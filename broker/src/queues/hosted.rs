@@ -21,12 +21,19 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{CATCH_UP, Taken, calls::Call, dead_letters, lock, reading};
+use super::{
+    CATCH_UP, Taken,
+    calls::Call,
+    counts::Counted,
+    dead_letters::{self, Dead},
+    lock, reading, start,
+};
 use crate::{
     broker::Broker,
     caller::{ANSWER, Site},
     clock::entropy,
-    groups::settings::{DEAD_LETTERS, GroupSettings, RESET, Reset},
+    groups::settings::{DEAD_LETTERS, GroupSettings, Reset},
+    limits::LineLimit,
     protocol::{ErrorCode, Refused},
 };
 
@@ -49,7 +56,6 @@ pub(super) struct Settings {
     pub(super) may_renew: bool,
     pub(super) dead_letters: String,
     pub(super) copies_records: bool,
-    reset: Option<Reset>,
 }
 
 impl Settings {
@@ -57,8 +63,10 @@ impl Settings {
         let image = broker.node.metadata();
         let settings = GroupSettings::of(&broker.config, &image, group);
         let of_topic = || image.topics.get(topic)?.configs.get("delivery.delay.ms")?.parse().ok();
+        let reads_committed = settings.text("share.isolation.level") == "read_committed";
         Self {
             policy: Policy {
+                reads_committed,
                 lock_ms: settings.number("share.record.lock.duration.ms"),
                 delivery_limit: settings.number("share.delivery.count.limit"),
                 max_locks: settings.number("share.partition.max.record.locks"),
@@ -71,14 +79,10 @@ impl Settings {
                     .unwrap_or(0),
                 has_dead_letters: !settings.text(DEAD_LETTERS).is_empty(),
             },
-            isolation: match settings.text("share.isolation.level") {
-                "read_committed" => Isolation::ReadCommitted,
-                _ => Isolation::ReadUncommitted,
-            },
+            isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
             may_renew: settings.text("share.renew.acknowledge.enable") == "true",
             dead_letters: settings.text(DEAD_LETTERS).to_owned(),
             copies_records: settings.text("errors.deadletterqueue.copy.record.enable") == "true",
-            reset: Reset::parse(settings.text(RESET)).filter(|_| settings.is_set(RESET)),
         }
     }
 }
@@ -103,6 +107,8 @@ struct State {
     used: Instant,
     /// The number of the last change that was taken to be stored, and when.
     taken: (u64, Instant),
+    /// The first unfinished offset at the last count, and its timestamp.
+    oldest: (i64, i64),
 }
 
 pub(super) struct Hosted {
@@ -126,7 +132,7 @@ impl Hosted {
         group: &str,
         partition: Arc<Partition>,
         epoch: i32,
-        unset: Reset,
+        unset: Option<Reset>,
     ) -> Arc<Self> {
         let state = State {
             queue: Ok(None),
@@ -136,6 +142,7 @@ impl Hosted {
             unreadable: None,
             used: Instant::now(),
             taken: (0, Instant::now()),
+            oldest: (-1, 0),
         };
         let hosted = Arc::new(Self {
             group: group.to_owned(),
@@ -187,6 +194,46 @@ impl Hosted {
                 Ok(Supply::Unknown)
             }
         }
+    }
+
+    /// Whether it is being loaded, or has records to look at.
+    pub(super) fn is_behind(&self, broker: &Broker) -> bool {
+        let Ok(offsets) = self.offsets() else { return false };
+        lock(&self.state).used = Instant::now();
+        let wanted = self.change(broker, |queue, settings, now_ms| {
+            queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some()
+        });
+        wanted.is_ok_and(|wanted| wanted.unwrap_or(true))
+    }
+
+    /// `None` unless it is loaded.
+    pub(super) async fn count(&self, broker: &Broker) -> Option<Counted> {
+        let offsets = self.offsets().ok()?;
+        let counted = self.with(broker, |queue, settings, now_ms| {
+            let log = offsets.log_start..offsets.visible_to(settings.isolation);
+            (queue.counts(log.clone(), now_ms), Some(queue.start().max(log.start)).filter(|it| *it < log.end))
+        });
+        let (counts, start) = counted.ok()??;
+        let timestamp = match start {
+            Some(start) => self.timestamp_at(start).await,
+            None => None,
+        };
+        Some(Counted { counts, oldest_age_ms: timestamp.map(|ms| (broker.clock.now_ms() - ms).max(0)) })
+    }
+
+    /// The latest timestamp in the batch at an offset.
+    async fn timestamp_at(&self, offset: i64) -> Option<i64> {
+        let known = lock(&self.state).oldest;
+        if known.0 == offset {
+            return Some(known.1);
+        }
+        let read = reading::aside(&self.partition, move |partition| {
+            let (batches, _) = reading::read(partition, offset, 1, Isolation::ReadUncommitted)?;
+            Ok(batches.first().map(|batch| batch.max_timestamp()))
+        });
+        let timestamp = read.await.ok()?.filter(|ms| *ms >= 0)?;
+        lock(&self.state).oldest = (offset, timestamp);
+        Some(timestamp)
     }
 
     /// Locks ready records for a reader, and reads them.
@@ -282,26 +329,14 @@ impl Hosted {
         Some(self.partition.offsets()?).filter(|offsets| offsets.epoch == self.epoch).ok_or_else(gone)
     }
 
-    async fn run(self: Arc<Self>, broker: Arc<Broker>, unset: Reset) -> Result<Infallible, Refused> {
-        let (Settings { reset, policy, isolation, .. }, offsets) =
-            (lock(&self.state).settings.clone(), self.offsets()?);
-        let start = match reset.unwrap_or(unset) {
-            Reset::Earliest => offsets.log_start,
-            Reset::Latest => offsets.visible_to(isolation),
-            Reset::Back(ms) => {
-                let since_ms = broker.clock.now_ms().saturating_sub(ms).max(0);
-                let found = reading::aside(&self.partition, move |partition| {
-                    Ok(partition.offset_for_time(since_ms, isolation)?)
-                })
-                .await?;
-                found.map_or(offsets.visible_to(isolation), |(offset, ..)| offset)
-            }
-        };
+    async fn run(self: Arc<Self>, broker: Arc<Broker>, unset: Option<Reset>) -> Result<Infallible, Refused> {
+        self.offsets()?;
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
-        let load = Call::Load { group: self.group.clone(), partition: self.id(), lease, start };
         // Clients know no error of coordinators in a fetch.
         let for_readers = |refused: Refused| if refused.error.is_retriable() { gone() } else { refused };
-        let progress = load.insist(&broker, Site::Coordinator(&self.group)).await.map_err(for_readers)?;
+        let progress =
+            start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_readers)?;
+        let policy = lock(&self.state).settings.policy;
         lock(&self.state).queue = Ok(Some(Queue::new(progress, policy)));
         let Err(end) = tokio::select! {
             end = self.feed(&broker) => end,
@@ -326,6 +361,7 @@ impl Hosted {
                     let removed = std::mem::replace(&mut log_start, offsets.log_start)..offsets.log_start;
                     self.report_expired(broker, queue.discard(removed));
                 }
+                self.report_dropped(broker, queue.take_dropped());
                 if std::mem::take(&mut has_read) || queue.has_ready() {
                     self.readers.notify_waiters();
                 }
@@ -366,6 +402,24 @@ impl Hosted {
                 ?partition,
                 offsets,
                 "records were deleted before their queue had finished them"
+            );
+        }
+    }
+
+    fn report_dropped(&self, broker: &Broker, records: u64) {
+        static LINES: LineLimit = LineLimit::new(5);
+        broker.metrics.queue_dropped.inc_by(records);
+        if records > 0
+            && let Some(suppressed) = LINES.allow(broker.clock.now_ms())
+        {
+            let (group, partition) = (&self.group, &self.partition);
+            tracing::warn!(
+                group,
+                ?partition,
+                records,
+                suppressed,
+                "records were dropped: they were rejected or reached the delivery limit, and the group has no dead-letter topic for them \
+                 ({DEAD_LETTERS})"
             );
         }
     }
@@ -426,15 +480,23 @@ impl Hosted {
         loop {
             self.burying.notified().await;
             let dead = self.with(broker, |queue, settings, _| {
-                (queue.dead().take(LETTERS).collect::<Vec<_>>(), settings.clone())
+                let dead = queue.dead().take(LETTERS);
+                let dead = dead.map(|(offset, count, cause)| Dead {
+                    offset,
+                    count,
+                    cause,
+                    reason: queue.reason(offset),
+                });
+                (dead.collect::<Vec<_>>(), settings.clone())
             })?;
             let Some((dead, settings)) = dead.filter(|(dead, _)| !dead.is_empty()) else { continue };
             let written = dead_letters::write(broker, self, &settings, &dead).await;
             let had_warned = std::mem::replace(&mut has_warned, written.is_err());
             match written {
-                Ok(count) => {
+                Ok(letters) => {
+                    let count = letters.unwrap_or(dead.len());
                     self.change(broker, |queue, _, _| {
-                        dead[..count].iter().for_each(|(offset, ..)| queue.finish(*offset))
+                        dead[..count].iter().for_each(|it| queue.bury(it.offset, letters.is_some()))
                     })?;
                     self.storing.notify_one();
                 }

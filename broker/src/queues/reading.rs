@@ -1,16 +1,22 @@
 //! What queues read of their logs: when records are due, and the batches of those that are delivered.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
 
 use consumer_groups::share::queue::Sighting;
-use log_store::{RecordBatch, log::Waiting, record::Record};
+use log_store::{RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 
 use super::hosted::Settings;
 use crate::{
     cli::time::{Instant, parse_duration},
     protocol::{ErrorCode, Refused},
-    records,
+    records::{
+        self,
+        bounded::{self, Bounded},
+    },
 };
 
 /// The headers that queues heed.
@@ -62,7 +68,7 @@ pub(super) fn read(
 /// A look at the records in a range.
 pub(super) struct Scan {
     pub(super) range: Range<i64>,
-    /// If the range was read before, its unfinished offsets. All of them are read; aborted records are not among them.
+    /// If the range was read before, its unfinished offsets. All of them are read, up to an open transaction.
     pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,
@@ -72,8 +78,8 @@ impl Scan {
     /// The part of the range that was read, and its records for the group.
     pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), Refused> {
         let Range { start, mut end } = self.range;
-        let isolation =
-            if self.unfinished.is_some() { Isolation::ReadUncommitted } else { self.settings.isolation };
+        let isolation = self.settings.isolation;
+        end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
         let needed_from = |offset| match &self.unfinished {
             Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
             None => offset,
@@ -85,8 +91,12 @@ impl Scan {
                 end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
             }
             for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
-                records::for_each(batch, |record| {
-                    seen.extend(self.sight(batch, record).filter(|it| (offset..end).contains(&it.offset)))
+                bounded::for_each(batch, |record| {
+                    let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
+                    if (offset..end).contains(&at) {
+                        seen.extend(self.sight(batch, record));
+                    }
+                    if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
                 .map_err(damaged)?;
             }
@@ -95,10 +105,13 @@ impl Scan {
         Ok((start..end, seen))
     }
 
-    /// `None` for a record that is for another group. A header that cannot be read counts as absent.
-    fn sight(&self, batch: &RecordBatch, record: Record<'_>) -> Option<Sighting> {
+    /// `None` for a record that is for another group. A header that cannot be read counts as absent, as do those of a record that is too
+    /// large for memory.
+    fn sight(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<Sighting> {
+        let (offset, timestamp) =
+            record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
         let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
-        for (name, value) in record.headers {
+        for (name, value) in record.into_iter().flat_map(|it| it.headers) {
             match wish(name, value.unwrap_or_default()) {
                 Ok(Some(Wish::Delay(ms))) => delay_ms = ms,
                 Ok(Some(Wish::At(ms))) => at_ms = Some(ms),
@@ -110,10 +123,9 @@ impl Scan {
             }
         }
         // Without a delay, a producer's clock that is ahead holds nothing back.
-        let due_ms =
-            at_ms.unwrap_or(if delay_ms > 0 { record.timestamp.saturating_add(delay_ms) } else { 0 });
+        let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
         Some(Sighting {
-            offset: record.offset,
+            offset,
             due_ms,
             priority,
             batch: batch.base_offset(),

@@ -64,7 +64,18 @@ impl Coordinator {
     /// # Errors
     /// There is none of this kind.
     pub fn describe(&self, group: &str, kind: Kind) -> Result<Description, GroupError> {
-        self.assigned(group, kind).map(AssignedGroup::describe)
+        let described = self.assigned(group, kind)?.describe();
+        Ok(Description { state: self.shown_state(group, described.state), ..described })
+    }
+
+    /// A share group whose consumers are no members is not empty.
+    pub(super) fn shown_state(&self, group: &str, state: State) -> State {
+        if state == State::Empty && self.ledger.is_active(group) { State::Stable } else { state }
+    }
+
+    /// Forgets the consumers without a session that have been silent for some time.
+    pub fn expire_consumers(&mut self, now_ms: i64) {
+        self.ledger.expire_consumers(now_ms);
     }
 
     /// The progress of all queues.

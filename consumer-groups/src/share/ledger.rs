@@ -2,13 +2,15 @@
 //!
 //! A leader that loads a queue names a random lease, and numbers its changes. Changes under another lease and late ones are refused.
 //! An administrator who moves or deletes the progress ends the lease.
+//!
+//! A queue *begins* in all partitions of its topic at once. A partition that is added afterwards starts at its first record.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Page, Progress};
+use super::{Page, Progress, or_default};
 use crate::{
     GroupError, Record, RecordError,
     assigned::PartitionId,
@@ -35,14 +37,30 @@ pub struct Standing {
     pub finished: i64,
     /// The epoch of the leader that loaded it last.
     pub leader_epoch: i32,
+    /// How many records have gone to the dead letters.
+    pub dead_lettered: u64,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Head {
     lease: Lease,
     end: i64,
     delay_ms: i64,
+    #[serde(deserialize_with = "or_default")]
+    dead_lettered: u64,
+    /// Set in at least one partition of a queue that has begun, unless a lease shows that.
+    #[serde(deserialize_with = "or_default")]
+    has_begun: bool,
 }
+
+impl Head {
+    fn has_begun(&self) -> bool {
+        self.has_begun || self.lease.id != 0
+    }
+}
+
+/// For how long a group counts as active after a consumer without a session was last reported.
+const ACTIVE_MS: i64 = 30_000;
 
 #[derive(Debug, Default)]
 struct Entry {
@@ -55,9 +73,50 @@ struct Entry {
 pub struct Ledger {
     groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
     bytes: usize,
+    /// Until when groups have consumers that are no members. It is not stored.
+    active: BTreeMap<Arc<str>, i64>,
 }
 
 impl Ledger {
+    /// Whether a group's queue over a topic has its start position.
+    pub fn has_begun(&self, group: &str, topic: Uuid) -> bool {
+        let entries =
+            self.groups.get(group).into_iter().flat_map(|it| it.range((topic, 0)..=(topic, i32::MAX)));
+        entries.filter_map(|(_, entry)| entry.head).any(|head| head.has_begun())
+    }
+
+    /// Gives a queue its start position, unless it has one. Partitions that an administrator has positioned stay where they are.
+    pub fn begin(
+        &mut self,
+        group: &str,
+        topic: Uuid,
+        starts: &BTreeMap<i32, i64>,
+        records: &mut Vec<Record>,
+    ) {
+        if self.has_begun(group, topic) {
+            return;
+        }
+        for (index, start) in starts {
+            let head = self.head(group, (topic, *index)).unwrap_or(Head { end: *start, ..Head::default() });
+            records.push(self.put_head(group, (topic, *index), Some(Head { has_begun: true, ..head })));
+        }
+    }
+
+    /// Notes that a group has a consumer that is no member, such as one by HTTP.
+    pub fn note_consumer(&mut self, group: &str, now_ms: i64) {
+        self.active.insert(group.into(), now_ms + ACTIVE_MS);
+    }
+
+    /// Whether such a consumer was noted a short time ago.
+    pub fn is_active(&self, group: &str) -> bool {
+        self.active.contains_key(group)
+    }
+
+    /// Forgets the consumers that were not noted again in time.
+    pub fn expire_consumers(&mut self, now_ms: i64) {
+        self.active.retain(|_, until_ms| *until_ms > now_ms);
+    }
+
     /// Gives a leader the progress of a queue. A new queue begins at `start`.
     ///
     /// # Errors
@@ -70,17 +129,22 @@ impl Ledger {
         start: i64,
         records: &mut Vec<Record>,
     ) -> Result<Progress, GroupError> {
-        let head = self.head(group, partition).unwrap_or(Head { lease, end: start, delay_ms: 0 });
+        let head = self.head(group, partition).unwrap_or(Head { lease, end: start, ..Head::default() });
         if head.lease.leader_epoch > lease.leader_epoch {
             return Err(GroupError::FencedLeader);
         }
         records.push(self.put_head(group, partition, Some(Head { lease, ..head })));
         let pages =
             self.groups[group][&partition].pages.iter().map(|(base, page)| (*base, Some(page.clone())));
-        Ok(Progress { end: head.end, delay_ms: head.delay_ms, pages: pages.collect() })
+        Ok(Progress {
+            end: head.end,
+            delay_ms: head.delay_ms,
+            pages: pages.collect(),
+            dead_lettered: head.dead_lettered,
+        })
     }
 
-    /// Stores a change. The pages come first: an end that was stored without them would finish their records.
+    /// Stores a change. It may be stored in part, so an end that rises comes after its pages, and one that falls before them.
     ///
     /// # Errors
     /// [`GroupError::FencedProgress`].
@@ -94,18 +158,29 @@ impl Ledger {
     ) -> Result<(), GroupError> {
         let is_next = |head: &Head| head.lease.id == lease.id && head.lease.sequence < lease.sequence;
         let head = self.head(group, partition).filter(is_next).ok_or(GroupError::FencedProgress)?;
-        let Progress { end, delay_ms, pages } = change;
+        let Progress { end, delay_ms, pages, dead_lettered } = change;
         if !pages.is_empty() || (end, delay_ms) != (head.end, head.delay_ms) {
+            let next =
+                Head { lease, end, delay_ms, dead_lettered: dead_lettered.max(head.dead_lettered), ..head };
+            if end < head.end {
+                records.push(self.put_head(group, partition, Some(next)));
+            }
             records.extend(pages.into_iter().map(|(base, page)| self.put_page(group, partition, base, page)));
-            records.push(self.put_head(group, partition, Some(Head { lease, end, delay_ms })));
+            records.push(self.put_head(group, partition, Some(next)));
         }
         Ok(())
     }
 
     /// Has a queue begin anew at an offset.
     pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
-        let lease = Lease { id: 0, ..self.head(group, partition).map(|head| head.lease).unwrap_or_default() };
-        self.replace(group, partition, Some(Head { lease, end: start, delay_ms: 0 }), records);
+        let before = self.head(group, partition).unwrap_or_default();
+        let (lease, has_begun) = (Lease { id: 0, ..before.lease }, before.has_begun());
+        self.replace(
+            group,
+            partition,
+            Some(Head { lease, end: start, delay_ms: 0, has_begun, ..before }),
+            records,
+        );
     }
 
     /// Removes a group's queues over some topics. Returns whether it had any.
@@ -130,7 +205,7 @@ impl Ledger {
     pub fn standings(&self, group: &str) -> BTreeMap<PartitionId, Standing> {
         let standings =
             self.groups.get(group).into_iter().flatten().filter_map(|(partition, Entry { head, pages })| {
-                let Head { lease, end, .. } = (*head)?;
+                let Head { lease, end, dead_lettered, .. } = (*head)?;
                 let start = pages
                     .iter()
                     .find_map(|(base, page)| page.open.offsets(*base).next())
@@ -143,6 +218,7 @@ impl Ledger {
                         start,
                         finished: (end - start - open).max(0),
                         leader_epoch: lease.leader_epoch,
+                        dead_lettered,
                     },
                 ))
             });
@@ -232,6 +308,7 @@ impl Ledger {
         }
         if entries.is_empty() {
             self.groups.remove(group);
+            self.active.remove(group);
         }
         result
     }

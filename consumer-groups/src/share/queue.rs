@@ -12,6 +12,7 @@
 //! is read again.
 
 mod pages;
+pub mod receipts;
 
 use std::{
     cmp::Reverse,
@@ -29,6 +30,8 @@ use crate::GroupError;
 /// With so many pages, or so many records that failed and are not finished, no new records are taken from the log.
 const MOST_PAGES: usize = 50_000;
 const MOST_TRIED: usize = 100_000;
+/// How soon unfinished records of an open transaction are looked at again.
+const UNSTABLE_MS: i64 = 500;
 
 /// The settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +52,21 @@ pub struct Policy {
     pub delay_ms: i64,
     /// Whether records that failed for good go to a topic.
     pub has_dead_letters: bool,
+    /// Whether only records of committed transactions are delivered.
+    pub reads_committed: bool,
+}
+
+/// The unfinished records of a queue, by state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Those that are due, or were not looked at yet.
+    pub ready: u64,
+    /// Those that are locked.
+    pub in_flight: u64,
+    /// Those that are not due yet.
+    pub delayed: u64,
+    /// All that have gone to the dead letters, or are on their way there.
+    pub dead_lettered: u64,
 }
 
 /// What the queue has to know of a record.
@@ -97,6 +115,8 @@ struct Lock {
     record: Sighting,
     owner: Arc<str>,
     until_ms: i64,
+    /// Whether the isolation level has changed since the record was read.
+    is_stale: bool,
 }
 
 /// See the module.
@@ -112,12 +132,21 @@ pub struct Queue {
     expiry_ms: i64,
     tried: BTreeMap<i64, Tried>,
     dead: BTreeSet<i64>,
+    dead_lettered: u64,
+    /// Records that failed for good without a dead-letter topic, since [`Queue::take_dropped`].
+    dropped: u64,
+    /// No record from this offset on has been delivered.
+    undelivered: i64,
+    /// What consumers said of records that are on their way to the dead letters.
+    reasons: BTreeMap<i64, Arc<str>>,
+    /// Who has accepted the last records by their receipts.
+    accepted: BTreeMap<i64, Arc<str>>,
 }
 
 impl Queue {
     /// The queue with this progress.
     pub fn new(progress: Progress, policy: Policy) -> Self {
-        let Progress { end, delay_ms, pages } = progress;
+        let Progress { end, delay_ms, pages, dead_lettered } = progress;
         let tried: BTreeMap<_, _> =
             pages.values().flatten().flat_map(|page| page.tried.iter().copied()).collect();
         let mut queue = Self {
@@ -133,6 +162,11 @@ impl Queue {
                 .map(|(offset, _)| *offset)
                 .collect(),
             tried,
+            dead_lettered,
+            dropped: 0,
+            undelivered: end,
+            reasons: BTreeMap::new(),
+            accepted: BTreeMap::new(),
         };
         // Of a change that was stored in part, pages may lie beyond the end. Their records are read again as new ones.
         queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
@@ -142,7 +176,15 @@ impl Queue {
 
     /// Changes the settings.
     pub fn configure(&mut self, policy: Policy) {
-        if std::mem::replace(&mut self.policy, policy).delay_ms != policy.delay_ms {
+        let before = std::mem::replace(&mut self.policy, policy);
+        let is_other_isolation = before.reads_committed != policy.reads_committed;
+        if is_other_isolation {
+            // what was only looked at is read again as new
+            self.pages.open_in(self.undelivered..i64::MAX).for_each(|offset| self.finish(offset));
+            self.end = self.undelivered;
+            self.locked.values_mut().for_each(|lock| lock.is_stale = true);
+        }
+        if is_other_isolation || before.delay_ms != policy.delay_ms {
             self.pages.forget_times();
             self.ready.clear();
         }
@@ -190,7 +232,8 @@ impl Queue {
         self.pages.postpone(base, until_ms);
     }
 
-    /// Takes the records that were read in a wanted range, in order. Its other offsets have nothing to deliver.
+    /// Takes the records that were read in a wanted range, in order. Its other offsets have nothing to deliver. The range of a page ends
+    /// early at an open transaction.
     pub fn seen(&mut self, range: Range<i64>, records: &[Sighting], now_ms: i64) {
         if range.start >= self.end {
             self.end = range.end;
@@ -204,6 +247,7 @@ impl Queue {
         for offset in self.pages.begin_anew(range.start) {
             match records.binary_search_by_key(&offset, |record| record.offset) {
                 _ if self.locked.contains_key(&offset) || self.dead.contains(&offset) => {}
+                _ if offset >= range.end => self.pages.read_again(offset, now_ms + UNSTABLE_MS),
                 Ok(at) => self.offer(records[at], now_ms),
                 Err(_) => self.finish(offset),
             }
@@ -242,6 +286,20 @@ impl Queue {
         if is_enough { enough } else { bytes }
     }
 
+    /// Counts the records in a log with these offsets.
+    pub fn counts(&self, log: Range<i64>, now_ms: i64) -> Counts {
+        let (open, delayed) = self.pages.count(now_ms);
+        let unread = u64::try_from(log.end - log.start.max(self.end)).unwrap_or(0);
+        let (in_flight, dead) = (self.locked.len() as u64, self.dead.len() as u64);
+        let ready = open.saturating_sub(in_flight + delayed + dead) + unread;
+        Counts { ready, in_flight, delayed, dead_lettered: self.dead_lettered + dead }
+    }
+
+    /// The first unfinished offset.
+    pub fn start(&self) -> i64 {
+        self.pages.first_open().unwrap_or(self.end)
+    }
+
     /// Whether a reader has records, or some are on their way to the dead letters.
     pub fn is_busy(&self) -> bool {
         !self.locked.is_empty() || !self.dead.is_empty()
@@ -249,17 +307,18 @@ impl Queue {
 
     /// Locks records for a reader. Returns them by offset, each with the number of this delivery.
     ///
-    /// A record that has failed often is the only one of its answer. If it ends its reader, no other record is blamed.
+    /// Records that have failed often come apart from others, in ever smaller numbers, and alone at their last delivery. So a record that
+    /// crashes its consumer takes no other one to the dead letters.
     pub fn acquire(&mut self, owner: &Arc<str>, room: &mut Room, now_ms: i64) -> Vec<(Sighting, i16)> {
-        let Policy { delivery_limit, max_locks, lock_ms, .. } = self.policy;
-        let alone_after = ((delivery_limit + 1) / 2).max(2).min(delivery_limit - 1).max(1);
+        let Policy { max_locks, lock_ms, .. } = self.policy;
         let mut taken: Vec<(Sighting, i16)> = Vec::new();
+        // how many records the response has at most, if its first one is throttled
+        let mut throttle = None;
         while self.locked.len() < max_locks
-            && let Some(first) = self.ready.first_entry()
+            && let Some((&place, &record)) = self.ready.first_key_value()
         {
-            let record = *first.get();
             if !self.pages.is_open(record.offset) {
-                first.remove();
+                self.ready.remove(&place);
                 continue;
             }
             let count = self.tried.get(&record.offset).map_or(0, |tried| tried.count);
@@ -269,26 +328,50 @@ impl Queue {
             } else {
                 record.batch_bytes as usize
             };
+            let is_alike = match throttle {
+                Some(most) => taken.len() < most && taken[0].1 == count + 1,
+                None => count < self.throttled_from(),
+            };
             // Clients hand out an answer by offset, so it has one priority.
-            let fits = count < alone_after
-                && bytes <= room.bytes
-                && last.is_none_or(|last| last.priority == record.priority);
+            let fits =
+                is_alike && bytes <= room.bytes && last.is_none_or(|last| last.priority == record.priority);
             if room.records == 0 && (bytes > 0 || !room.whole_batches) || !fits && !room.is_empty {
                 break;
             }
-            first.remove();
-            self.locked
-                .insert(record.offset, Lock { record, owner: Arc::clone(owner), until_ms: now_ms + lock_ms });
+            if room.is_empty {
+                throttle = self.throttle(record.offset, count);
+            }
+            self.ready.remove(&place);
+            let lock = Lock { record, owner: Arc::clone(owner), until_ms: now_ms + lock_ms, is_stale: false };
+            self.locked.insert(record.offset, lock);
+            self.undelivered = self.undelivered.max(record.offset + 1);
             self.expiry_ms = self.expiry_ms.min(now_ms + lock_ms);
             taken.push((record, count + 1));
             (room.records, room.bytes, room.is_empty) =
                 (room.records.saturating_sub(1), room.bytes.saturating_sub(bytes), false);
-            if count >= alone_after {
-                room.records = 0;
-                break;
-            }
+        }
+        if throttle.is_some() {
+            room.records = 0;
         }
         taken
+    }
+
+    /// After so many failed deliveries a record is throttled.
+    fn throttled_from(&self) -> i16 {
+        let limit = self.policy.delivery_limit;
+        ((limit + 1) / 2).max(2).min(limit - 1).max(1)
+    }
+
+    /// How many records a response has at most that begins with this one. As in Kafka, each further failure halves the run of failed records
+    /// around it.
+    fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
+        let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
+        if count + 1 >= self.policy.delivery_limit {
+            return Some(1);
+        }
+        let run =
+            |step: i64| (1..PAGE).take_while(|by| self.tried.contains_key(&(offset + by * step))).count();
+        Some((run(-1) + 1 + run(1)).checked_shr(halvings).unwrap_or(0).max(1))
     }
 
     /// Undoes [`Queue::acquire`] for records that were not sent.
@@ -297,7 +380,7 @@ impl Queue {
             if self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)
                 && let Some(lock) = self.locked.remove(&offset)
             {
-                self.offer(lock.record, now_ms);
+                self.offer_again(&lock, now_ms);
             }
         }
     }
@@ -312,7 +395,7 @@ impl Queue {
         verdicts: &[(RangeInclusive<i64>, Verdict)],
         now_ms: i64,
     ) -> Result<(), GroupError> {
-        let start = self.pages.first_open().unwrap_or(self.end);
+        let start = self.start();
         let each = || {
             verdicts.iter().flat_map(|(range, verdict)| {
                 (start.max(*range.start())..=*range.end()).map(|offset| (offset, *verdict))
@@ -325,19 +408,24 @@ impl Queue {
             return Err(GroupError::NotLocked);
         }
         for (offset, verdict) in each() {
-            let Some(lock) = self.locked.remove(&offset) else { continue };
-            match verdict {
-                Verdict::Accept => self.finish(offset),
-                Verdict::Release => self.fail(lock.record, Cause::Released, now_ms),
-                Verdict::Reject => self.fail(lock.record, Cause::Rejected, now_ms),
-                Verdict::Renew => {
-                    let until_ms = now_ms + self.policy.lock_ms;
-                    self.expiry_ms = self.expiry_ms.min(until_ms);
-                    self.locked.insert(offset, Lock { until_ms, ..lock });
-                }
-            }
+            self.apply(offset, verdict, None, now_ms);
         }
         Ok(())
+    }
+
+    /// Applies a verdict to a locked record. `pause_ms` takes the place of the backoff.
+    fn apply(&mut self, offset: i64, verdict: Verdict, pause_ms: Option<i64>, now_ms: i64) {
+        let Some(lock) = self.locked.remove(&offset) else { return };
+        match verdict {
+            Verdict::Accept => self.finish(offset),
+            Verdict::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
+            Verdict::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),
+            Verdict::Renew => {
+                let until_ms = now_ms + self.policy.lock_ms;
+                self.expiry_ms = self.expiry_ms.min(until_ms);
+                self.locked.insert(offset, Lock { until_ms, ..lock });
+            }
+        }
     }
 
     /// Frees the records of a reader whose session has ended.
@@ -363,7 +451,21 @@ impl Queue {
         self.pages.close(offset);
         if self.tried.remove(&offset).is_some() {
             self.dead.remove(&offset);
+            self.reasons.remove(&offset);
         }
+    }
+
+    /// Finishes a dead record. Without a letter it counts as dropped.
+    pub fn bury(&mut self, offset: i64, has_letter: bool) {
+        if self.dead.contains(&offset) {
+            *if has_letter { &mut self.dead_lettered } else { &mut self.dropped } += 1;
+            self.finish(offset);
+        }
+    }
+
+    /// How many records have failed for good without a dead letter since the last call.
+    pub fn take_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.dropped)
     }
 
     /// Whether there is something to store.
@@ -377,6 +479,7 @@ impl Queue {
             end: self.end,
             delay_ms: self.policy.delay_ms,
             pages: self.pages.take_changed(&self.tried),
+            dead_lettered: self.dead_lettered,
         }
     }
 
@@ -397,24 +500,36 @@ impl Queue {
         }
     }
 
-    fn fail_all(&mut self, is_meant: impl Fn(&Lock) -> bool, cause: Cause, now_ms: i64) {
-        for (_, lock) in self.locked.extract_if(.., |_, lock| is_meant(lock)).collect::<Vec<_>>() {
-            self.fail(lock.record, cause, now_ms);
+    fn offer_again(&mut self, lock: &Lock, now_ms: i64) {
+        match lock.is_stale {
+            true => self.pages.read_again(lock.record.offset, 0),
+            false => self.offer(lock.record, now_ms),
         }
     }
 
-    fn fail(&mut self, record: Sighting, cause: Cause, now_ms: i64) {
+    fn fail_all(&mut self, is_meant: impl Fn(&Lock) -> bool, cause: Cause, now_ms: i64) {
+        for (_, lock) in self.locked.extract_if(.., |_, lock| is_meant(lock)).collect::<Vec<_>>() {
+            self.fail(&lock, cause, None, now_ms);
+        }
+    }
+
+    fn fail(&mut self, lock: &Lock, cause: Cause, pause_ms: Option<i64>, now_ms: i64) {
+        let record = lock.record;
         let Policy { delivery_limit, backoff_ms, max_backoff_ms, has_dead_letters, .. } = self.policy;
         let count = self.tried.get(&record.offset).map_or(1, |tried| tried.count + 1);
         let is_last = cause == Cause::Rejected || count >= delivery_limit;
-        let pause_ms = backoff_ms.saturating_mul(1 << (count - 1).min(40)).min(max_backoff_ms);
-        let due_ms = if pause_ms > 0 { now_ms + pause_ms } else { 0 };
+        let pause_ms =
+            pause_ms.unwrap_or(backoff_ms.saturating_mul(1 << (count - 1).min(40)).min(max_backoff_ms));
+        let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { 0 };
         self.tried.insert(record.offset, Tried { count, due_ms, cause: is_last.then_some(cause) });
         self.pages.touch(record.offset);
         match (is_last, has_dead_letters) {
-            (false, _) => self.offer(record, now_ms),
+            (false, _) => self.offer_again(lock, now_ms),
             (true, true) => _ = self.dead.insert(record.offset),
-            (true, false) => self.finish(record.offset),
+            (true, false) => {
+                self.dropped += 1;
+                self.finish(record.offset);
+            }
         }
     }
 }

@@ -22,6 +22,7 @@ const POLICY: Policy = Policy {
     max_backoff_ms: 35,
     delay_ms: 0,
     has_dead_letters: true,
+    reads_committed: false,
 };
 
 /// A log, a leader and a coordinator.

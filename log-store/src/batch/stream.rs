@@ -98,6 +98,14 @@ impl<'a> RecordStream<'a> {
         }
     }
 
+    /// Bytes of the next record, if there is one.
+    ///
+    /// # Errors
+    /// The length cannot be read.
+    pub fn next_length(&mut self) -> Result<Option<usize>, BatchError> {
+        Ok(self.record_length()?.map(|(length, _)| length))
+    }
+
     /// Offset and timestamp of the next record.
     pub fn next_place(&mut self) -> Option<Result<RecordPlace, BatchError>> {
         let (base_offset, base_timestamp, append_time) =

@@ -5,16 +5,17 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 use super::{
-    BACKOFF, Client, Connection, ConnectionError, Failure, TopicPartition, answered, bracketed, is_retriable,
-    lock,
+    super::failure::Exit, BACKOFF, Client, Connection, ConnectionError, Failure, TopicPartition, answered,
+    bracketed, is_retriable, lock,
 };
 use crate::protocol::{
     Request, Str,
     messages::{
-        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup},
+        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
         find_coordinator::FindCoordinatorRequest,
         list_groups::{ListGroupsRequest, ListedGroup},
         offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+        share_group_describe::{DescribedGroup, ShareGroupDescribeRequest},
     },
 };
 
@@ -202,9 +203,11 @@ impl Client {
     pub(in crate::cli) async fn queues_of(
         &self,
         group: &str,
-    ) -> Result<BTreeMap<TopicPartition, (i64, Option<i64>)>, Failure> {
+        with_counts: bool,
+    ) -> Result<BTreeMap<TopicPartition, ResponsePartition>, Failure> {
         let request = DescribeShareGroupOffsetsRequest {
             groups: vec![RequestGroup { group_id: group.into(), topics: None }],
+            with_counts,
         };
         let answer = self
             .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
@@ -213,11 +216,27 @@ impl Client {
             topic.partitions.iter().map(|it| {
                 (
                     TopicPartition { topic: (*topic.topic_name).into(), partition: it.partition_index },
-                    (it.start_offset, (it.lag >= 0).then_some(it.lag)),
+                    it.clone(),
                 )
             })
         });
         Ok(all.collect())
+    }
+
+    /// The state and the members of a share group, if there is one of this name.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub(in crate::cli) async fn share_group(&self, group: &str) -> Result<Option<DescribedGroup>, Failure> {
+        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        match self
+            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
+            .await
+        {
+            Ok(mut answer) => Ok(answer.groups.pop()),
+            Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
+            Err(_) => Ok(None),
+        }
     }
 
     /// What a group has committed.
@@ -228,6 +247,22 @@ impl Client {
         &self,
         group: &str,
     ) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+        Ok(self
+            .commits(group)
+            .await?
+            .into_iter()
+            .map(|(partition, (offset, _))| (partition, offset))
+            .collect())
+    }
+
+    /// The same with each commit's metadata.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub(in crate::cli) async fn commits(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, (i64, Str)>, Failure> {
         let request = OffsetFetchRequest {
             groups: vec![OffsetFetchRequestGroup {
                 group_id: Str::from(group),
@@ -248,7 +283,8 @@ impl Client {
                 if partition.error_code == 0 && partition.committed_offset >= 0 {
                     let key =
                         TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
-                    committed.insert(key, partition.committed_offset);
+                    committed
+                        .insert(key, (partition.committed_offset, partition.metadata.unwrap_or_default()));
                 }
             }
         }

@@ -71,7 +71,7 @@ pub(super) async fn consume(
     mut reading: Reading<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
-    if client.queues_of(group).await.is_ok_and(|queues| queues.is_empty())
+    if client.queues_of(group, false).await.is_ok_and(|queues| queues.is_empty())
         && settings_of(client, group)
             .await
             .is_ok_and(|all| all.iter().any(|it| *it.name == *RESET && it.value.as_deref() == Some("latest")))

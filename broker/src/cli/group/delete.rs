@@ -47,6 +47,9 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
                 report.fail(answered(68, group, &format!("group '{group}' was not deleted"), None));
             }
             Ok(known) => doomed.push((group, known.committed.len())),
+            Err(failure) if failure.code == Some(69) && client.share_group(group).await?.is_some() => {
+                doomed.push((group, client.queues_of(group, false).await?.len()));
+            }
             Err(failure) if failure.code.is_some() => report.fail(failure),
             Err(failure) => return Err(failure.into()),
         }

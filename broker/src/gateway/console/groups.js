@@ -5,6 +5,8 @@ import { bytes, newest, newestFirst, time, value } from "./records.js";
 
 const describe = (name) => api(path`groups/${name}`);
 const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
+const countsOf = ({ counts }) =>
+  counts && { Ready: counts.ready, "In flight": counts.in_flight, Delayed: counts.delayed, "Dead-lettered": counts.dead_lettered };
 const lagTitle = (section) => (section === "queues" ? "Unfinished" : "Lag");
 
 export async function groupsPage({ section }) {
@@ -38,7 +40,7 @@ async function progress({ section, name, signal }) {
   const standing = await refreshed(signal, async () => {
     group = await describe(name);
     return [
-      figures({ State: group.state, Members: group.members.length, [lagTitle(section)]: lagOf(group) }),
+      figures({ State: group.state, Members: group.members.length, [lagTitle(section)]: lagOf(group), ...countsOf(group) }),
       table(columns, group.partitions, "It has not read anything yet."),
       h("h2", {}, "Members"),
       table({ Client: (it) => it.client, Host: (it) => it.host, Member: (it) => bytes(it.id) }, group.members, "It has no members now."),

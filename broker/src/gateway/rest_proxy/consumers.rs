@@ -240,7 +240,7 @@ async fn commit(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Do
         instance.commit_all().await?;
     }
     for (topic, positions) in by_topic {
-        instance.commit(topic, &positions).await?;
+        instance.commit(topic, crate::gateway::groups::without_metadata(&positions)).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -15,7 +15,7 @@ use crate::{
     caller::{Caller, Site},
     gateway::{
         cursor::{Cursor, Positions, locate, turned},
-        groups::{commit, committed},
+        groups::{Commits, commit, committed, without_metadata},
     },
     protocol::{
         ErrorCode, Refused, Str,
@@ -117,7 +117,8 @@ impl Instance {
             }
             // Else the next owner would begin at a later end.
             if self.commits && !first.is_empty() {
-                self.has_uncommitted |= self.commit(&topic.info.name, &first).await.is_err();
+                self.has_uncommitted |=
+                    self.commit(&topic.info.name, without_metadata(&first)).await.is_err();
             }
             self.cursors
                 .entry(topic_id)
@@ -131,20 +132,20 @@ impl Instance {
         Ok(())
     }
 
-    pub(super) async fn commit(&self, topic: &str, positions: &Positions) -> Result<(), Refused> {
+    pub(super) async fn commit(&self, topic: &str, commits: Commits) -> Result<(), Refused> {
         commit(
             &self.caller,
             &self.group,
             self.subscription.as_ref().map(|_| self.member.clone()),
             topic,
-            positions,
+            commits,
         )
         .await
     }
 
     pub(super) async fn commit_all(&mut self) -> Result<(), Refused> {
         for cursor in self.cursors.values() {
-            self.commit(&cursor.topic.info.name, &cursor.positions).await?;
+            self.commit(&cursor.topic.info.name, without_metadata(&cursor.positions)).await?;
         }
         self.has_uncommitted = false;
         Ok(())

@@ -11,6 +11,7 @@ message! {
     /// The request.
     DescribeShareGroupOffsetsRequest {
         groups: Vec<RequestGroup> = ..;
+        with_counts: bool = .., tag 10000;
     }
 }
 
@@ -72,5 +73,10 @@ message! {
         lag: i64 = 1.., default -1;
         error_code: i16 = ..;
         error_message: Option<Str> = ..;
+        ready: i64 = .., tag 10000, default -1;
+        in_flight: i64 = .., tag 10001, default -1;
+        delayed: i64 = .., tag 10002, default -1;
+        dead_lettered: i64 = .., tag 10003, default -1;
+        oldest_age_ms: i64 = .., tag 10004, default -1;
     }
 }

@@ -64,6 +64,20 @@ impl Pages {
         self.entries.iter().find_map(|(base, entry)| entry.open.offsets(*base).next())
     }
 
+    /// How many records are unfinished, and how many of them are known not to be due yet.
+    pub(super) fn count(&self, now_ms: i64) -> (u64, u64) {
+        let delayed = |entry: &Entry| {
+            let due = entry.next.iter().filter(|it| it.due_ms <= now_ms).count();
+            if entry.rest_ms > now_ms {
+                entry.waiting.count() - due as i64
+            } else {
+                (entry.next.len() - due) as i64
+            }
+        };
+        let counts = self.entries.values().map(|entry| (entry.open.count(), delayed(entry).max(0)));
+        counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
+    }
+
     pub(super) fn open_in(&self, range: Range<i64>) -> impl Iterator<Item = i64> + use<> {
         let pages: Vec<_> = self
             .entries
@@ -127,6 +141,15 @@ impl Pages {
 
     pub(super) fn postpone(&mut self, base: i64, until_ms: i64) {
         self.edit(base, |entry| entry.rest_ms = until_ms);
+    }
+
+    /// Lets a record wait until its page is read again, which is no later than `until_ms`.
+    pub(super) fn read_again(&mut self, offset: i64, until_ms: i64) {
+        self.edit(offset, |entry| {
+            entry.waiting.set(offset, true);
+            entry.rest_ms = entry.rest_ms.min(until_ms);
+            entry.next.retain(|record| record.due_ms < until_ms);
+        });
     }
 
     /// Has all pages read again.

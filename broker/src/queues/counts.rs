@@ -1,0 +1,56 @@
+//! How many records of a queue are in which state. Only the partitions' leaders know that.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use consumer_groups::{assigned::PartitionId, share::queue::Counts};
+use futures_util::future::join_all;
+use replication::metadata::TopicInfo;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Absent, calls::Call};
+use crate::{broker::Broker, caller::by_leader};
+
+/// How long a leader waits for a queue to load, and to look at its new records.
+const LOADING: Duration = Duration::from_secs(1);
+
+/// One partition of a queue.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Counted {
+    pub(crate) counts: Counts,
+    /// The age of the first unfinished record, by its timestamp.
+    pub(crate) oldest_age_ms: Option<i64>,
+}
+
+/// Asks the leaders. Partitions without a response are left out.
+pub(crate) async fn of(
+    broker: &Arc<Broker>,
+    group: &str,
+    topic: &TopicInfo,
+    indexes: Vec<i32>,
+) -> BTreeMap<i32, Counted> {
+    let asked = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
+        let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
+        let count = Call::Count { group: group.to_owned(), partitions };
+        timeout(2 * LOADING, count.ask::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
+    });
+    join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
+}
+
+/// Counts queues that have begun, in partitions that are led here.
+pub(super) async fn here(
+    broker: &Arc<Broker>,
+    group: &str,
+    partitions: Vec<PartitionId>,
+) -> Vec<(i32, Counted)> {
+    let open = |id: &PartitionId| broker.queues.open(broker, group, *id, Absent::Load).ok()?;
+    let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOADING);
+    let mut counted = Vec::new();
+    for queue in queues {
+        while queue.is_behind(broker) && Instant::now() < end {
+            sleep(Duration::from_millis(5)).await;
+        }
+        counted.extend(queue.count(broker).await.map(|it| (queue.id().1, it)));
+    }
+    counted
+}
