@@ -37,6 +37,8 @@ pub struct Broker {
     pub metrics: Metrics,
     /// Limits the bytes of requests in memory.
     pub budget: Budget,
+    /// Connections of each authenticated user.
+    pub(crate) user_connections: crate::connection::place::ByUser,
     /// Locked from the check of the system's limits until the new topics exist, so that concurrent creations cannot exceed the limits
     /// together.
     pub creations: tokio::sync::Mutex<()>,
@@ -79,7 +81,8 @@ impl Broker {
         Self {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             metrics,
-            budget: Budget::new(config.queued_max_bytes),
+            budget: Budget::new(crate::limits::memory_budget(&config)),
+            user_connections: Default::default(),
             creations: tokio::sync::Mutex::default(),
             groups: Groups::new(&config, &clock, &node),
             queues: Queues::default(),

@@ -13,6 +13,7 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{
     api::{self, find_coordinator},
     broker::{Broker, Context},
+    budget::Budget,
     elsewhere::{client_id_for, decode},
     protocol::{
         ErrorCode, Refused, Request, encode_request,
@@ -113,6 +114,11 @@ impl Caller {
     pub(crate) fn of(broker: &Arc<Broker>) -> Self {
         let context = Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0);
         Self { broker: Arc::clone(broker), context: Context { is_of_a_broker: true, ..context } }
+    }
+
+    /// The memory budget, within the limits of this user.
+    pub(crate) fn budget(&self) -> Budget {
+        self.broker.budget.of(&self.context)
     }
 
     /// Asks a node, once; without one, this node, which passes on what it does not decide.

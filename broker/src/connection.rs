@@ -50,7 +50,7 @@ use self::{
 use crate::{
     api::{self, Handled, Started, produce::PendingProduce},
     broker::{Broker, Context as RequestContext},
-    budget::Share,
+    budget::{Budget, Share},
     limits::LineLimit,
     output::Output,
     security::{quotas, sasl::Sasl},
@@ -67,6 +67,8 @@ const MAX_UNSENT: usize = 4 << 20;
 const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 20;
 /// How often a connection checks that a frame still comes in fast enough.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// A client that leaves so many bytes of the budget in unread responses is disconnected when memory is short.
+const UNREAD_BYTES: usize = 16 << 10;
 /// A timer that fires this much too late shows that the process stood still.
 const LATE: Duration = Duration::from_secs(1);
 /// Least bytes a second at which a frame has to come in.
@@ -115,6 +117,10 @@ pub(crate) async fn serve(
 
 async fn serve_requests(broker: &Arc<Broker>, admitted: Admitted, sasl: Option<&Sasl>) -> Close {
     let Admitted { mut socket, context, incoming, session } = admitted;
+    let _place = match place::UserPlace::take(broker, &context.principal) {
+        Ok(place) => place,
+        Err(limit) => return Close::Limit(limit),
+    };
     let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let stopping = broker.stopping.register();
     let close = loop {
@@ -164,6 +170,7 @@ struct Frame {
 struct Connection {
     broker: Arc<Broker>,
     context: RequestContext,
+    budget: Budget,
     session: Option<Session>,
     /// The frame with which the client signs in again, once all answers before it are sent.
     renewal: Option<Bytes>,
@@ -228,6 +235,7 @@ impl Connection {
         let now = Instant::now();
         let timer = Box::pin(tokio::time::sleep_until(now + broker.config.connections_max_idle));
         Self {
+            budget: broker.budget.of(&context),
             broker,
             context,
             session: None,
@@ -462,10 +470,10 @@ impl Connection {
             self.waiting_for_budget = None;
             return Some(share);
         }
-        if let Some(share) = self.broker.budget.try_take(bytes) {
+        if let Some(share) = self.budget.try_take(bytes) {
             return Some(share);
         }
-        let budget = self.broker.budget.clone();
+        let budget = self.budget.clone();
         self.waiting_for_budget = Some(Box::pin(async move { budget.take(bytes).await }));
         self.take_budget(bytes, context)
     }
@@ -579,7 +587,7 @@ impl Connection {
             }
             return Ok(());
         };
-        if let Some(Running { api, started, waits_since, share, .. }) = self.running.take() {
+        if let Some(Running { api, started, waits_since, mut share, .. }) = self.running.take() {
             let (answer, now) = (handled?, Instant::now());
             if api::may_wait(api) {
                 self.check_user()?;
@@ -590,6 +598,7 @@ impl Connection {
             if let Some(remote) = &phases.remote {
                 remote.observe((now - waits_since.unwrap_or(now)).as_secs_f64());
             }
+            share.charge(answer.memory(api::sends_from_files(api)));
             self.output.push(answer, share, now, &phases.send);
             self.last_active = now;
         }
@@ -650,7 +659,13 @@ impl Connection {
         match result {
             Poll::Ready(Err(error)) if is_of_a_segment(&error) => Err(Close::CutSegment(error)),
             Poll::Ready(result) => Ok(result?),
-            Poll::Pending => Ok(()),
+            Poll::Pending => {
+                let next_check = Instant::now() + PROGRESS_INTERVAL;
+                if self.timer.deadline() > next_check {
+                    self.timer.as_mut().reset(next_check);
+                }
+                Ok(())
+            }
         }
     }
 
@@ -687,6 +702,10 @@ impl Connection {
                 return Err(Close::Stopping);
             }
             self.check_progress(now)?;
+            let is_unread = !self.output.is_empty() && now - self.last_active >= PROGRESS_INTERVAL;
+            if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_tight() {
+                return Err(Close::Unread);
+            }
             self.look_at_produces(now)?;
             let busy = self.running.is_some() || !self.produces.is_empty();
             let idle_at = if busy { now } else { self.last_active } + self.broker.config.connections_max_idle;
@@ -696,7 +715,7 @@ impl Connection {
             // A finished produce only waits for the answers before it, so its deadline no longer counts.
             let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
             let produce_at = waiting.map(|produce| produce.deadline).min();
-            let slow_at = self.frame.as_ref().map(|_| now + PROGRESS_INTERVAL);
+            let slow_at = (self.frame.is_some() || !self.output.is_empty()).then(|| now + PROGRESS_INTERVAL);
             let next =
                 [produce_at, slow_at, self.stop_deadline].into_iter().flatten().fold(idle_at, Instant::min);
             self.timer.as_mut().reset(next);

@@ -1,11 +1,13 @@
 //! HTTP for programs without a Kafka client, and the console.
 //!
 //! ```text
-//!  socket ── TLS ── `guard`: origin, sign-in, size ── a handler, one file for each resource ── `Caller` ──> Kafka's APIs on any node
+//!  socket ── TLS ── `guard`: page, `authentication`, permission, `body` ── a handler, one file for each resource ── `Caller` ──> Kafka's APIs on any node
 //! ```
 //! It has a thread of its own, so that JSON delays no Kafka client. Any node answers for the whole cluster. `broker/HTTP.md` is the
 //! manual; the comments on handlers and on their types become `/v1/openapi.json`.
 
+mod authentication;
+mod body;
 mod console;
 mod cursor;
 mod failure;
@@ -21,27 +23,16 @@ mod topics;
 
 use std::{
     net::SocketAddr,
-    pin::pin,
     sync::{Arc, LazyLock},
-    time::Duration,
 };
 
 use anyhow::Context as _;
 use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
-use hyper::{
-    server::conn::http1,
-    service::{Service, service_fn},
-};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    service::TowerToHyperService,
-};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
-};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
 use utoipa::openapi::{
-    Info, OpenApi, Paths,
+    Info, OpenApi, Paths, RefOr,
     security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
 };
 use utoipa_axum::router::OpenApiRouter;
@@ -58,6 +49,8 @@ use crate::{
         Entrance,
         place::{ByAddress, Place},
     },
+    http::connection::{self, Stream, Timed, WRITE_TIMEOUT},
+    limits::Seldom,
     protocol::Refused,
     security::quotas,
     socket::Socket,
@@ -65,12 +58,6 @@ use crate::{
 
 /// What a handler answers.
 type Reply<T> = Result<Json<T>, Refused>;
-
-/// A connection ends if the head of its next request has not come after this time.
-const IDLE: Duration = Duration::from_secs(60);
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// The port, before it serves.
 pub(crate) struct Port {
@@ -125,13 +112,20 @@ impl Port {
         // A server that nobody asks by HTTP spends nothing on it.
         let router = LazyLock::new(|| router(guard));
         let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
+        let (begun, refusals) = (broker.clock.instant(), Seldom::default());
         loop {
             let (stream, peer) = Listener::accept(&mut socket).await;
             let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
             broker.metrics.connections_accepted.inc();
-            let Ok(place) = Place::take(&broker, &by_address, peer.ip()) else {
-                broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
-                continue;
+            let place = match Place::take(&broker, &by_address, peer.ip()) {
+                Ok(place) => place,
+                Err(limit) => {
+                    broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
+                    if let Some(more) = refusals.pass(broker.clock.instant() - begun) {
+                        tracing::warn!(%peer, more, "connection closed at once: {limit}");
+                    }
+                    continue;
+                }
             };
             let context =
                 Context { client_id: "http".into(), api: "HTTP", ..Context::new(peer, self.listener) };
@@ -160,21 +154,29 @@ async fn serve_connection(
         }
         _ => Box::new(stream),
     };
+    let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);
+    let stream = Timed::new(stream, write_timeout, Some(Arc::clone(&user.connection.buffered)));
     let routes = TowerToHyperService::new(router);
-    let service = service_fn(move |mut request: hyper::Request<_>| {
+    let respond = move |mut request: hyper::Request<_>| {
+        user.connection.buffered.consumed();
+        rest_proxy::drop_last_slash(request.uri_mut());
         request.extensions_mut().insert(user.clone());
         routes.call(request)
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
-        .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection.with_upgrades());
-    tokio::select! {
-        _ = &mut connection => {}
-        () = broker.stopping.wait() => {
-            connection.as_mut().graceful_shutdown();
-            let _ = connection.await;
+    };
+    connection::serve(stream, respond, broker.stopping.wait()).await;
+}
+
+/// OpenAPI requires a description of each response.
+fn describe_responses(description: &mut OpenApi) {
+    let operations = description
+        .paths
+        .paths
+        .values_mut()
+        .flat_map(|it| [&mut it.get, &mut it.post, &mut it.patch, &mut it.delete]);
+    for (status, response) in operations.flatten().flat_map(|it| &mut it.responses.responses) {
+        if let RefOr::T(response) = response {
+            let reason = status.parse::<axum::http::StatusCode>().ok().and_then(|it| it.canonical_reason());
+            response.description = reason.unwrap_or("An error").to_owned().into();
         }
     }
 }
@@ -202,6 +204,7 @@ fn router(guard: Arc<Guard>) -> Router {
         ways.push(SecurityRequirement::new(name, [""; 0]));
     }
     description.security = Some(ways);
+    describe_responses(&mut description);
     router
         .route("/v1/openapi.json", get(async move || Json(description)))
         .merge(rest_proxy::routes(guard.scheme))

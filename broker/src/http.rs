@@ -8,6 +8,10 @@
 //! | `/healthz` | this node's checks and the cluster's (`health`) as JSON, with reasons |
 //! | `/events` | the last moves of leaders and replicas that this broker made, and the last rebalances of its groups, with causes |
 
+pub(crate) mod connection;
+pub(crate) mod pages;
+pub(crate) mod port;
+
 use std::{
     sync::{
         Arc, Mutex, OnceLock, PoisonError,

@@ -2,6 +2,7 @@
 //! creating a topic fails with a clear message, and nothing fails for a limit at run time.
 
 use std::{
+    path::Path,
     sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::Duration,
 };
@@ -9,6 +10,10 @@ use std::{
 use log_store::{segment::MAP_WINDOWS, sys};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::config::{Config, Origin};
+
+/// A smaller memory budget would reject the largest HTTP body.
+const LEAST_BUDGET: usize = 64 << 20;
 /// Descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written, segments that are being
 /// closed, the admin port. A quarter of all descriptors, within these bounds.
 const OWN_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
@@ -67,6 +72,11 @@ impl Limits {
         (self.descriptors / 4).max(16)
     }
 
+    /// Most connections of the admin port.
+    pub fn admin_connections(&self) -> usize {
+        (self.own_descriptors() / 4) as usize
+    }
+
     /// Whether `more` partitions may join `open` ones; if not, why, and what to raise.
     ///
     /// # Errors
@@ -82,6 +92,35 @@ impl Limits {
             self.descriptors, self.maps
         ))
     }
+}
+
+/// The memory budget for clients: `queued.max.request.bytes` if that is set, else at most a quarter of what the process may use.
+pub(crate) fn memory_budget(config: &Config) -> usize {
+    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits =
+        cgroup_memory(Path::new("/sys/fs/cgroup"), &own).into_iter().chain(getrlimit(Resource::Data).current);
+    let quarter = limits.min().and_then(|limit| usize::try_from(limit / 4).ok());
+    match quarter.filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
+        Some(quarter) => quarter.max(LEAST_BUDGET).min(config.queued_max_bytes),
+        None => config.queued_max_bytes,
+    }
+}
+
+/// The lowest memory limit of this process's cgroups and their parents, in version 1 or 2. `own` is `/proc/self/cgroup`.
+fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let read = |group: &Path| {
+            std::fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse::<u64>().ok()
+        };
+        Path::new(path).ancestors().filter_map(read).min()
+    };
+    own.lines().filter_map(limit_of).min()
 }
 
 /// Lets a warning through once in ten seconds at most and counts the others, so that a repeated warning does not fill the log.
@@ -168,6 +207,22 @@ mod tests {
         }
         assert!(Limits { descriptors: 1_024, maps: 65_530 }.partitions() >= 12 * 10 + 50);
         assert_eq!(Limits { descriptors: 1_024, maps: 65_530 }.kept_for_offsets(5_000), 0, "it never fits");
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (group, file, limit) in [
+            ("pod", "memory.max", "1000\n"),
+            ("pod/broker", "memory.max", "max\n"),
+            ("memory", "memory.limit_in_bytes", "2000\n"),
+        ] {
+            std::fs::create_dir_all(root.path().join(group)).unwrap();
+            std::fs::write(root.path().join(group).join(file), limit).unwrap();
+        }
+        let limits = ["0::/pod/broker\n", "0::/\n", "3:cpu:/pod\n2:memory:/docker/a\n", ""]
+            .map(|own| cgroup_memory(root.path(), own));
+        assert_eq!(limits, [Some(1000), None, Some(2000), None]);
     }
 
     #[test]

@@ -203,7 +203,7 @@ impl Metrics {
             bytes_sent: counter("alluvium_sent_bytes_total", "Bytes written to clients")?,
             budget_bytes: gauge(
                 "alluvium_request_memory_bytes",
-                "Bytes of requests in memory, each until it is answered",
+                "Bytes of the memory budget that requests and responses take",
             )?,
             last_scrape: Mutex::new((Instant::now(), Duration::ZERO)),
             registry,

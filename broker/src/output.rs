@@ -54,6 +54,13 @@ pub struct Answer {
     pub delay: std::time::Duration,
 }
 
+impl Answer {
+    /// The memory that it takes. Records that come `from_files` are in the page cache.
+    pub(crate) fn memory(&self, from_files: bool) -> usize {
+        self.pieces.iter().filter(|piece| !from_files || matches!(piece, Piece::Encoded(_))).map(len).sum()
+    }
+}
+
 impl From<Vec<Piece>> for Answer {
     fn from(pieces: Vec<Piece>) -> Self {
         Self { pieces, delay: std::time::Duration::ZERO }
@@ -67,7 +74,7 @@ struct Receipt {
     until: u64,
     ready: Instant,
     send: Histogram,
-    _share: Share,
+    share: Share,
 }
 
 /// The queue of one connection.
@@ -97,6 +104,11 @@ impl Output {
         self.bytes
     }
 
+    /// Bytes of the budget that are held until the responses are written.
+    pub(crate) fn memory(&self) -> usize {
+        self.receipts.iter().map(|receipt| receipt.share.bytes()).sum()
+    }
+
     /// Whether everything was handed to the kernel.
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && !self.unflushed
@@ -111,7 +123,7 @@ impl Output {
                 self.pieces.push_back(piece);
             }
         }
-        self.receipts.push_back(Receipt { until: self.added, ready, send: send.clone(), _share: share });
+        self.receipts.push_back(Receipt { until: self.added, ready, send: send.clone(), share });
     }
 
     /// Writes until the queue is empty, the socket takes no more, or 512 KiB of memory were written: then other connections have their

@@ -140,13 +140,15 @@ impl Queues {
         mut room: Room,
     ) -> Vec<(PartitionId, Result<Taken, Refused>)> {
         room.bytes = room.bytes.min(MOST_BYTES);
+        // whoever sends the batches on charges them anew
+        let mut memory = broker.budget.charge(0);
         // so that no partition always comes last
         let first = entropy() as usize % partitions.len().max(1);
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
             let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
-                Ok(Some(queue)) => queue.take(broker, &reader.member, &mut room).await,
+                Ok(Some(queue)) => queue.take(broker, &reader.member, &mut room, &mut memory).await,
                 other => other.map(|_| None),
             };
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {

@@ -2,6 +2,8 @@
 
 pub(crate) mod bounded;
 pub(crate) mod json;
+pub(crate) mod json_errors;
+pub(crate) mod json_text;
 
 use std::{io, sync::Arc};
 

@@ -38,6 +38,11 @@ impl Principal {
         Self::user("ANONYMOUS")
     }
 
+    /// Whether the client has not authenticated.
+    pub fn is_anonymous(&self) -> bool {
+        self.name() == "ANONYMOUS"
+    }
+
     /// As ACLs name it.
     pub fn as_str(&self) -> &str {
         &self.0

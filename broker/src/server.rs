@@ -49,10 +49,10 @@ use crate::{
     ephemeral::Ephemeral,
     gateway::Port,
     groups,
-    http::{self, Admin},
+    http::{self, Admin, pages::Pages},
     limits::{Limits, Seldom},
     metrics::{self, Metrics},
-    security::tls::{Tls, http::TlsListener},
+    security::tls::Tls,
     stopping::Stopping,
     topics, transactions,
 };
@@ -239,7 +239,13 @@ async fn serve(
     let endpoints = endpoints(&config, &sockets)?;
     let admin = Admin::new(clock.clone());
     let admin_address = match &config.admin_listen {
-        Some(address) => Some(admin_thread.serve(address, given.as_deref(), admin.clone(), admin_tls).await?),
+        Some(address) => Some(admin_thread.serve(
+            address,
+            given.as_deref(),
+            admin.clone(),
+            admin_tls,
+            (&config, &limits),
+        )?),
         None => None,
     };
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
@@ -625,12 +631,13 @@ impl SideThread {
         Ok(Self { runtime, stop, thread })
     }
 
-    async fn serve(
+    fn serve(
         &self,
         address: &str,
         given: Option<&Sockets>,
         admin: Admin,
         tls: Option<Arc<Tls>>,
+        (config, limits): (&Config, &Limits),
     ) -> anyhow::Result<SocketAddr> {
         let what = format!("could not serve the admin port on {address}");
         let listener = listen(given.map(|given| &given.admin), address).with_context(|| what.clone())?;
@@ -638,15 +645,13 @@ impl SideThread {
         let bound = listener.local_addr()?;
         let _guard = self.runtime.enter();
         let listener = TcpListener::from_std(listener).with_context(|| what)?;
-        self.runtime.spawn(async move {
-            let served = match tls {
-                Some(tls) => axum::serve(TlsListener::new(listener, tls), http::router(admin)).await,
-                None => axum::serve(listener, http::router(admin)).await,
-            };
-            if let Err(error) = served {
-                tracing::error!("admin port: {error}");
-            }
-        });
+        self.runtime.spawn(http::port::serve(
+            listener,
+            http::router(admin),
+            tls,
+            Pages::new(config),
+            limits.admin_connections(),
+        ));
         Ok(bound)
     }
 

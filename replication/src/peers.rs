@@ -70,6 +70,8 @@ use crate::{
 
 /// How long a greeting may take.
 const GREETING: Duration = Duration::from_secs(2);
+/// Most connections that have not greeted yet; a further one closes the oldest.
+const MOST_GREETINGS: usize = 64;
 /// How long a greeting waits for another process with the same node ID to respond.
 const RIVAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How soon a replica is looked for again whose node is not known.
@@ -277,16 +279,25 @@ impl Wire {
     async fn accept(self: Arc<Self>) {
         // dropped with this task, which ends all of them
         let mut connections = JoinSet::new();
+        // those whose greetings have not ended, the oldest first
+        let mut greeting = std::collections::VecDeque::<(tokio::task::AbortHandle, Weak<()>)>::new();
         loop {
             tokio::select! {
                 accepted = self.net.accept() => match accepted {
                     Ok(stream) => {
-                        let wire = Arc::clone(&self);
-                        connections.spawn(async move {
-                            if let Err(error) = wire.serve(stream).await {
+                        greeting.retain(|(_, greets)| greets.strong_count() > 0);
+                        if greeting.len() >= MOST_GREETINGS && let Some((oldest, _)) = greeting.pop_front() {
+                            oldest.abort();
+                            tokio::task::yield_now().await;
+                        }
+                        let (wire, greets) = (Arc::clone(&self), Arc::new(()));
+                        let watched = Arc::downgrade(&greets);
+                        let connection = connections.spawn(async move {
+                            if let Err(error) = wire.serve(stream, greets).await {
                                 tracing::info!("connection of another node ended: {error}");
                             }
                         });
+                        greeting.push_back((connection, watched));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "could not accept a connection of another node");
@@ -298,7 +309,8 @@ impl Wire {
         }
     }
 
-    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>) -> io::Result<()> {
+    /// `greets` is dropped when the greeting has ended.
+    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, greets: Arc<()>) -> io::Result<()> {
         if let Some(sealing) = self.net.sealing() {
             stream = timeout(GREETING, sealing.answer(stream)).await??;
         }
@@ -326,6 +338,7 @@ impl Wire {
             }
         };
         let other = timeout(GREETING, greeting).await??;
+        drop(greets);
         if let Some(address) = &other.relay_to {
             return self.relay(stream, address).await;
         }

@@ -377,6 +377,11 @@ pub fn may_wait(api: usize) -> bool {
     lets_go_of_frame(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
 }
 
+/// Whether the records in an API's responses are sent from segments, without a copy.
+pub(crate) fn sends_from_files(api: usize) -> bool {
+    APIS[api].key == FetchRequest::KEY
+}
+
 /// The names of [`APIS`], in its order.
 pub fn names() -> Vec<&'static str> {
     APIS.iter().map(|api| api.name).collect()
@@ -448,12 +453,15 @@ pub(crate) async fn answer_whole(broker: Arc<Broker>, mut context: Context, fram
     if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
         return joined(pieces);
     }
+    let answer = Answer::from(pieces);
+    let Ok(memory) = broker.budget.reserve(answer.memory(false)).await else { return Bytes::new() };
+    let pieces = answer.pieces;
     let slice = |piece| match piece {
         Piece::Encoded(bytes) => LogSlice::Bytes(bytes),
         Piece::Slice(slice) => slice,
     };
     let slices: Vec<_> = pieces.into_iter().map(slice).collect();
-    tokio::task::spawn_blocking(move || records::joined(&slices).unwrap_or_default())
+    tokio::task::spawn_blocking(move || memory.attach(records::joined(&slices).unwrap_or_default()))
         .await
         .unwrap_or_default()
 }

@@ -442,7 +442,7 @@ pub const SETTINGS: &[Setting] = &[
         "queued.max.request.bytes",
         integer(16 << 20, i64::MAX),
         "268435456",
-        "Bytes of requests in memory over all connections, each until it is answered; sockets are not read beyond it.",
+        "Memory for the requests and responses of all clients, bytes. Unless it is set, at most a quarter of the cgroup's limit.",
     ),
     setting(
         "fetch.max.bytes",

@@ -62,6 +62,12 @@ pub enum Close {
     /// A frame came too slowly.
     #[error("a frame was begun and not continued")]
     Slow,
+    /// It holds memory that others need.
+    #[error("the client reads no responses, and memory is short")]
+    Unread,
+    /// Its user has too many connections.
+    #[error("{0}")]
+    Limit(String),
     /// No connection in TLS came about.
     #[error("no connection in TLS: {0}")]
     Handshake(String),
@@ -95,7 +101,8 @@ impl Close {
             Self::Malformed { .. } => ("malformed", true),
             Self::Unanswered(_) => ("unanswered", true),
             Self::Idle => ("idle", false),
-            Self::Slow => ("slow", true),
+            Self::Slow | Self::Unread => ("slow", true),
+            Self::Limit(_) => ("limit", true),
             Self::Handshake(_) => ("handshake", true),
             Self::SignIn(_) => ("sign_in", true),
             Self::Credentials => ("credentials", false),

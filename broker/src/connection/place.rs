@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use crate::broker::Broker;
+use crate::{broker::Broker, queues::lock, security::Principal};
 
 /// Connections of each client address, over all listeners.
 pub(crate) type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
@@ -63,6 +63,55 @@ impl Drop for Place {
             if *count == 0 {
                 counts.remove(&self.address);
             }
+        }
+    }
+}
+
+/// Connections of each authenticated user.
+pub(crate) type ByUser = Mutex<HashMap<String, usize>>;
+
+/// How much of a pool of `most` one user may have.
+pub(crate) fn part_of_one_user(most: usize) -> usize {
+    most - most / 10
+}
+
+/// Counts one connection of an authenticated user until it is dropped.
+pub(crate) struct UserPlace {
+    broker: Arc<Broker>,
+    pub(crate) user: String,
+}
+
+impl UserPlace {
+    /// `None` for a client that has not authenticated. The error names the limit.
+    pub(crate) fn take(broker: &Arc<Broker>, user: &Principal) -> Result<Option<Self>, String> {
+        if user.is_anonymous() {
+            return Ok(None);
+        }
+        let all = broker
+            .config
+            .max_connections
+            .min(usize::try_from(broker.limits.connections()).unwrap_or(usize::MAX));
+        let mut counts = lock(&broker.user_connections);
+        let count = counts.entry(user.as_str().to_owned()).or_default();
+        if *count >= part_of_one_user(all) {
+            return Err(format!(
+                "the user {:?} has {count} of the broker's {all} connections (max.connections)",
+                user.name()
+            ));
+        }
+        *count += 1;
+        Ok(Some(Self { broker: Arc::clone(broker), user: user.as_str().to_owned() }))
+    }
+}
+
+impl Drop for UserPlace {
+    fn drop(&mut self) {
+        let mut counts = lock(&self.broker.user_connections);
+        if counts.get_mut(&self.user).is_some_and(|count| {
+            *count -= 1;
+            *count == 0
+        }) {
+            counts.remove(&self.user);
         }
     }
 }

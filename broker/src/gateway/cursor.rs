@@ -1,6 +1,6 @@
 //! A reader's place in a topic: the next offset of each partition, written `0:12,1:40`.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt,
@@ -10,10 +10,12 @@ use replication::access::Quota;
 use tokio::time::Instant;
 
 use super::{
-    guard::{BODY_BYTES, pay},
+    body::BODY_BYTES,
+    guard::{charge, pay},
     topics::partition_of,
 };
 use crate::{
+    budget::{Budget, Share},
     caller::{Caller, END, Patience, START, by_leader, only},
     cli::offset_spec::{Bound, OffsetSpec},
     clock::entropy,
@@ -23,7 +25,11 @@ use crate::{
         messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionRecords},
     },
     queues::reading::damaged,
-    records::{self, json::ConsumedRecord},
+    records::{
+        self,
+        bounded::{self, MAX_RECORD_BYTES, memory_of},
+        json::ConsumedRecord,
+    },
 };
 
 /// The next offset by partition.
@@ -114,6 +120,8 @@ pub(super) struct Cursor {
     pub(super) filter: String,
     /// An answer ends with the record by which it has so many bytes.
     pub(super) max_bytes: usize,
+    /// Counts the last records against the memory budget, until the next ones are asked for.
+    pub(super) memory: Option<Arc<Share>>,
 }
 
 impl Cursor {
@@ -126,6 +134,7 @@ impl Cursor {
             restarts: false,
             filter: String::new(),
             max_bytes: BODY_BYTES / 2,
+            memory: None,
         }
     }
 
@@ -137,7 +146,15 @@ impl Cursor {
         wait: Duration,
     ) -> Result<Vec<ConsumedRecord>, Refused> {
         let (begun, mut patience) = (Instant::now(), Patience::new());
-        let mut found = Found { records: Vec::new(), limit, bytes_left: self.max_bytes };
+        let budget = caller.budget();
+        let mut found = Found {
+            records: Vec::new(),
+            limit,
+            bytes_left: self.max_bytes,
+            memory: budget.charge(0),
+            budget,
+        };
+        self.memory = None;
         loop {
             self.topic = caller
                 .broker
@@ -157,7 +174,16 @@ impl Cursor {
                     .collect::<Vec<_>>()
             };
             let (now, later) = (fetch(Duration::ZERO), fetch(wait.saturating_sub(begun.elapsed()).min(TURN)));
-            let taken = self.take_all(caller, join_all(now).await, &mut found).await;
+            let fetched = |indexes: &Vec<i32>| {
+                (indexes.len() * FETCH_BYTES.0 as usize).min(FETCH_BYTES.1 as usize)
+                    + self.topic.config.max_message_bytes as usize
+            };
+            let taken = match found.budget.reserve(nodes.values().map(fetched).sum()).await {
+                Ok(_reserved) => self.take_all(caller, join_all(now).await, &mut found).await,
+                Err(refused) if found.records.is_empty() => return Err(refused),
+                Err(refused) => Err(refused),
+            };
+            pay(caller, Quota::Fetch, 0).await;
             let has_moved = self.positions != before;
             match taken {
                 Err(refused) if found.records.is_empty() && !has_moved => {
@@ -171,6 +197,7 @@ impl Cursor {
                 || nodes.is_empty()
                 || caller.broker.stopping.is_set();
             if found.is_full() || is_over && (!has_moved || !wait.is_zero() || begun.elapsed() >= TURN) {
+                self.memory = Some(Arc::new(found.memory));
                 return Ok(found.records);
             }
             if !has_moved {
@@ -245,37 +272,46 @@ impl Cursor {
             .flatten()
             .map(|it| (it.producer_id, it.first_offset))
             .collect();
-        let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(&self.filter);
-        let mut bytes = 0;
+        let has = |bytes: &[u8]| records::has_text(bytes, &self.filter);
+        let (mut bytes, mut too_large) = (0, None);
         for (batch, is_seen) in records::batches(answer.records.into_bytes(), aborted).map_err(damaged)? {
             bytes += batch.size();
-            records::for_each(&batch, |record| {
-                let parts = || {
-                    record
-                        .headers
-                        .flat_map(|(name, value)| [Some(name), value])
-                        .chain([record.key, record.value])
-                        .flatten()
-                };
-                if is_seen
-                    && record.offset >= *position
-                    && !found.is_full()
-                    && (self.filter.is_empty() || parts().any(has))
-                {
-                    *position = record.offset + 1;
-                    found.bytes_left =
-                        found.bytes_left.saturating_sub(parts().map(|part| part.len() + 1).sum());
-                    found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
+            let mut is_whole = true;
+            bounded::for_each(&batch, |record| {
+                match record {
+                    _ if !is_seen => return ControlFlow::Break(()),
+                    Err(place) if place.offset >= *position => too_large = Some(place.offset),
+                    Ok(record) if record.offset >= *position => {
+                        let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
+                        let parts = headers.chain([record.key, record.value]).flatten();
+                        *position = record.offset + 1;
+                        if self.filter.is_empty() || parts.clone().any(has) {
+                            found.bytes_left =
+                                found.bytes_left.saturating_sub(parts.map(|part| part.len() + 1).sum());
+                            found.memory.charge(memory_of(&record));
+                            found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
+                        }
+                    }
+                    _ => {}
                 }
+                is_whole = too_large.is_none() && !found.is_full();
+                if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })
             .map_err(damaged)?;
-            if found.is_full() {
+            if !is_whole {
                 break;
             }
             *position = batch.next_offset().max(*position);
         }
-        pay(caller, Quota::Fetch, bytes).await;
-        Ok(())
+        charge(caller, Quota::Fetch, bytes);
+        too_large.map_or(Ok(()), |offset| {
+            let reason = format!(
+                "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, and go on at offset {}",
+                MAX_RECORD_BYTES >> 20,
+                offset + 1
+            );
+            Err(Refused::new(ErrorCode::MessageTooLarge, reason))
+        })
     }
 }
 
@@ -283,11 +319,15 @@ struct Found {
     records: Vec<ConsumedRecord>,
     limit: usize,
     bytes_left: usize,
+    budget: Budget,
+    memory: Share,
 }
 
 impl Found {
     fn is_full(&self) -> bool {
-        self.records.len() >= self.limit || self.bytes_left == 0
+        let is_short_of_memory =
+            || self.memory.bytes() >= BODY_BYTES || !self.records.is_empty() && self.budget.is_tight();
+        self.records.len() >= self.limit || self.bytes_left == 0 || is_short_of_memory()
     }
 }
 

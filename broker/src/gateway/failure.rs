@@ -10,7 +10,14 @@ use serde::Serialize;
 use serde_json::json;
 use utoipa::ToSchema;
 
-use crate::protocol::{ErrorCode, Refused};
+use crate::{
+    protocol::{ErrorCode, Refused},
+    records::json_errors::in_words,
+};
+
+/// The last two digits of a REST Proxy error code, where the error alone does not tell them.
+#[derive(Clone, Copy)]
+pub(super) struct Detail(pub(super) u32);
 
 /// Why something failed.
 #[derive(Clone, Serialize, ToSchema)]
@@ -63,6 +70,7 @@ pub(super) fn status_of(error: ErrorCode) -> StatusCode {
         | E::DuplicateResource
         | E::UnknownMemberId => StatusCode::CONFLICT,
         E::MessageTooLarge | E::RecordListTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        E::UnsupportedCompressionType | E::UnsupportedForMessageFormat => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         E::ThrottlingQuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
         E::UnknownServerError => StatusCode::INTERNAL_SERVER_ERROR,
         passing if passing.is_retriable() => StatusCode::SERVICE_UNAVAILABLE,
@@ -89,7 +97,7 @@ pub(super) async fn worded(response: Response, path: &str) -> Response {
         (None, words) if words.is_empty() => {
             Refused::invalid(format!("{path}: {}; /v1/openapi.json has what is served", head.status))
         }
-        (None, words) => Refused::invalid(String::from_utf8_lossy(&words)),
+        (None, words) => Refused::invalid(in_words(&String::from_utf8_lossy(&words))),
     };
     head.headers.remove(header::CONTENT_TYPE);
     head.headers.remove(header::CONTENT_LENGTH);
@@ -99,7 +107,7 @@ pub(super) async fn worded(response: Response, path: &str) -> Response {
     let detail = match refused.error {
         ErrorCode::DuplicateResource => 2,
         ErrorCode::ResourceNotFound => 3,
-        _ => 1,
+        _ => head.extensions.get().map_or(1, |Detail(detail)| *detail),
     };
     let body =
         json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": refused.reason});

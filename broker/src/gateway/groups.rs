@@ -9,8 +9,8 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, Reply, User,
+    body::Sent,
     cursor::{Positions, locate},
-    guard::Sent,
     topics::find,
 };
 use crate::{

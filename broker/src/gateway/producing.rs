@@ -16,32 +16,33 @@ use futures_util::future::join_all;
 use log_store::producer_state::{FIRST_SINGLE_USE, REMEMBERED_BATCHES};
 use replication::access::Quota;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, value::RawValue};
+use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, User,
+    body::{BODY_BYTES, MOST_ITEMS, bounded, parse},
     failure::{Cause, status_of},
-    guard::{MOST_ITEMS, bounded, charge, parse, text},
+    guard::charge,
     topics::{find, partition_of},
 };
 use crate::{
     api::Asker,
     caller::Caller,
+    cli::time::Rfc3339,
     clock::entropy,
+    config::decode_text,
+    http::pages::text,
     partitions::Topic,
     protocol::{ErrorCode, Refused},
     queues::reading::wish,
     records::{
-        json::{JsonReader, ProducedRecord, record_of},
+        json::{ADVICE, JsonReader, NO_VALUE, ProducedRecord, parse_record},
         pack, partition_of_key,
     },
     text_input::TextInput,
 };
-
-/// Most text of a field beside key and value, which takes many times that as a tree.
-const FIELD_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(produce))
@@ -56,6 +57,10 @@ struct NewRecords {
     #[schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
     records: Vec<Box<RawValue>>,
 }
+
+/// The same without the object around them.
+#[derive(Deserialize)]
+struct Listed(#[serde(deserialize_with = "bounded")] Vec<Box<RawValue>>);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -73,6 +78,10 @@ pub(super) struct Produced {
     /// Why some have no offset.
     #[serde(flatten)]
     failure: Cause,
+    /// What in the request looks like a mistake.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -86,7 +95,7 @@ struct Placed {
 pub(super) type Results = Vec<(i32, Result<i64, Refused>)>;
 
 impl Produced {
-    pub(super) fn of(results: Results) -> (StatusCode, Json<Self>) {
+    pub(super) fn of(results: Results, warnings: Vec<String>) -> (StatusCode, Json<Self>) {
         let refused = results.iter().find_map(|(_, result)| result.clone().err());
         let offsets = results
             .into_iter()
@@ -94,7 +103,7 @@ impl Produced {
             .collect();
         (
             refused.as_ref().map_or(StatusCode::OK, |it| status_of(it.error)),
-            Json(Self { offsets, failure: refused.into() }),
+            Json(Self { offsets, failure: refused.into(), warnings }),
         )
     }
 }
@@ -117,10 +126,24 @@ async fn produce(
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
+    let (mut warnings, mut reading) = (Vec::new(), None);
     let mut records = match kind.as_str() {
-        "" | "application/json" | "application/x-www-form-urlencoded" => from_json(&body)?,
+        ""
+        | "application/json"
+        | "application/x-www-form-urlencoded"
+        | "application/vnd.kafka.json.v2+json" => from_json(&body)?,
         lines if ["ndjson", "jsonl", "jsonlines", "json-lines"].iter().any(|end| lines.ends_with(end)) => {
             from_lines(body.clone())?
+        }
+        form if form.starts_with("multipart/form-data") => {
+            let reason = "the body is a multipart form: send a file with curl --data-binary @FILE, and its own Content-Type";
+            return Err(Refused::new(ErrorCode::UnsupportedForMessageFormat, reason));
+        }
+        proxy if proxy.starts_with("application/vnd.kafka.") => {
+            return Err(Refused::new(
+                ErrorCode::UnsupportedForMessageFormat,
+                format!("{proxy:.100} is for REST Proxy's path /topics/{topic:.250}"),
+            ));
         }
         // What a browser's `fetch` says of any string.
         "text/plain" if parse::<NewRecords>(&body).is_ok() => {
@@ -128,25 +151,45 @@ async fn produce(
                 "the body lists records: say Content-Type: application/json, or application/octet-stream to store it as one",
             ));
         }
-        _ => vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }],
+        other => {
+            if ["text/csv", "text/tab-separated-values"].contains(&other) {
+                warnings.push("the whole table is the value of one record; 'alluvium produce --csv' makes a record of each row".to_owned());
+            }
+            // under another type the same bytes are other records
+            reading =
+                body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");
+            vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }]
+        }
     };
+    warnings.extend(warnings_of(&records));
     let key = defaults.key.map(Bytes::from);
     for record in &mut records {
         (record.key, record.partition) =
             (record.key.take().or(key.clone()), record.partition.or(defaults.partition));
     }
-    let producer = producer_id(&user, &headers, &body, key.as_deref());
+    let producer = producer_id(&user, &headers, &body, key.as_deref(), reading);
     append(&user, &*find(&user, &topic, !records.is_empty()).await?, &records, producer)
         .await
-        .map(Produced::of)
+        .map(|results| Produced::of(results, warnings))
 }
 
-/// The producer of a request with an idempotency key. `record_key`: the one in its query.
+pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {
+    Vec::from_iter(
+        records
+            .iter()
+            .position(|it| it.remark == Some(NO_VALUE))
+            .map(|at| format!("records[{at}]: {NO_VALUE}")),
+    )
+}
+
+/// The producer of a request with an idempotency key. `record_key`: the one in its query. `reading`: how the body is read, if not in the
+/// usual way.
 pub(super) fn producer_id(
     user: &User,
     headers: &HeaderMap,
     body: &[u8],
     record_key: Option<&[u8]>,
+    reading: Option<&str>,
 ) -> Option<i64> {
     let key = headers.get("idempotency-key").filter(|key| !key.is_empty())?;
     let mut hash = digest::Context::new(&SHA256);
@@ -156,38 +199,28 @@ pub(super) fn producer_id(
         hash.update(&(part.len() as u64).to_be_bytes());
         hash.update(part);
     }
+    hash.update(reading.unwrap_or_default().as_bytes());
     Some(hash.finish().as_ref().get_i64() & i64::MAX | FIRST_SINGLE_USE)
 }
 
 pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, Refused> {
-    let records = parse::<NewRecords>(body)?.records.into_iter().enumerate().map(|(at, record)| {
-        let fields = fields_of(&record).filter(|it| it.contains_key("value") || it.contains_key("key"));
-        let fields = fields.ok_or_else(|| {
-            Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))
-        })?;
-        let record: Result<Value, String> =
-            fields.into_iter().map(|(name, json)| field(&name, json).map(|value| (name, value))).collect();
-        record.and_then(|it| record_of(&it)).map_err(|why| Refused::invalid(format!("records[{at}]: {why}")))
+    let is_list = match body.trim_ascii_start().first() {
+        Some(first @ (b'[' | b'{')) => *first == b'[',
+        _ => decode_text(body).is_ok_and(|text| text.trim_start().starts_with('[')),
+    };
+    let listed = if is_list { parse::<Listed>(body)?.0 } else { parse::<NewRecords>(body)?.records };
+    let records = listed.into_iter().enumerate().map(|(at, record)| match record.get().starts_with('{') {
+        true => {
+            parse_record(record.get().as_bytes()).map_err(|why| wrong(format_args!("records[{at}]"), &why))
+        }
+        false => Err(Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
     });
     records.collect()
 }
 
-fn fields_of(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
-    serde_json::from_str(json.get()).ok()
-}
-
-/// A field as the command line's JSON lines have it. A key or value that is other JSON keeps its text: its digits, order and spaces.
-fn field(name: &str, json: &RawValue) -> Result<Value, String> {
-    let is_string = |json: &RawValue| json.get().starts_with('"');
-    let is_bytes = || fields_of(json).is_some_and(|it| it.keys().eq(["base64"]) && is_string(it["base64"]));
-    let (text, is_content) = (json.get(), ["key", "value"].contains(&name));
-    if is_content && !(text == "null" || is_string(json) || is_bytes()) {
-        return Ok(text.into());
-    }
-    if !is_content && text.len() > FIELD_BYTES {
-        return Err(format!("'{name:.100}' has more than {FIELD_BYTES} bytes"));
-    }
-    serde_json::from_str(text).map_err(|error| format!("'{name:.100}': {error}"))
+/// Advice about the command line is of no use here.
+fn wrong(place: std::fmt::Arguments<'_>, why: &str) -> Refused {
+    Refused::invalid(format!("{place}: {}", why.split(ADVICE).next().unwrap_or_default()))
 }
 
 fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
@@ -196,14 +229,7 @@ fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
     let records: Result<_, _> =
         lines.take(MOST_ITEMS + 1).map(|line| line.map(|(_, record)| record)).collect();
-    // Advice about flags of the command line is of no use here.
-    records.map_err(|wrong| {
-        Refused::invalid(format!(
-            "line {}: {}",
-            wrong.number,
-            wrong.why.split("; to send").next().unwrap_or_default()
-        ))
-    })
+    records.map_err(|it| wrong(format_args!("line {}", it.number), &it.why))
 }
 
 /// Checks all records, then appends them. Those without a key go to one partition, so they stay in order. The caller waits
@@ -222,7 +248,7 @@ pub(super) async fn append(
     let mut bytes = 0;
     for (at, record) in records.iter().enumerate() {
         bytes += record.batch_bytes();
-        if at == MOST_ITEMS || bytes > 8 * super::guard::BODY_BYTES {
+        if at == MOST_ITEMS || bytes > 4 * BODY_BYTES {
             return Err(Refused::new(
                 ErrorCode::MessageTooLarge,
                 "the request has too many records: split it",
@@ -244,7 +270,10 @@ pub(super) async fn append(
         );
         return Err(Refused::new(ErrorCode::MessageTooLarge, reason));
     }
-    charge(caller, Quota::Produce, batches.iter().flatten().map(|batch| batch.size()).sum());
+    let bytes = batches.iter().flatten().map(|batch| batch.size()).sum();
+    charge(caller, Quota::Produce, bytes);
+    // a key in the query makes the batches larger than the body
+    let _memory = caller.budget().charge(bytes);
     let appends = by_partition.into_iter().zip(batches).map(|((index, places), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
         for batch in batches {
@@ -276,11 +305,19 @@ pub(super) fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Resu
     let allowed = now_ms.saturating_sub(config.timestamp_before_max_ms)
         ..=now_ms.saturating_add(config.timestamp_after_max_ms);
     if config.timestamp_type == log_store::config::TimestampType::CreateTime
-        && record.timestamp.is_some_and(|ms| ms != -1 && !allowed.contains(&ms))
+        && let Some(ms) = record.timestamp.filter(|ms| *ms != -1 && !allowed.contains(ms))
     {
         return Err(Refused::new(
             ErrorCode::InvalidTimestamp,
-            "its time is beyond message.timestamp.before.max.ms or .after.max.ms",
+            format!(
+                "its time {} is further {}",
+                Rfc3339(ms),
+                if ms > now_ms {
+                    "ahead than message.timestamp.after.max.ms allows"
+                } else {
+                    "back than message.timestamp.before.max.ms allows"
+                }
+            ),
         ));
     }
     record.headers.iter().try_for_each(|(name, value)| {

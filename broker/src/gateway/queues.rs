@@ -24,14 +24,16 @@ use uuid::Uuid;
 
 use super::{
     Failure, Reply, User,
+    body::{BODY_BYTES, Sent, bounded},
     cursor::turned,
     failure::{Cause, status_of},
-    guard::{BODY_BYTES, Sent, bounded, charge, pay},
+    guard::{charge, pay},
     reading::{Record, limit_of, wait_of},
     topics::{find, partition_of},
 };
 use crate::{
     api::Asker,
+    budget::Share,
     caller::{Patience, Site, by_leader},
     cli::time::parse_duration,
     features,
@@ -114,6 +116,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
     let (reader, mut patience) =
         (Reader { group, member: Uuid::new_v4().simple().to_string() }, Patience::new());
     let (mut records, mut bytes_left) = (Vec::new(), BODY_BYTES / 2);
+    let (budget, mut held) = (user.budget(), Vec::new());
     pay(&user, Quota::Fetch, 0).await;
     while user.is_welcome() {
         let topic = find(&user, &wanted.topic, false).await?;
@@ -128,9 +131,18 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             // Without a leader, this node says why.
             let node = node.unwrap_or(user.broker.config.node_id);
             let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
+            // no lock begins before there is memory for its batch
+            let bytes = (BODY_BYTES / 4)
+                .min(budget.for_records())
+                .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
+            let reserved = match budget.reserve(bytes.max(topic.config.max_message_bytes as usize)).await {
+                Ok(reserved) => reserved,
+                Err(_) if !records.is_empty() => break,
+                Err(refused) => return Err(refused),
+            };
             let room = Room {
                 records: limit - records.len(),
-                bytes: BODY_BYTES / 4,
+                bytes,
                 whole_batches: false,
                 is_empty: records.is_empty(),
             };
@@ -140,13 +152,17 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             {
                 Ok(all) => {
                     for (index, taken) in all {
+                        bytes_left =
+                            bytes_left.min(budget.for_records().max(usize::from(records.is_empty())));
                         records.extend(
-                            deliveries(&user, &reader, (&topic, index), taken, &mut bytes_left).await?,
+                            deliveries(&user, &reader, (&topic, index), taken, (&mut bytes_left, &mut held))
+                                .await?,
                         );
                     }
                 }
                 Err(refused) => failed = Some(refused.of(format_args!("queue '{:.200}'", reader.group))),
             }
+            drop(reserved);
             // Records that keep failing have to stay apart from others.
             if records.len() == limit
                 || bytes_left == 0
@@ -180,7 +196,7 @@ async fn deliveries(
     reader: &Reader,
     (topic, index): (&Topic, i32),
     taken: Taken,
-    bytes_left: &mut usize,
+    (bytes_left, held): (&mut usize, &mut Vec<Share>),
 ) -> Result<Vec<Delivery>, Refused> {
     // The next request waits for the quota: the locks of this one are running.
     charge(user, Quota::Fetch, taken.batches.len());
@@ -190,6 +206,7 @@ async fn deliveries(
         counts.contains_key(&offset)
     })
     .map_err(damaged)?;
+    held.push(user.budget().charge(picked.memory));
     let deliveries = picked.records.into_iter().map(|record| Delivery {
         delivery_count: counts.remove(&record.offset).unwrap_or(1),
         receipt: format!("{}.{}.{index}.{}", reader.member, topic.info.id.simple(), record.offset),

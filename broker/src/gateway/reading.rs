@@ -6,7 +6,7 @@ use axum::{
     Json,
     extract::{
         Path, Query, WebSocketUpgrade,
-        ws::{Message, WebSocket},
+        ws::{CloseFrame, Message, WebSocket, close_code},
     },
     http::HeaderMap,
     response::{
@@ -26,19 +26,23 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, Reply, User,
+    body::{BODY_BYTES, work_for},
     cursor::{Cursor, locate_for, written},
-    guard::{BODY_BYTES, pay, text},
-    producing::{Produced, append, from_json},
+    guard::pay,
+    producing::{Produced, append, from_json, warnings_of},
     topics::find,
 };
 use crate::{
     api::Asker,
     cli::time::parse_duration,
+    http::pages::text,
     protocol::Refused,
     records::json::{ConsumedRecord, bytes_to_json, headers_to_json},
 };
 
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// Most bytes of a message from a WebSocket's client.
+const MESSAGE_BYTES: usize = BODY_BYTES / 8;
 const MOST_RECORDS: usize = 10_000;
 /// Each event of a stream names the positions of all its partitions.
 const STREAMED_PARTITIONS: usize = 1000;
@@ -204,7 +208,10 @@ async fn tail(
             .retry(Duration::from_secs(1)),
         Err(refused) => Event::default().event("failure").data(json!(Failure::from(refused)).to_string()),
     });
-    Ok(Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default()).into_response())
+    // nginx would hold the events back
+    let unbuffered = [("x-accel-buffering", "no")];
+    Ok((unbuffered, Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default()))
+        .into_response())
 }
 
 /// Follow a topic and append to it over a WebSocket
@@ -221,22 +228,27 @@ async fn socket(
     let records = follow(user.clone(), wanted.cursor(&user, &topic, "end").await?)?;
     Ok(upgrade
         .read_buffer_size(4096)
-        .max_message_size(BODY_BYTES / 8)
-        .max_frame_size(BODY_BYTES / 8)
+        .max_message_size(MESSAGE_BYTES)
+        .max_frame_size(MESSAGE_BYTES)
         .on_upgrade(|socket| converse(socket, user, topic, records)))
 }
 
 async fn converse(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
+    let mut last_words = None;
     loop {
         let answer = tokio::select! {
             streamed = records.next() => match streamed {
                 Some(streamed) => streamed.map(|it| json!(it)),
                 None => break,
             },
-            message = socket.recv() => match message {
+            message = socket.recv() => match message.inspect(|_| user.connection.buffered.consumed()) {
                 // The next read sends the answers to these.
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_))) => continue,
-                Some(Err(_)) | None => break,
+                Some(Err(error)) => {
+                    last_words = close_frame(error);
+                    break;
+                }
+                None => break,
                 Some(Ok(message)) => append_message(&user, &topic, message).await,
             },
             // Keeps proxies from closing it, and finds a client that is gone.
@@ -250,13 +262,25 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
             return;
         }
     }
-    let _ = socket.send(Message::Close(None)).await;
+    let _ = socket.send(Message::Close(last_words)).await;
+}
+
+/// Tells a client that its message was too large.
+fn close_frame(error: axum::Error) -> Option<CloseFrame> {
+    matches!(error.into_inner().downcast_ref(), Some(tungstenite::Error::Capacity(_))).then(|| CloseFrame {
+        code: close_code::SIZE,
+        reason: format!("a message has at most {} MiB", MESSAGE_BYTES >> 20).into(),
+    })
 }
 
 async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, Refused> {
-    let results =
-        append(user, &*find(user, topic, false).await?, &from_json(&message.into_data())?, None).await?;
+    Asker::new(&user.broker, &user.context).writes(topic)?;
+    let message = message.into_data();
+    let memory = user.budget().reserve(work_for(&message)).await?;
+    let records = from_json(&message)?;
+    let results = append(user, &*find(user, topic, false).await?, &records, None).await?;
+    let (_, Json(produced)) = Produced::of(results, warnings_of(&records));
+    drop((memory, records));
     pay(user, Quota::Produce, 0).await;
-    let (_, Json(produced)) = Produced::of(results);
     Ok(json!(produced))
 }

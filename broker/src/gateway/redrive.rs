@@ -14,9 +14,10 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, Reply, User,
+    body::Sent,
     cursor::{Cursor, locate},
     groups::{commit, commits_of, dead_letters_of, queues_of},
-    guard::{Sent, pay},
+    guard::pay,
     producing::{append, check},
     topics::find,
 };

@@ -4,15 +4,15 @@ mod consumers;
 mod instance;
 
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     extract::Path,
-    http::{HeaderMap, HeaderValue, StatusCode, header},
+    http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
     middleware,
     response::{IntoResponse, Response},
     routing::get,
 };
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::{
     Map, Value, json,
     value::{RawValue, to_raw_value},
@@ -20,14 +20,19 @@ use serde_json::{
 
 use super::{
     Reply, User,
-    guard::{bounded, parse, text},
+    body::{bounded, parse},
+    failure::Detail,
     producing::{append, producer_id},
     settings,
-    topics::{Partition, find, metadata, partitions_of},
+    topics::{Partition, find, metadata, partition_of, partitions_of},
 };
 use crate::{
+    http::pages::text,
     protocol::{ErrorCode, Refused},
-    records::json::{ProducedRecord, decode_base64, encode_base64},
+    records::{
+        json::{ProducedRecord, decode_base64, encode_base64},
+        json_text::canonical,
+    },
 };
 
 pub(super) fn routes(scheme: &'static str) -> Router {
@@ -51,16 +56,69 @@ pub(super) fn routes(scheme: &'static str) -> Router {
         }))
 }
 
+/// REST Proxy takes its paths with a slash at the end, too.
+pub(super) fn drop_last_slash(uri: &mut Uri) {
+    if let Some(path) = uri.path().strip_suffix('/')
+        && ["/topics", "/consumers", "/brokers"].iter().any(|root| path.starts_with(root))
+        && let Ok(shorter) =
+            format!("{path}{}{}", uri.query().map_or("", |_| "?"), uri.query().unwrap_or_default()).parse()
+    {
+        *uri = shorter;
+    }
+}
+
+/// A number, which clients also write as a text.
+#[derive(Clone, Copy)]
+struct Number<T>(T);
+
+impl<'a, T: std::str::FromStr> Deserialize<'a> for Number<T> {
+    fn deserialize<D: Deserializer<'a>>(number: D) -> Result<Self, D::Error> {
+        let json = Box::<RawValue>::deserialize(number)?;
+        json.get()
+            .trim_matches('"')
+            .parse()
+            .map(Self)
+            .map_err(|_| Error::custom(format!("{:.40} is no whole number in range", json.get())))
+    }
+}
+
+/// An error, with the last digits of REST Proxy's code for it.
+struct Rejection(Refused, Detail);
+
+impl<T: Into<Refused>> From<T> for Rejection {
+    fn from(refused: T) -> Self {
+        Self(refused.into(), Detail(1))
+    }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        (Extension(self.1), self.0).into_response()
+    }
+}
+
+fn no_partition(refused: Refused) -> Rejection {
+    Rejection(refused, Detail(2))
+}
+
 /// How keys and values stand in JSON.
-#[derive(Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy)]
 enum Format {
-    #[default]
     Binary,
     Json,
 }
 
 impl Format {
+    fn named(name: Option<&str>) -> Result<Self, Refused> {
+        match name.map(str::to_ascii_lowercase).as_deref() {
+            None | Some("binary") => Ok(Self::Binary),
+            Some("json") => Ok(Self::Json),
+            Some(other) => {
+                Err(Refused::invalid(format!("the format '{other:.40}' is neither json nor binary")))
+            }
+        }
+    }
+
     fn content_type(self) -> &'static str {
         match self {
             Self::Binary => "application/vnd.kafka.binary.v2+json",
@@ -68,9 +126,13 @@ impl Format {
         }
     }
 
-    fn read(self, value: Option<Box<RawValue>>) -> Result<Option<Bytes>, Refused> {
+    fn read(
+        self,
+        value: Option<Box<RawValue>>,
+        as_text: fn(&RawValue) -> String,
+    ) -> Result<Option<Bytes>, Refused> {
         let bytes = value.map(|value| match self {
-            Self::Json => Ok(value.to_string().into()),
+            Self::Json => Ok(as_text(&value).into()),
             Self::Binary => serde_json::from_str(value.get())
                 .ok()
                 .and_then(|text: String| decode_base64(&text))
@@ -100,12 +162,15 @@ struct Target {
 }
 
 impl Target {
-    async fn partition(&self, user: &User) -> Result<Partition, Refused> {
+    async fn partition(&self, user: &User) -> Result<Partition, Rejection> {
         let found = partitions_of(user, &self.topic)
             .await?
             .into_iter()
             .find(|it| Some(it.partition) == self.partition);
-        found.ok_or(Refused::new(ErrorCode::UnknownTopicOrPartition, "the topic has no such partition"))
+        found.ok_or(no_partition(Refused::new(
+            ErrorCode::UnknownTopicOrPartition,
+            "the topic has no such partition",
+        )))
     }
 }
 
@@ -142,11 +207,11 @@ async fn partitions(user: User, Path(name): Path<String>) -> Reply<Value> {
     Ok(Json(partitions_of(&user, &name).await?.into_iter().map(shown).collect()))
 }
 
-async fn partition(user: User, Path(target): Path<Target>) -> Reply<Value> {
+async fn partition(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
     Ok(Json(shown(target.partition(&user).await?)))
 }
 
-async fn offsets(user: User, Path(target): Path<Target>) -> Reply<Value> {
+async fn offsets(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
     let Partition { start, end, .. } = target.partition(&user).await?;
     Ok(Json(json!({"beginning_offset": start, "end_offset": end.ok_or(ErrorCode::LeaderNotAvailable)?})))
 }
@@ -162,7 +227,7 @@ struct NewRecords {
 struct NewRecord {
     key: Option<Box<RawValue>>,
     value: Option<Box<RawValue>>,
-    partition: Option<i32>,
+    partition: Option<Number<i32>>,
 }
 
 async fn produce(
@@ -170,7 +235,7 @@ async fn produce(
     Path(target): Path<Target>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejection> {
     let formats = [Format::Json, Format::Binary];
     let Some(format) =
         formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
@@ -181,22 +246,50 @@ async fn produce(
     };
     let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
         |(at, NewRecord { key, value, partition })| {
-            let read = |value| format.read(value).map_err(|it| it.of(format_args!("records[{at}]")));
+            let read = |value, as_text| {
+                format.read(value, as_text).map_err(|it| it.of(format_args!("records[{at}]")))
+            };
             Ok(ProducedRecord {
-                key: read(key)?,
-                value: read(value)?,
-                partition: target.partition.or(partition),
+                key: read(key, canonical)?,
+                value: read(value, RawValue::to_string)?,
+                partition: partition.map(|it| it.0).or(target.partition),
                 ..Default::default()
             })
         },
     );
     let records = records.collect::<Result<Vec<_>, Refused>>()?;
-    let producer = producer_id(&user, &headers, &body, None);
-    let results = append(&user, &*find(&user, &target.topic, true).await?, &records, producer).await?;
+    let producer =
+        producer_id(&user, &headers, &body, None, matches!(format, Format::Binary).then_some("base64"));
+    let topic = find(&user, &target.topic, true).await?;
+    for index in records.iter().filter_map(|it| it.partition) {
+        partition_of(&topic, index).map_err(no_partition)?;
+    }
+    let results = append(&user, &topic, &records, producer).await?;
     let offsets = results.into_iter().map(|(partition, result)| match result {
-        Ok(offset) => json!({"partition": partition, "offset": offset, "error_code": null, "error": null}),
-        Err(it) => json!({"partition": null, "offset": null, "error_code": 1 + i32::from(it.error.is_retriable()), "error": it.reason}),
+        Ok(offset) => {
+            Placed { partition: Some(partition), offset: Some(offset), error_code: None, error: None }
+        }
+        Err(it) => Placed {
+            partition: None,
+            offset: None,
+            error_code: Some(50_002 + i32::from(it.error.is_retriable())),
+            error: Some(it.reason),
+        },
     });
-    Ok(Json(json!({"key_schema_id": null, "value_schema_id": null, "offsets": Value::from_iter(offsets)}))
-        .into_response())
+    Ok(Json(Produced { key_schema_id: (), value_schema_id: (), offsets: offsets.collect() }).into_response())
+}
+
+#[derive(Serialize)]
+struct Produced {
+    key_schema_id: (),
+    value_schema_id: (),
+    offsets: Vec<Placed>,
+}
+
+#[derive(Serialize)]
+struct Placed {
+    partition: Option<i32>,
+    offset: Option<i64>,
+    error_code: Option<i32>,
+    error: Option<String>,
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use axum::{Json, extract::Path};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::value::RawValue;
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, guard::Sent};
+use super::{Failure, Reply, User, body::Sent};
 use crate::{
     caller::only,
     protocol::{
@@ -49,14 +49,25 @@ pub(super) struct Setting {
 
 /// New values by name; null gives a setting its default again.
 #[derive(Deserialize, ToSchema)]
-struct Changes(BTreeMap<String, Value>);
+struct Changes(#[schema(value_type = Object)] Values);
 
-pub(super) fn value_of(value: Value) -> Option<Str> {
-    match value {
-        Value::Null => None,
-        Value::String(text) => Some(text.into()),
-        other => Some(other.to_string().into()),
-    }
+/// The values stay text until they are known to be no lists or objects, which take many times their size when they are parsed.
+pub(super) type Values = BTreeMap<String, Box<RawValue>>;
+
+pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, Refused> {
+    let pair = |(name, json): (String, Box<RawValue>)| {
+        let value = match json.get() {
+            "null" => None,
+            text if text.starts_with(['[', '{']) => {
+                return Err(Refused::invalid(format!(
+                    "the value of '{name:.200}' is no text, number or boolean; a list is written \"a,b\""
+                )));
+            }
+            text => Some(serde_json::from_str(text).unwrap_or_else(|_| text.to_owned()).into()),
+        };
+        Ok((name.into(), value))
+    };
+    values.into_iter().map(pair).collect()
 }
 
 pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Settings> {
@@ -75,15 +86,15 @@ pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Se
 }
 
 async fn change(user: &User, resource_type: i8, name: &str, Changes(changes): Changes) -> Reply<Settings> {
-    let change = |(name, value): (String, Value)| AlterableConfig {
-        name: name.into(),
-        config_operation: value.is_null().into(),
-        value: value_of(value),
+    let change = |(name, value): (Str, Option<Str>)| AlterableConfig {
+        name,
+        config_operation: value.is_none().into(),
+        value,
     };
     let resources = vec![AlterConfigsResource {
         resource_type,
         resource_name: name.into(),
-        configs: changes.into_iter().map(change).collect(),
+        configs: values_of(changes)?.into_iter().map(change).collect(),
     }];
     let altered = only(
         user.ask(None, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1)

@@ -1,9 +1,6 @@
 //! Topics, and the health of the cluster.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
 use axum::{Json, extract::Path, http::StatusCode};
 use replication::PartitionName;
@@ -11,7 +8,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{Failure, Reply, User, guard::Sent};
+use super::{
+    Failure, Reply, User,
+    body::Sent,
+    settings::{Values, values_of},
+};
 use crate::{
     api::Asker,
     caller::{Caller, END, START, only},
@@ -109,23 +110,21 @@ struct NewTopic {
     partitions: Option<i32>,
     replicas: Option<i16>,
     #[serde(default)]
-    settings: BTreeMap<String, serde_json::Value>,
+    #[schema(value_type = Object)]
+    settings: Values,
 }
 
 /// Create a topic
 #[utoipa::path(post, path = "/v1/topics", request_body = NewTopic,
     responses((status = 201, body = Topic), (status = "default", body = Failure)))]
 async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCode, Json<Topic>), Refused> {
-    let setting = |(name, value): (String, _)| CreatableTopicConfig {
-        name: name.into(),
-        value: super::settings::value_of(value),
-    };
+    let setting = |(name, value)| CreatableTopicConfig { name, value };
     let topic = CreatableTopic {
         name: new.name.as_str().into(),
         num_partitions: new.partitions.unwrap_or(-1),
         replication_factor: new.replicas.unwrap_or(-1),
         assignments: Vec::new(),
-        configs: new.settings.into_iter().map(setting).collect(),
+        configs: values_of(new.settings)?.into_iter().map(setting).collect(),
     };
     let created = only(
         user.ask(None, &CreateTopicsRequest { topics: vec![topic], ..Default::default() }, 7).await?.topics,

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     broker::Broker,
+    budget::Share,
     caller::{ANSWER, Site},
     clock::entropy,
     groups::settings::{DEAD_LETTERS, GroupSettings, Reset},
@@ -242,6 +243,7 @@ impl Hosted {
         broker: &Broker,
         member: &str,
         room: &mut Room,
+        memory: &mut Share,
     ) -> Result<Option<Taken>, Refused> {
         // A queue that takes long to load must not look empty.
         if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP)
@@ -251,9 +253,20 @@ impl Hosted {
         if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
             return Ok(None);
         }
+        match broker.budget.for_records() {
+            0 => {
+                // so that the consumer does not ask again at once
+                sleep(LATER / 100).await;
+                return Ok(None);
+            }
+            bytes => room.bytes = room.bytes.min(bytes),
+        }
         let records = self.change(broker, |queue, _, now_ms| queue.acquire(&member.into(), room, now_ms))?;
         let Some(mut records) = records.filter(|records| !records.is_empty()) else { return Ok(None) };
         let wanted: Vec<_> = records.iter().map(|(record, _)| *record).collect();
+        memory.charge(
+            wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum(),
+        );
         let read = reading::aside(&self.partition, move |partition| reading::batches_of(partition, &wanted));
         let (batches, gone) = match tokio::try_join!(read, self.confirm_leadership()) {
             Ok((read, ())) => read,

@@ -11,8 +11,10 @@ use consumer_groups::assigned::PartitionId;
 use super::{Reader, lock};
 use crate::{
     broker::{Broker, Context},
+    connection::place::part_of_one_user,
     groups::settings::GroupSettings,
     protocol::ErrorCode,
+    security::Principal,
 };
 
 /// The epochs of a session's first and last request.
@@ -26,6 +28,7 @@ struct Session {
     partitions: BTreeSet<PartitionId>,
     /// The client's address and the listener, as of its last request.
     connection: (SocketAddr, usize),
+    user: Principal,
 }
 
 #[derive(Default)]
@@ -48,11 +51,16 @@ impl Sessions {
         if epoch == OPENS {
             let most = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
                 .number("share.max.share.sessions");
-            if sessions.len() >= most && !sessions.contains_key(reader) {
+            let user = context.principal.clone();
+            let has_its_part =
+                || sessions.values().filter(|it| it.user == user).count() >= part_of_one_user(most);
+            if !sessions.contains_key(reader)
+                && (sessions.len() >= most || !user.is_anonymous() && has_its_part())
+            {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
-            let before =
-                sessions.insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection });
+            let before = sessions
+                .insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
             // The client has given up its last connection, and what was on its way there.
             if before.is_some_and(|it| it.connection != connection) {
                 broker.queues.abandon(broker, reader);

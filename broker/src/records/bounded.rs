@@ -61,6 +61,8 @@ pub(crate) fn for_each(
 #[derive(Default)]
 pub(crate) struct Picked {
     pub(crate) records: Vec<ConsumedRecord>,
+    /// About how much memory they take.
+    pub(crate) memory: usize,
     /// The offsets of wanted records above the limit.
     pub(crate) too_large: Vec<i64>,
     /// The first wanted offset for which there was no room.
@@ -82,7 +84,8 @@ pub(crate) fn pick(
                 _ if !is_wanted(offset) => {}
                 _ if *room == 0 => picked.rest = Some(offset),
                 Ok(record) => {
-                    *room = room.saturating_sub(memory_of(&record));
+                    let memory = memory_of(&record);
+                    (*room, picked.memory) = (room.saturating_sub(memory), picked.memory + memory);
                     picked.records.push(ConsumedRecord::new(topic, partition, record));
                 }
                 Err(_) => picked.too_large.push(offset),

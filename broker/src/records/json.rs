@@ -3,7 +3,8 @@
 //! ```text
 //! {"topic":"t","partition":0,"offset":7,"timestamp":1700000000000,"key":"k","value":"v","headers":[["h","x"]]}
 //! ```
-//! Bytes are a string where they are UTF-8, else `{"base64":".."}`; a null key, value or header value is `null`.
+//! Bytes are a string where they are UTF-8, else `{"base64":".."}`; a null key, value or header value is `null`. A key or value
+//! that is other JSON is produced as its text.
 //!
 //! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic, the
 //! broker gives the offset. Besides one object a line, an array of them is read, and objects over several lines. What
@@ -14,8 +15,9 @@ use std::io::BufRead;
 
 use bytes::Bytes;
 use log_store::config::closest;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, value::RawValue};
 
+use super::json_text::{Fields, canonical};
 use crate::cli::time::{Instant, TIME_FORMS};
 use crate::text_input::{TextInput, Wrong};
 
@@ -109,6 +111,15 @@ enum Between {
 /// The largest record, as text.
 const MAX_RECORD_BYTES: usize = 100 << 20;
 
+/// Most text of a field beside key and value, which takes many times that as a tree.
+const FIELD_BYTES: usize = 1 << 20;
+
+/// The remark on a record without the field `value`.
+pub(crate) const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; \"value\":null says that on purpose";
+/// Begins advice that only holds on the command line.
+pub(crate) const ADVICE: &str = "; to send";
+const LEAVE_OUT: &str = "; to send each line as it is, leave out --jsonl";
+
 /// Reads records out of a text; nothing but one record is in memory.
 #[derive(Debug, Default)]
 pub(crate) struct JsonReader {
@@ -165,7 +176,18 @@ impl JsonReader {
         };
         match parse_record(&self.record) {
             Ok(record) => Ok(Some((number, record))),
-            Err(why) => Err(Wrong { number, why, last: false }),
+            Err(why) => {
+                let advice = match self.layout {
+                    Some(Layout::Array(_)) => {
+                        "; to send each element as a value: jq -c '.[]' FILE | alluvium produce TOPIC"
+                    }
+                    Some(Layout::Objects) => {
+                        "; to send each object as a value: jq -c . FILE | alluvium produce TOPIC"
+                    }
+                    _ => LEAVE_OUT,
+                };
+                Err(Wrong { number, why: why.replace(LEAVE_OUT, advice), last: false })
+            }
         }
     }
 
@@ -273,33 +295,37 @@ const READ_OVER: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"];
 ///
 /// # Errors
 /// What is wrong with it, and what to write instead.
-fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
+pub(crate) fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
     // concatenated files have a byte-order mark in the middle
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-    let value: Value = serde_json::from_slice(text).map_err(|error| not_json(text, &error))?;
-    record_of(&value)
-}
-
-/// The record that a JSON object describes.
-///
-/// # Errors
-/// What is wrong with it, and what to write instead.
-pub(crate) fn record_of(value: &Value) -> Result<ProducedRecord, String> {
-    let Value::Object(object) = value else {
-        return Err("it is not a JSON object; to send each line as it is, leave out --jsonl".to_owned());
-    };
-    let has = |field: &str| object.contains_key(field);
+    let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
+        true => format!("it is not a JSON object{LEAVE_OUT}"),
+        false => not_json(text, &error),
+    })?;
+    let has = |field: &str| fields.iter().any(|(name, _)| name == field);
     if !["value", "key", "payload"].iter().any(|field| has(field)) {
-        let there: Vec<String> = object.keys().take(3).map(|field| format!("'{field}'")).collect();
-        return Err(format!(
-            "neither 'value' nor 'key' is there, only {}; to send each line as it is, leave out --jsonl",
-            if there.is_empty() { "braces".to_owned() } else { there.join(", ") }
-        ));
+        let there: Vec<String> = fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
+        let there = if there.is_empty() { "braces".to_owned() } else { there.join(", ") };
+        let advice = if has("records") {
+            "; to send the records of this list: jq -c '.records[]' FILE | alluvium produce TOPIC --jsonl"
+        } else {
+            LEAVE_OUT
+        };
+        return Err(format!("neither 'value' nor 'key' is there, only {there}{advice}"));
     }
     let from_a_log = has("offset");
     let mut record = ProducedRecord::default();
-    for (field, value) in object {
+    for (field, json) in &fields {
         let ill_typed = |wanted: &str| format!("field '{field}' is not {wanted}");
+        let value = &match field.as_str() {
+            "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
+                return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes"));
+            }
+            "partition" | "timestamp" | "ts" | "headers" => {
+                serde_json::from_str(json.get()).map_err(|_| ill_typed("valid JSON"))?
+            }
+            _ => Value::Null,
+        };
         match field.as_str() {
             "partition" => {
                 let partition = value.as_i64().and_then(|number| i32::try_from(number).ok());
@@ -310,19 +336,21 @@ pub(crate) fn record_of(value: &Value) -> Result<ProducedRecord, String> {
             }
             "timestamp" | "ts" => {
                 let time = parse_time(value, from_a_log).ok_or_else(|| {
-                    format!("field '{field}' is {value}, which is no time; write {TIME_FORMS}")
+                    let value = value.to_string();
+                    format!("field '{field}' is {value:.100}, which is no time; write {TIME_FORMS}")
                 })?;
                 record.timestamp = time.map(|time| time.ms);
                 record.remark = time.and_then(|time| time.remark);
             }
-            "key" => record.key = parse_bytes(field, value)?,
-            "value" | "payload" => record.value = parse_bytes(field, value)?,
+            "key" => record.key = parse_bytes(field, json, canonical)?,
+            "value" | "payload" => record.value = parse_bytes(field, json, |json| json.get().to_owned())?,
             "headers" => {
                 record.headers = parse_headers(value)
                     .ok_or_else(|| ill_typed("[[\"name\", \"value\"], ..] with text or null as values"))?;
             }
             field if READ_OVER.contains(&field) => {}
             field => {
+                let field = &field[..field.floor_char_boundary(100)];
                 let near =
                     closest(field, FIELDS).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
                 return Err(format!(
@@ -331,6 +359,9 @@ pub(crate) fn record_of(value: &Value) -> Result<ProducedRecord, String> {
                 ));
             }
         }
+    }
+    if !has("value") && !has("payload") {
+        record.remark = Some(NO_VALUE);
     }
     Ok(record)
 }
@@ -353,11 +384,13 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> String {
             .to_owned();
     }
     if !starts("{") {
-        return "not JSON; to send each line as it is, leave out --jsonl".to_owned();
+        return format!("not JSON{LEAVE_OUT}");
     }
-    let whole = error.to_string();
-    let what = whole.split(" at line ").next().unwrap_or_default();
-    format!("not JSON: {what} at column {}", error.column())
+    format!(
+        "not JSON: it {} at column {}",
+        if error.is_eof() { "ends early" } else { "goes wrong" },
+        error.column()
+    )
 }
 
 /// A time in any of the forms of [`crate::cli::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
@@ -382,16 +415,27 @@ fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
     }
 }
 
-/// A key or a value.
-fn parse_bytes(field: &str, value: &Value) -> Result<Option<Bytes>, String> {
-    json_to_bytes(value).ok_or_else(|| match value {
-        Value::Object(object) if object.contains_key("base64") => {
-            format!("field '{field}' is not {{\"base64\": \"..\"}} with base64 in it")
+/// A key or a value. `as_text` writes JSON that is no string.
+fn parse_bytes(
+    field: &str,
+    json: &RawValue,
+    as_text: fn(&RawValue) -> String,
+) -> Result<Option<Bytes>, String> {
+    let string = |json: &RawValue| {
+        serde_json::from_str::<String>(json.get())
+            .map_err(|_| format!("field '{field}' has half a Unicode character"))
+    };
+    let fields = serde_json::from_str(json.get()).map(|Fields(fields)| fields).unwrap_or_default();
+    let bytes = match (json.get(), &fields[..]) {
+        ("null", _) => return Ok(None),
+        (text, _) if text.starts_with('"') => string(json)?.into_bytes(),
+        (_, [(name, coded)]) if name == "base64" && coded.get().starts_with('"') => {
+            decode_base64(&string(coded)?)
+                .ok_or_else(|| format!("field '{field}' is not {{\"base64\": \"..\"}} with base64 in it"))?
         }
-        _ => format!(
-            "field '{field}' is not text; jq -c '(.{field}|values) |= tostring' FILE makes text of each one"
-        ),
-    })
+        _ => as_text(json).into_bytes(),
+    };
+    Ok(Some(bytes.into()))
 }
 
 /// Headers as pairs, as `rpk` has them (`{"key": .., "value": ..}`), as an object, or as `kcat` has them (names and values in turn).
@@ -504,7 +548,13 @@ mod tests {
         assert_eq!(record.key.as_deref(), Some(&b"N1"[..]));
         assert_eq!(record.value, None);
         assert_eq!(record.timestamp, Some(1_358_208_000_000));
-        assert_eq!(record.headers.len(), 2);
+        assert_eq!((record.headers.len(), record.remark), (2, None));
+        let record = parse_record(br#"{"key": {"id": 7}, "value": {"z": 19.90, "a": 1}}"#).unwrap();
+        assert_eq!(
+            [record.key, record.value],
+            [r#"{"id":7}"#, r#"{"z": 19.90, "a": 1}"#].map(|it| Some(it.into()))
+        );
+        assert_eq!(parse_record(br#"{"key":"k"}"#).unwrap().remark, Some(NO_VALUE));
     }
 
     #[test]
@@ -518,7 +568,6 @@ mod tests {
             (r#"{"val":"x"}"#, "only 'val'"),
             (r#"{"value":"x","time":1}"#, "unknown field 'time'"),
             (r#"{"value":"x","partitoin":1}"#, "did you mean 'partition'"),
-            (r#"{"value":1}"#, "(.value|values) |= tostring"),
             (r#"{"value":{"base64":"*"}}"#, "field 'value'"),
             (r#"{"value":"x","partition":-1}"#, "field 'partition'"),
             (r#"{"value":"x","timestamp":1.5}"#, "field 'timestamp' is 1.5"),

@@ -3,7 +3,6 @@
 //! They are PEM files. When a file changes it is read again, and new connections get the new certificate; those that are open go on.
 //! If the new files are wrong, the old certificate stays in use and the log says why.
 
-pub(crate) mod http;
 pub(crate) mod nodes;
 mod pem;
 pub mod principal;

@@ -13,29 +13,34 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{delete, get, post},
 };
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json, value::RawValue};
 use tokio::{sync::OwnedMutexGuard, time::Instant};
 use uuid::Uuid;
 
 use super::{
-    Format,
+    Format, Number,
     instance::{Instance, Subscription},
 };
 use crate::{
     api::Asker,
+    connection::place::part_of_one_user,
     gateway::{
         Reply, User,
-        cursor::{Positions, locate},
-        groups::committed,
-        guard::{BODY_BYTES, Sent, text},
+        body::{BODY_BYTES, Sent, parse},
+        cursor::locate,
+        groups::{Commits, commits_of},
         topics::{find, partition_of},
     },
+    http::pages::text,
     protocol::{ErrorCode, Refused},
     queues::lock,
 };
 
 const MOST_INSTANCES: usize = 10_000;
+/// About how much memory an instance takes.
+const INSTANCE_BYTES: usize = 2 << 10;
 /// An instance that gets no request for so long ends.
 const UNUSED: Duration = Duration::from_secs(300);
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -89,12 +94,13 @@ impl FromRequestParts<Arc<Instances>> for Named {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct New {
+    id: Option<String>,
     name: Option<String>,
-    format: Format,
+    format: Option<String>,
     #[serde(rename = "auto.offset.reset")]
     reset: Option<String>,
     #[serde(rename = "auto.commit.enable")]
-    commits: Value,
+    commits: Option<Box<RawValue>>,
 }
 
 async fn create(
@@ -106,22 +112,32 @@ async fn create(
     Sent(new): Sent<New>,
 ) -> Reply<Value> {
     Asker::new(&user.broker, &user.context).joins(&group)?;
-    let name = new.name.unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
+    let name = new.id.or(new.name).unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
     if crate::topics::name_error(&name).is_some() {
         return Err(Refused::invalid("an instance's name has 1 to 249 letters, digits, '.', '_' and '-'"));
     }
-    let reset = match new.reset.as_deref() {
+    let reset = match new.reset.map(|it| it.to_ascii_lowercase()).as_deref() {
         Some("earliest" | "smallest") => "start",
         Some("latest" | "largest") | None => "end",
         Some(_) => return Err(Refused::invalid("auto.offset.reset is earliest or latest")),
     };
+    let commits =
+        match new.commits.map(|it| it.get().trim_matches('"').trim().to_ascii_lowercase()).as_deref() {
+            None | Some("true") => true,
+            Some("false") => false,
+            Some(_) => return Err(Refused::invalid("auto.commit.enable is true or false")),
+        };
     let key = (user.context.principal.as_str().to_owned(), group.clone(), name.clone());
+    let is_anonymous = user.context.principal.is_anonymous();
+    let mut memory = user.budget().charge(0);
+    memory.grow(INSTANCE_BYTES + 3 * group.len()).await?;
     let instance = Instance {
         caller: user.caller,
         group,
-        format: new.format,
+        format: Format::named(new.format.as_deref())?,
         reset,
-        commits: new.commits != "false" && new.commits != false,
+        commits,
+        memory: None,
         subscription: None,
         member: (Uuid::new_v4().to_string().into(), 0),
         cursors: BTreeMap::new(),
@@ -135,15 +151,17 @@ async fn create(
             format!("the group has an instance '{name}' already"),
         ));
     }
-    if all.len() >= MOST_INSTANCES {
-        return Err(Refused::new(
-            ErrorCode::ThrottlingQuotaExceeded,
-            format!("this node has {MOST_INSTANCES} instances"),
-        ));
+    let most = part_of_one_user(MOST_INSTANCES);
+    if all.len() >= MOST_INSTANCES
+        || !is_anonymous && all.len() >= most && all.keys().filter(|it| it.0 == key.0).count() >= most
+    {
+        let reason = format!("a node has at most {MOST_INSTANCES} instances, and {most} of one user");
+        return Err(Refused::new(ErrorCode::ThrottlingQuotaExceeded, reason));
     }
     let (instance, instances) =
         (Arc::downgrade(all.entry(key.clone()).or_insert(Arc::new(instance.into()))), Arc::clone(&state));
     tokio::spawn(async move {
+        let _memory = memory;
         while let ((), Some(instance)) = (tokio::time::sleep(HEARTBEAT).await, instance.upgrade()) {
             let mut instance = instance.lock_owned().await;
             if instance.used.elapsed() > UNUSED {
@@ -172,34 +190,40 @@ async fn unsubscribe(Named(mut instance, _): Named) -> StatusCode {
 }
 
 async fn subscribe(Named(mut instance, _): Named, Sent(subscription): Sent<Subscription>) -> Done {
+    let mut memory = instance.caller.budget().charge(0);
+    memory.grow(subscription.memory()).await?;
     instance.leave().await;
-    instance.subscription = Some(subscription);
+    (instance.subscription, instance.memory) = (Some(subscription), Some(memory));
     instance.beat().await.inspect_err(|_| instance.subscription = None).map(|()| StatusCode::NO_CONTENT)
 }
 
 async fn subscription(Named(instance, _): Named) -> Json<Value> {
-    Json(json!({"topics": instance.subscription.clone().unwrap_or_default().topics}))
+    Json(json!({"topics": instance.subscription.clone().unwrap_or_default().topics.unwrap_or_default()}))
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Places {
-    #[serde(default, alias = "offsets")]
-    partitions: Vec<Place>,
+    #[serde(alias = "offsets")]
+    partitions: Option<Vec<Place>>,
+    /// Only for a seek.
+    timestamps: Option<Vec<Place>>,
 }
 
 #[derive(Deserialize)]
 struct Place {
     topic: String,
-    partition: i32,
-    offset: Option<i64>,
+    partition: Number<i32>,
+    offset: Option<Number<i64>>,
+    timestamp: Option<Box<RawValue>>,
+    metadata: Option<String>,
 }
 
 impl Place {
     fn offset(&self) -> Result<i64, Refused> {
-        self.offset
-            .filter(|it| (0..i64::MAX).contains(it))
-            .ok_or_else(|| Refused::invalid(format!("{}-{} has no offset", self.topic, self.partition)))
+        self.offset.map(|it| it.0).filter(|it| (0..i64::MAX).contains(it)).ok_or_else(|| {
+            Refused::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0))
+        })
     }
 }
 
@@ -211,9 +235,9 @@ async fn assign(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Do
         ));
     }
     let mut wanted = BTreeSet::new();
-    for place in places.partitions {
+    for place in places.partitions.into_iter().flatten() {
         let topic = find(&instance.caller, &place.topic, false).await?;
-        wanted.insert((topic.info.id, partition_of(&topic, place.partition)?));
+        wanted.insert((topic.info.id, partition_of(&topic, place.partition.0)?));
     }
     instance.commit_by_itself().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT)
@@ -226,48 +250,58 @@ async fn assignments(Named(instance, _): Named) -> Json<Value> {
     Json(json!({"partitions": Value::from_iter(all)}))
 }
 
-/// The offsets are those of the last records that were handled. Without any, all that were fetched are committed.
-async fn commit(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Done {
-    let mut by_topic: BTreeMap<_, Positions> = BTreeMap::new();
-    for place in &places.partitions {
+/// The offsets are those of the last records that were handled. Only a request without a body commits all that were fetched.
+async fn commit(Named(mut instance, _): Named, body: Bytes) -> Reply<Value> {
+    if body.trim_ascii().is_empty() {
+        return instance.commit_all().await.map(|()| Json(json!([])));
+    }
+    let places = parse::<Places>(&body)?.partitions.ok_or_else(|| {
+        Refused::invalid(
+            "the body has no list 'offsets'; a request without a body commits all records that were fetched",
+        )
+    })?;
+    let mut by_topic: BTreeMap<_, Commits> = BTreeMap::new();
+    for place in &places {
         let topic = find(&instance.caller, &place.topic, false).await?;
-        by_topic
-            .entry(&place.topic)
-            .or_default()
-            .insert(partition_of(&topic, place.partition)?, place.offset()? + 1);
+        let commit = (place.offset()? + 1, place.metadata.as_deref().unwrap_or_default().into());
+        by_topic.entry(&place.topic).or_default().insert(partition_of(&topic, place.partition.0)?, commit);
     }
-    if by_topic.is_empty() {
-        instance.commit_all().await?;
+    for (topic, commits) in by_topic {
+        instance.commit(topic, commits).await?;
     }
-    for (topic, positions) in by_topic {
-        instance.commit(topic, crate::gateway::groups::without_metadata(&positions)).await?;
-    }
-    Ok(StatusCode::NO_CONTENT)
+    Ok(Json(json!([])))
 }
 
 async fn offsets(Named(instance, _): Named, Sent(places): Sent<Places>) -> Reply<Value> {
-    let stored = committed(&instance.caller, &instance.group).await?;
-    let offsets = places.partitions.iter().filter_map(|Place { topic, partition, .. }| {
-        Some(json!({"topic": topic, "partition": partition, "offset": stored.get(topic)?.get(partition)?, "metadata": ""}))
+    let stored = commits_of(&instance.caller, &instance.group).await?;
+    // each is answered once, because its metadata may be far larger than its place in the request
+    let asked = BTreeSet::from_iter(places.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
+    let offsets = asked.into_iter().filter_map(|(topic, partition)| {
+        let (offset, metadata) = stored.get(topic)?.get(&partition)?;
+        Some(json!({"topic": topic, "partition": partition, "offset": offset, "metadata": &**metadata}))
     });
     Ok(Json(json!({"offsets": Value::from_iter(offsets)})))
 }
 
 async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places>) -> Done {
     let mut cursors = instance.cursors.clone();
-    for place in places.partitions {
+    for place in places.partitions.into_iter().chain(places.timestamps).flatten() {
+        let Number(partition) = place.partition;
         let cursor = cursors
             .values_mut()
-            .find(|it| *it.topic.info.name == place.topic && it.positions.contains_key(&place.partition));
+            .find(|it| *it.topic.info.name == place.topic && it.positions.contains_key(&partition));
         let cursor = cursor.ok_or_else(|| {
-            Refused::invalid(format!("the instance does not read {}-{}", place.topic, place.partition))
+            Refused::invalid(format!("the instance does not read {}-{}", place.topic, partition))
         })?;
         let to = match uri.path().rsplit('/').next() {
             Some("beginning") => "start".to_owned(),
             Some("end") => "end".to_owned(),
-            _ => place.offset()?.to_string(),
+            _ => match &place.timestamp {
+                Some(time) => format!("@{}", time.get().trim_matches('"')),
+                None => place.offset()?.to_string(),
+            },
         };
-        cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(place.partition), &to).await?);
+        cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(partition), &to).await?);
     }
     instance.cursors = cursors;
     Ok(StatusCode::NO_CONTENT)
@@ -275,8 +309,9 @@ async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places
 
 #[derive(Deserialize)]
 struct Poll {
-    timeout: Option<u64>,
-    max_bytes: Option<usize>,
+    /// A negative number means the default, here and below.
+    timeout: Option<i64>,
+    max_bytes: Option<i64>,
 }
 
 #[derive(Serialize)]
@@ -289,9 +324,21 @@ struct Polled {
 }
 
 async fn records(Named(mut instance, _): Named, Query(poll): Query<Poll>) -> Result<Response, Refused> {
-    let (format, wait) =
-        (instance.format, Duration::from_millis(poll.timeout.unwrap_or(1000).min(LONGEST_WAIT_MS)));
-    let records = instance.poll(poll.max_bytes.unwrap_or(usize::MAX).clamp(1, BODY_BYTES / 2), wait).await?;
+    let (format, wait) = (
+        instance.format,
+        Duration::from_millis(
+            poll.timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(1000).min(LONGEST_WAIT_MS),
+        ),
+    );
+    let records = instance
+        .poll(
+            poll.max_bytes
+                .and_then(|it| usize::try_from(it).ok())
+                .unwrap_or(usize::MAX)
+                .clamp(1, BODY_BYTES / 2),
+            wait,
+        )
+        .await?;
     let records = records.into_iter().map(|it| {
         let (key, value) = (format.write(it.key), format.write(it.value));
         Polled { topic: it.topic.to_string(), key, value, partition: it.partition, offset: it.offset }

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::Format;
 use crate::{
+    budget::Share,
     caller::{Caller, Site},
     gateway::{
         cursor::{Cursor, Positions, locate, turned},
@@ -27,9 +28,15 @@ use crate::{
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Subscription {
-    #[serde(default)]
-    pub(super) topics: Vec<String>,
+    pub(super) topics: Option<Vec<String>>,
     topic_pattern: Option<String>,
+}
+
+impl Subscription {
+    /// About how much memory it takes.
+    pub(super) fn memory(&self) -> usize {
+        self.topics.iter().flatten().chain(&self.topic_pattern).map(|name| name.len() + 50).sum()
+    }
 }
 
 pub(super) struct Instance {
@@ -47,6 +54,8 @@ pub(super) struct Instance {
     /// Whether the client got records that are not committed.
     pub(super) has_uncommitted: bool,
     pub(super) used: Instant,
+    /// Counts its subscription against the memory budget.
+    pub(super) memory: Option<Share>,
 }
 
 impl Instance {
@@ -62,7 +71,7 @@ impl Instance {
             member_id: self.member.0.clone(),
             member_epoch: self.member.1,
             rebalance_timeout_ms: 60_000,
-            subscribed_topic_names: Some(topics.into_iter().map(Str::from).collect()),
+            subscribed_topic_names: Some(topics.into_iter().flatten().map(Str::from).collect()),
             subscribed_topic_regex: topic_pattern.filter(|_| self.member.1 == 0).map(Str::from),
             topic_partitions: Some(owned.collect()),
             ..Default::default()
@@ -90,7 +99,7 @@ impl Instance {
         self.member.1 = LEAVES;
         // If this fails, its session runs out.
         let _ = self.beat().await;
-        (self.member.1, self.cursors, self.subscription) = Default::default();
+        (self.member.1, self.cursors, self.subscription, self.memory) = Default::default();
     }
 
     /// Reads these partitions from now on. It commits no records that the client got: a heartbeat calls this, too, and the client may
@@ -175,7 +184,7 @@ impl Instance {
                 // A copy reads, because the client may give up meanwhile.
                 let mut next = Cursor { max_bytes, ..cursor.clone() };
                 let records = next.next(&self.caller, 500, wait).await?;
-                *cursor = next;
+                *cursor = Cursor { memory: None, ..next };
                 if !records.is_empty() {
                     self.has_uncommitted = true;
                     return Ok(records);
