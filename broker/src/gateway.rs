@@ -176,7 +176,7 @@ fn describe_responses(description: &mut OpenApi) {
     for (status, response) in operations.flatten().flat_map(|it| &mut it.responses.responses) {
         if let RefOr::T(response) = response {
             let reason = status.parse::<axum::http::StatusCode>().ok().and_then(|it| it.canonical_reason());
-            response.description = reason.unwrap_or("An error").to_owned().into();
+            response.description = reason.unwrap_or("An error").to_owned();
         }
     }
 }

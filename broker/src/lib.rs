@@ -39,6 +39,8 @@ pub mod coordinators;
 mod elsewhere;
 pub mod ephemeral;
 mod features;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod gateway;
 pub mod groups;
 mod health;
@@ -48,6 +50,8 @@ pub mod limits;
 pub mod metrics;
 pub mod output;
 pub mod partitions;
+mod patterns;
+mod printable;
 pub mod protocol;
 mod queues;
 mod records;

@@ -230,11 +230,23 @@ fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> 
     let settings = GroupSettings::of(&broker.config, &image, group);
     let entry = |setting: &TopicSetting| {
         let (name, value) = (Str::from_static(setting.name), Str::from(settings.text(setting.name)));
-        let source = if settings.is_set(setting.name) { Source::Group } else { Source::Default };
+        let of_broker = config::find(&format!("group.{name}"));
+        let mut synonyms = Vec::from_iter(
+            settings.is_set(setting.name).then(|| (name.clone(), value.clone(), Source::Group)),
+        );
+        if let Some(of_broker) = of_broker {
+            let (name, (value, origin)) =
+                (Str::from_static(of_broker.name), &broker.config.values[of_broker.name]);
+            synonyms.extend(
+                (*origin != config::Origin::Default)
+                    .then(|| (name.clone(), Str::from(value.as_str()), Source::StaticBroker)),
+            );
+            synonyms.push((name, Str::from_static(of_broker.default), Source::Default));
+        }
+        let source = synonyms.first().map_or(Source::Default, |(.., source)| *source);
         ConfigEntry {
-            synonyms: vec![(name.clone(), value.clone(), source)],
-            documentation: config::find(&format!("group.{name}"))
-                .map_or(setting.meaning, |default| default.meaning),
+            synonyms,
+            documentation: of_broker.map_or(setting.meaning, |default| default.meaning),
             name,
             value: Some(value),
             source,

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use consumer_groups::assigned::{Assignor, COMES_BACK, Kind, MemberHeartbeat};
-use regex_lite::{Regex, RegexBuilder};
+use regex::Regex;
 use replication::features::{GROUPS, QUEUES};
 use uuid::Uuid;
 
@@ -24,9 +24,6 @@ use crate::{
         },
     },
 };
-
-/// Most bytes of a pattern, as text and when it is compiled.
-const PATTERN_BYTES: usize = 256 << 10;
 
 pub(super) async fn consumer(
     broker: &Arc<Broker>,
@@ -168,16 +165,9 @@ fn assignor(name: &str) -> Result<Assignor, Refused> {
 
 /// A client's pattern for whole names.
 pub(super) fn whole_names(pattern: &str) -> Result<Regex, Refused> {
-    let wrong = |why: String| {
+    crate::patterns::whole(pattern).map_err(|why| {
         Refused::new(ErrorCode::InvalidRegularExpression, format!("the pattern '{pattern:.200}': {why}"))
-    };
-    if pattern.len() > PATTERN_BYTES {
-        return Err(wrong(format!("it has more than {PATTERN_BYTES} bytes")));
-    }
-    let compile = |text: &str| {
-        RegexBuilder::new(text).size_limit(PATTERN_BYTES).build().map_err(|error| wrong(error.to_string()))
-    };
-    compile(pattern).and_then(|_| compile(&format!("^(?:{pattern})$")))
+    })
 }
 
 /// The version of the metadata, and its topics whose whole names match.

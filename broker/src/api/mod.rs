@@ -339,6 +339,10 @@ pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
 pub type Handled = Result<Answer, Close>;
 
 /// A request that was started.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is matched at once, and a box would cost each produce an allocation"
+)]
 pub enum Started {
     /// Its batches are submitted.
     Produce(PendingProduce),

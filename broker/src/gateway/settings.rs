@@ -49,7 +49,8 @@ pub(super) struct Setting {
 
 /// New values by name; null gives a setting its default again.
 #[derive(Deserialize, ToSchema)]
-struct Changes(#[schema(value_type = Object)] Values);
+#[schema(value_type = BTreeMap<String, serde_json::Value>)]
+struct Changes(Values);
 
 /// The values stay text until they are known to be no lists or objects, which take many times their size when they are parsed.
 pub(super) type Values = BTreeMap<String, Box<RawValue>>;

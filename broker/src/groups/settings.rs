@@ -18,6 +18,8 @@ use crate::{
 
 /// The topic of a group's dead letters (KIP-1191).
 pub(crate) const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
+/// Whether dead letters have their records.
+pub(crate) const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
 /// Where a new queue begins.
 pub(crate) const RESET: &str = "share.auto.offset.reset";
 
@@ -79,10 +81,10 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
         DEAD_LETTERS,
         SettingKind::Text,
         "",
-        "The topic for records that were rejected or delivered too often; without one they are passed over.",
+        "The topic for records that were rejected or delivered too often; without one they are dropped.",
     ),
     TopicSetting::new(
-        "errors.deadletterqueue.copy.record.enable",
+        COPIES_RECORDS,
         SettingKind::Boolean,
         "true",
         "Whether a dead letter has the key, value and headers of its record.",

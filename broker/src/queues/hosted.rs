@@ -33,7 +33,7 @@ use crate::{
     budget::Share,
     caller::{ANSWER, Site},
     clock::entropy,
-    groups::settings::{DEAD_LETTERS, GroupSettings, Reset},
+    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, Reset},
     limits::LineLimit,
     protocol::{ErrorCode, Refused},
 };
@@ -83,7 +83,7 @@ impl Settings {
             isolation: if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted },
             may_renew: settings.text("share.renew.acknowledge.enable") == "true",
             dead_letters: settings.text(DEAD_LETTERS).to_owned(),
-            copies_records: settings.text("errors.deadletterqueue.copy.record.enable") == "true",
+            copies_records: settings.text(COPIES_RECORDS) == "true",
         }
     }
 }

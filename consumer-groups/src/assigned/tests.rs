@@ -115,3 +115,27 @@ fn a_partition_that_a_classic_member_is_giving_up_is_not_free() {
     let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
     assert_eq!(["old", "new"].map(|id| members[id].owned().any(|it| it.1 == 6)), [true, false]);
 }
+
+#[test]
+fn the_range_assignor_orders_static_members_by_their_instances() {
+    let targets = |member_ids: [&str; 3]| {
+        let (mut coordinator, mut log) =
+            (Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic)), Outcome::default());
+        for (at, (member_id, instance)) in (0..).zip(member_ids.into_iter().zip(["one", "two", "three"])) {
+            let beat = MemberHeartbeat {
+                group_id: "g".into(),
+                member_id: member_id.into(),
+                instance_id: Some(instance.into()),
+                rebalance_timeout_ms: Some(9000),
+                names: Some(["t".to_owned()].into()),
+                assignor: Some(Assignor::Range),
+                ..MemberHeartbeat::default()
+            };
+            coordinator.heartbeat(beat, at * 5000, &mut log).unwrap();
+        }
+        let members = coordinator.describe("g", Kind::Consumer).unwrap().members;
+        member_ids.map(|id| members[id].target.clone())
+    };
+    assert!(targets(["a", "b", "c"]).iter().all(|it| it.len() >= 2));
+    assert_eq!(targets(["a", "b", "c"]), targets(["z", "x", "y"]));
+}
