@@ -3,22 +3,25 @@
 # Clients on this machine begin at localhost:19091, 19092 or 19093, those in other containers at node1:9092.
 x-node: &node
   image: alluvium
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 60s
 
 services:
   node1:
     <<: *node
+    # in one service only: three builds of one tag at once can fail
+    build:
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
+    pull_policy: build
     command: [server, --data-dir, /data, --node-id, "1", --admin-listen, "0.0.0.0:9644",
               --set, "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,HOST:PLAINTEXT",
               --listen, "PLAINTEXT://0.0.0.0:9092", --advertise, "PLAINTEXT://node1:9092",
               --listen, "HOST://0.0.0.0:19091", --advertise, "HOST://localhost:19091",
               --peer-listen, "0.0.0.0:9093", --peer-advertise, "node1:9093", --seeds, "node1:9093,node2:9093,node3:9093",
               --set, cluster.bootstrap=all]
-    ports: ["19091:19091"]
+    ports: ["127.0.0.1:19091:19091"]
     volumes: ["data1:/data"]
   node2:
     <<: *node
@@ -28,7 +31,7 @@ services:
               --listen, "HOST://0.0.0.0:19092", --advertise, "HOST://localhost:19092",
               --peer-listen, "0.0.0.0:9093", --peer-advertise, "node2:9093", --seeds, "node1:9093,node2:9093,node3:9093",
               --set, cluster.bootstrap=all]
-    ports: ["19092:19092"]
+    ports: ["127.0.0.1:19092:19092"]
     volumes: ["data2:/data"]
   node3:
     <<: *node
@@ -38,11 +41,11 @@ services:
               --listen, "HOST://0.0.0.0:19093", --advertise, "HOST://localhost:19093",
               --peer-listen, "0.0.0.0:9093", --peer-advertise, "node3:9093", --seeds, "node1:9093,node2:9093,node3:9093",
               --set, cluster.bootstrap=all]
-    ports: ["19093:19093"]
+    ports: ["127.0.0.1:19093:19093"]
     volumes: ["data3:/data"]
   prometheus:
     image: prom/prometheus
-    ports: ["9090:9090"]
+    ports: ["127.0.0.1:9090:9090"]
     volumes: ["../prometheus:/etc/prometheus:ro"]
   grafana:
     image: grafana/grafana:13.2.4

@@ -58,9 +58,32 @@ fn requests_sign_in_and_need_permissions() {
     ] {
         assert_eq!(call(&ann, line).0, 403, "{line}");
     }
+    let audited = |it: &&str| it.contains("signed in") && it.contains("User:ann");
+    assert!(broker.log().lines().filter(audited).count() > 1, "{}", broker.log());
     well(&doors.open, "user delete ann --yes");
     assert_eq!(call(&ann, "GET /v1/topics").0, 401);
     assert!(!broker.log().contains(PASSWORD));
+}
+
+#[test]
+fn dead_letters_cross_no_permissions() {
+    let (broker, doors) = start(&["http.listen=127.0.0.1:0"]);
+    well(&doors.open, "user create ann");
+    well(&doors.open, "topic create dead --config errors.deadletterqueue.group.enable=true");
+    let ann = format!("Basic {}", BASE64_STANDARD.encode(format!("ann:{PASSWORD}")));
+    let set = |body: &str| {
+        send(&broker.http, "PATCH /v1/groups/g/settings", &[("Authorization", &ann)], body.as_bytes()).0
+    };
+    let (name, copy) = (
+        r#"{"errors.deadletterqueue.topic.name":"dead"}"#,
+        r#"{"errors.deadletterqueue.copy.record.enable":"#,
+    );
+    well(&doors.open, "acl create ann alter-configs group:g");
+    assert_eq!([set(name), set(&format!("{copy}false}}")), set(&format!("{copy}null}}"))], [403, 200, 403]);
+    well(&doors.open, "acl create ann read group:g");
+    assert_eq!(set(name), 403);
+    well(&doors.open, "acl create ann write topic:dead");
+    assert_eq!(set(name), 200);
 }
 
 #[test]

@@ -128,6 +128,23 @@ fn a_session_is_renewed_or_ends() {
     other_mechanism.assert_closed();
 }
 
+#[test]
+fn a_session_ends_with_its_token() {
+    let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
+    std::fs::write(&keys, issuer.keys()).expect("the keys");
+    let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
+    let (_broker, doors) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url]);
+    let token = issuer.token(&json!({"sub": "u0", "exp": crate::support::peer::now_ms() / 1000 + 2}));
+    let mut wire = Wire::open(&doors.guarded);
+    handshake(&mut wire, "OAUTHBEARER", 1);
+    let authenticated = say(&mut wire, &format!("n,,\x01auth=Bearer {token}\x01\x01"), 2);
+    assert!(
+        authenticated.error_code == 0 && (1..=2000).contains(&authenticated.session_lifetime_ms),
+        "{authenticated:?}"
+    );
+    eventually("the connection ends", || !is_served(&mut wire));
+}
+
 /// Tokens are checked by the keys at a URL, which is asked again when the issuer has a new key.
 #[test]
 fn tokens_are_checked() {

@@ -117,3 +117,32 @@ fn clients_show_a_certificate() {
         );
     }
 }
+
+/// A converted Java keystore has its CA first, and `openssl req -x509` makes certificates that call themselves a CA.
+#[test]
+fn certificates_that_java_accepts_work() {
+    let (_folder, certs) = certificates();
+    let read = |name: &str| fs::read_to_string(format!("{certs}/{name}.pem")).expect("a file");
+    let write = |name: &str, pem: String| fs::write(format!("{certs}/{name}.pem"), pem).expect("writing");
+    write("broker", read("ca") + &read("broker"));
+    let mut listed = read("node");
+    for name in ["listed", "stranger", "expired"] {
+        let (key, mut own) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        own.not_after = date_time_ymd(if name == "expired" { 2020 } else { 2200 }, 1, 1);
+        let certificate = own.self_signed(&key).expect("signing").pem();
+        listed += if name == "stranger" { "" } else { &certificate };
+        write(name, key.serialize_pem() + &certificate);
+    }
+    write("trusted", listed);
+    let broker =
+        start(&certs, &["ssl.client.auth=required", &format!("ssl.truststore.location={certs}/trusted.pem")]);
+    let line = |name: &str| format!("topic list -X ca={certs}/ca.pem -X certificate={certs}/{name}.pem");
+    for name in ["listed", "node"] {
+        well(&broker.bootstrap, &line(name));
+    }
+    for (name, reason) in [("stranger", "basicConstraints=CA:FALSE"), ("expired", "Expired")] {
+        fails(&broker.bootstrap, &line(name), 4, "error");
+        broker.wait_for_log(reason);
+    }
+}

@@ -182,12 +182,12 @@ impl SignIn<'_> {
         Ok((chosen.ok_or_else(unknown)?, header.api_version == 0))
     }
 
-    /// The shorter of `connections.max.reauth.ms` and the rest of the token's life. As in Kafka, nothing expires without that setting.
+    /// The shorter of `connections.max.reauth.ms` and the rest of the token's life.
     fn lifetime(&self, signed_in: &SignedIn) -> Option<Duration> {
         let rest = |end_ms: i64| {
             Duration::from_millis(end_ms.saturating_sub(self.broker.clock.now_ms()).max(1).unsigned_abs())
         };
-        Some(self.sasl.settings.session?.min(signed_in.expires_ms.map_or(Duration::MAX, rest)))
+        self.sasl.settings.session.into_iter().chain(signed_in.expires_ms.map(rest)).min()
     }
 
     /// The next message of the mechanism, with the header of its request.

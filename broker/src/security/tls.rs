@@ -6,27 +6,28 @@
 pub(crate) mod nodes;
 mod pem;
 pub mod principal;
+mod trust;
 
-use std::{
-    fs, io,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use prometheus::IntGauge;
 use rustls::{
     ClientConfig, InvalidMessage, RootCertStore, ServerConfig, SupportedProtocolVersion,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::ServerName,
     server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::SingleCertAndKey,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server::TlsStream};
 use x509_cert::{Certificate, der::Decode};
 
-use self::pem::{identity, names, trusted};
+use self::{
+    pem::{identity, names, trusted},
+    trust::{Trust, VERSION_1, is_version_1},
+};
 
 /// How long a client may take for the handshake.
 pub(crate) const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -125,10 +126,12 @@ impl Tls {
     }
 }
 
-/// Time and size of each file, which show that it has changed.
-fn stamps(settings: &TlsSettings) -> Vec<Option<(SystemTime, u64)>> {
+/// What shows that a file or its permissions have changed.
+fn stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
     let files = settings.keystore.iter().chain(&settings.truststore);
-    files.map(|path| fs::metadata(path).and_then(|found| Ok((found.modified()?, found.len()))).ok()).collect()
+    files
+        .map(|path| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec(), it.ino(), it.len())).ok())
+        .collect()
 }
 
 /// Why no connection came about, in words for the person who looks for it.
@@ -141,6 +144,14 @@ pub(crate) fn reason(error: &io::Error) -> String {
         Some(rustls::Error::NoCertificatesPresented) => {
             "the client shows no certificate, and ssl.client.auth=required".to_owned()
         }
+        Some(rustls::Error::General(words)) => words.clone(),
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other)))
+            if format!("{other:?}").contains("CaUsedAsEndEntity") =>
+        {
+            "the certificate is that of a CA, and the truststore does not list it: add it there, or issue it again with \
+             openssl req -x509 -addext basicConstraints=CA:FALSE"
+                .to_owned()
+        }
         _ => error.to_string(),
     }
 }
@@ -151,23 +162,24 @@ impl ClientTls {
     /// # Errors
     /// As [`Tls::start`].
     pub(crate) fn load(&self) -> Result<Arc<ClientConfig>, String> {
-        let mut roots = RootCertStore::empty();
+        let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
         match self.trusted.is_empty() {
             true => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-            false => roots = trusted(&self.trusted)?,
+            false => (roots, listed) = trusted(&self.trusted)?,
         }
+        let by_issuer: Arc<dyn ServerCertVerifier> =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+                .build()
+                .map_err(|_| "this machine trusts no certificate authority: name one with -X ca=FILE")?;
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Trust { by_issuer, listed }));
         if self.own.is_empty() {
             return Ok(Arc::new(config.with_no_client_auth()));
         }
-        let (chain, key) = identity(&self.own)?;
-        config
-            .with_client_auth_cert(chain, key)
-            .map(Arc::new)
-            .map_err(|error| format!("{}: {error}", names(&self.own)))
+        Ok(Arc::new(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity(&self.own)?)))))
     }
 }
 
@@ -183,7 +195,15 @@ pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(|error| format!("{host}: {error}"))?;
     let connected = TlsConnector::from(config).connect(name, stream).await;
-    connected.map_err(|error| format!("no connection in TLS: {error}"))
+    connected.map_err(|error| {
+        format!(
+            "no connection in TLS: {}",
+            match error.get_ref().and_then(|it| it.downcast_ref()) {
+                Some(rustls::Error::General(_) | rustls::Error::InvalidCertificate(_)) => reason(&error),
+                _ => error.to_string(),
+            }
+        )
+    })
 }
 
 /// The cryptography behind TLS.
@@ -192,14 +212,19 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
-    let (chain, key) = identity(&settings.keystore)?;
-    let own = chain.first().and_then(|own| Certificate::from_der(own).ok());
+    let identity = identity(&settings.keystore)?;
+    let own = identity.cert.first().and_then(|own| Certificate::from_der(own).ok());
+    if identity.cert.first().is_some_and(|own| is_version_1(own)) {
+        tracing::warn!(
+            "{}: Kafka's clients accept it, but other nodes and the command line do not: {VERSION_1}",
+            names(&settings.keystore)
+        );
+    }
     let server = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&settings.versions)
         .map_err(|error| error.to_string())?
         .with_client_cert_verifier(verifier(settings)?)
-        .with_single_cert(chain, key)
-        .map_err(|error| format!("{}: {error}", names(&settings.keystore)))?;
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     let caller = ClientTls { trusted: settings.truststore.clone(), own: settings.keystore.clone() };
     let caller = (settings.clients == ClientCertificates::Required).then(|| caller.load()).transpose()?;
     if let Some(own) = own {
@@ -209,14 +234,14 @@ fn read(settings: &TlsSettings, expiry: &IntGauge) -> Result<Loaded, String> {
 }
 
 fn verifier(settings: &TlsSettings) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let builder = || {
-        trusted(&settings.truststore)
-            .map(|roots| WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()))
-    };
-    let verifier = match settings.clients {
-        ClientCertificates::None => return Ok(Arc::new(NoClientAuth)),
-        ClientCertificates::Requested => builder()?.allow_unauthenticated(),
-        ClientCertificates::Required => builder()?,
-    };
-    verifier.build().map_err(|error| format!("{}: {error}", names(&settings.truststore)))
+    if settings.clients == ClientCertificates::None {
+        return Ok(Arc::new(NoClientAuth));
+    }
+    let (roots, listed) = trusted(&settings.truststore)?;
+    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+    if settings.clients == ClientCertificates::Requested {
+        builder = builder.allow_unauthenticated();
+    }
+    let by_issuer = builder.build().map_err(|error| format!("{}: {error}", names(&settings.truststore)))?;
+    Ok(Arc::new(Trust { by_issuer, listed }))
 }

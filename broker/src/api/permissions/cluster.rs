@@ -8,6 +8,7 @@ use replication::access::acl::{
 use super::{Asker, CLUSTER, Guarded, Resource, Screened, as_it_is, screen_items};
 use crate::{
     api::acls,
+    groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
     protocol::{
         ErrorCode,
         messages::{
@@ -130,7 +131,8 @@ impl Guarded for DescribeConfigsRequest {
 impl Guarded for AlterConfigsRequest {
     fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
-            asker.needs(AlterConfigs, configured(it.resource_type, &it.resource_name))
+            let changes = it.configs.iter().map(|it| (&*it.name, it.value.as_deref()));
+            asker.alters(configured(it.resource_type, &it.resource_name), changes)
         })
     }
 
@@ -145,7 +147,8 @@ impl Guarded for AlterConfigsRequest {
 impl Guarded for IncrementalAlterConfigsRequest {
     fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
-            asker.needs(AlterConfigs, configured(it.resource_type, &it.resource_name))
+            let changes = it.configs.iter().map(|it| (&*it.name, it.value.as_deref()));
+            asker.alters(configured(it.resource_type, &it.resource_name), changes)
         })
     }
 
@@ -253,6 +256,28 @@ fn configured(resource_type: i8, name: &str) -> Resource<'_> {
 }
 
 impl Asker<'_> {
+    /// Checks a change of settings. Brokers write dead letters, so whoever directs a group's has to be allowed to move the same records.
+    fn alters<'a>(
+        &self,
+        resource: Resource<'_>,
+        changes: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+    ) -> Result<(), ErrorCode> {
+        self.needs(AlterConfigs, resource)?;
+        let image = self.broker.node.metadata();
+        let now = GroupSettings::of(&self.broker.config, &image, resource.1);
+        for (name, value) in changes.filter(|_| resource.0 == Group) {
+            let value = value.unwrap_or_default().trim();
+            if name == DEAD_LETTERS && !value.is_empty() && value != now.text(name) {
+                self.needs(Operation::Read, resource)?;
+                self.needs(Operation::Write, (Topic, value))?;
+            }
+            if name == COPIES_RECORDS && now.text(name) == "false" && !value.eq_ignore_ascii_case("false") {
+                self.needs(Operation::Read, resource)?;
+            }
+        }
+        Ok(())
+    }
+
     /// A broker without an authorizer takes no requests about ACLs: its clients would believe that they count.
     fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
         match self.is_checked() || self.context.is_passed_on {

@@ -3,14 +3,16 @@
 //! The keys are a JWKS in a file or at a URL. They are read again at intervals, and when a token names a key that is not among them. If that
 //! fails, the old keys stay in use. An issuer that is down does not keep a broker from starting.
 
+mod keys;
+
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
 use serde_json::Value;
 use tokio::time::Instant;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use self::keys::{Key, part_of};
 use super::{AS_ANOTHER, SignedIn, gs2_header};
 use crate::{config::decode_text, security::tls::provider};
 
@@ -38,8 +40,8 @@ pub struct OauthSettings {
     pub skew_seconds: u64,
 }
 
-/// Public keys, each with its id.
-type Keys = Vec<(Option<String>, DecodingKey)>;
+/// Public keys by their ids, or why they cannot be used.
+type Keys = Vec<(Option<String>, Result<Key, String>)>;
 
 /// The issuer of tokens.
 pub(super) struct Issuer {
@@ -92,16 +94,23 @@ impl Issuer {
     /// Checks a client's message.
     pub(super) async fn check(&self, message: &str) -> Result<SignedIn, String> {
         let (acts_as, token) = token(message).ok_or("a malformed OAUTHBEARER message")?;
-        let header = jsonwebtoken::decode_header(token).map_err(|_| "the token is no signed JWT")?;
-        let is_meant = |(id, _): &&(Option<String>, DecodingKey)| header.kid.is_none() || *id == header.kid;
+        let header =
+            part_of(token, 0).filter(|it| it["alg"].is_string()).ok_or("the token is no signed JWT")?;
+        let is_meant = |(id, _): &&(Option<String>, _)| {
+            header["kid"].is_null() || id.as_deref() == header["kid"].as_str()
+        };
         if !self.keys.load().iter().any(|key| is_meant(&key)) {
             self.refresh().await;
         }
         let mut claims = Err("the issuer has no key with the token's id".to_owned());
         for (_, key) in self.keys.load().iter().filter(is_meant) {
-            claims = claims.or_else(|_| self.claims(token, key));
+            claims = claims.or_else(|_| {
+                let key = key.as_ref().map_err(|why| format!("the issuer's key cannot be used: {why}"))?;
+                key.claims_of(token).ok_or("the token is malformed, or not signed by the issuer".to_owned())
+            });
         }
         let (claims, claim) = (claims?, &self.settings.user_claim);
+        self.check_claims(&claims, jsonwebtoken::get_current_timestamp() as f64)?;
         let user = claims[claim].as_str().filter(|user| !user.trim().is_empty());
         let user = user.ok_or_else(|| format!("the token has no claim '{claim}'"))?;
         if acts_as.is_some_and(|other| other != user) {
@@ -111,28 +120,32 @@ impl Issuer {
         Ok(SignedIn { user: user.into(), is_stored: false, expires_ms })
     }
 
-    fn claims(&self, token: &str, key: &DecodingKey) -> Result<Value, String> {
-        let mut validation = Validation::new_for_family(key.family());
-        (validation.leeway, validation.validate_nbf) = (self.settings.skew_seconds, true);
-        if !self.settings.audiences.is_empty() {
-            validation.set_audience(&self.settings.audiences);
-            validation.required_spec_claims.insert("aud".to_owned());
-        }
-        if let Some(issuer) = &self.settings.issuer {
-            validation.set_issuer(&[issuer]);
-            validation.required_spec_claims.insert("iss".to_owned());
-        }
-        let decoded = jsonwebtoken::decode(token, key, &validation).map_err(|error| match error.kind() {
-            ErrorKind::ExpiredSignature => "the token has expired".to_owned(),
-            ErrorKind::ImmatureSignature => "the token is not valid yet".to_owned(),
-            ErrorKind::InvalidAudience => {
-                "the token is not for sasl.oauthbearer.expected.audience".to_owned()
+    fn check_claims(&self, claims: &Value, now_seconds: f64) -> Result<(), String> {
+        let OauthSettings { audiences, issuer, skew_seconds, .. } = &self.settings;
+        let missing = |claim: &str| format!("the token has no claim '{claim}'");
+        let has = |claim: &str, wanted: &String| {
+            claims[claim] == **wanted
+                || claims[claim].as_array().is_some_and(|all| all.iter().any(|it| *it == **wanted))
+        };
+        let skew = *skew_seconds as f64;
+        let wrong = match claims["exp"].as_f64().ok_or_else(|| missing("exp"))? {
+            end if end < now_seconds - skew => "the token has expired",
+            _ if !claims["nbf"].is_null()
+                && claims["nbf"].as_f64().is_none_or(|it| it > now_seconds + skew) =>
+            {
+                "the token is not valid yet"
             }
-            ErrorKind::InvalidIssuer => "the token is not from sasl.oauthbearer.expected.issuer".to_owned(),
-            ErrorKind::MissingRequiredClaim(claim) => format!("the token has no claim '{claim}'"),
-            _ => "the token is malformed, or not signed by the issuer".to_owned(),
-        });
-        Ok(decoded?.claims)
+            _ if claims["aud"].is_null() && !audiences.is_empty() => return Err(missing("aud")),
+            _ if !claims["aud"].is_null() && !audiences.iter().any(|it| has("aud", it)) => {
+                "the token is not for sasl.oauthbearer.expected.audience"
+            }
+            _ if claims["iss"].is_null() && issuer.is_some() => return Err(missing("iss")),
+            _ if issuer.as_ref().is_some_and(|it| !has("iss", it)) => {
+                "the token is not from sasl.oauthbearer.expected.issuer"
+            }
+            _ => return Ok(()),
+        };
+        Err(wrong.to_owned())
     }
 }
 
@@ -143,7 +156,7 @@ fn token(message: &str) -> Option<(Option<String>, &str)> {
     scheme.eq_ignore_ascii_case("bearer").then_some((acts_as, token.trim()))
 }
 
-/// Reads the keys. Shared secrets, keys for encryption and those of unknown kinds are passed over.
+/// Reads the keys. Those for encryption are left out.
 fn read(url: &str) -> Result<Keys, String> {
     let failed = |why: String| format!("sasl.oauthbearer.jwks.endpoint.url: {why}");
     let bytes = match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {
@@ -152,16 +165,14 @@ fn read(url: &str) -> Result<Keys, String> {
     };
     let text = bytes.and_then(|bytes| decode_text(&bytes)).map_err(failed)?;
     let set: Value =
-        serde_json::from_str(&text).map_err(|error| failed(format!("it is no JSON: {error}")))?;
-    let keys =
-        set["keys"].as_array().into_iter().flatten().filter(|key| key["use"] != "enc").filter_map(|key| {
-            let jwk: Jwk = serde_json::from_value(key.clone()).ok()?;
-            let key = DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
-            Some((jwk.common.key_id, key))
-        });
-    Some(keys.collect::<Keys>())
-        .filter(|keys| !keys.is_empty())
-        .ok_or_else(|| failed("it has no public key for signatures".to_owned()))
+        serde_json::from_str(&text).map_err(|error| failed(crate::records::json_errors::explain(&error)))?;
+    let keys = set["keys"].as_array().into_iter().flatten().filter(|key| key["use"] != "enc");
+    let keys: Keys = keys.map(|key| (key["kid"].as_str().map(str::to_owned), Key::read(key))).collect();
+    if keys.iter().any(|(_, key)| key.is_ok()) {
+        return Ok(keys);
+    }
+    let why = keys.into_iter().find_map(|(_, key)| key.err()).map(|why| format!(" ({why})"));
+    Err(failed(format!("it has no public key for signatures{}", why.unwrap_or_default())))
 }
 
 fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {

@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use regex_lite::Regex;
+use regex::Regex;
 use replication::access::{Access, Scram, Secret};
 
 use super::{

@@ -193,6 +193,16 @@ pub fn last_message(
     Ok((format!("{signed},p={}", BASE64.encode(proof)), format!("v={}", BASE64.encode(signature))))
 }
 
+/// Both messages of a client, a line each. There is no user, so none may get in.
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn fuzz(input: &[u8]) {
+    let (text, access) = (String::from_utf8_lossy(input), Access::default());
+    let (first, last) = text.split_once('\n').unwrap_or((&text, ""));
+    if let Ok((_, challenge)) = Challenge::new(&access, Scram::Sha256, first, "b") {
+        assert!(challenge.check(&access, last).is_err());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

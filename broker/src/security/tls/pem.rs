@@ -12,17 +12,22 @@ use rustls::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
     },
+    sign::CertifiedKey,
 };
 
+use x509_cert::{
+    Certificate,
+    der::{Decode, Encode},
+};
+
+use super::provider;
 use crate::config::decode_text;
 
 /// The certificates and the key in some files, which together belong to one server or client.
 ///
 /// # Errors
 /// One of them is missing or cannot be read.
-pub(super) fn identity(
-    files: &[PathBuf],
-) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
+pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
     let (mut chain, mut key) = (Vec::new(), None);
     for path in files {
         let bytes = contents(path)?;
@@ -45,24 +50,61 @@ pub(super) fn identity(
         }
     }
     match key {
-        Some(key) if !chain.is_empty() => Ok((chain, key)),
+        Some(key) if !chain.is_empty() => {
+            certified(chain, key).map_err(|why| format!("{}: {why}", names(files)))
+        }
         Some(_) => Err(format!("{}: there is no certificate", names(files))),
         None => Err(format!("{}: there is no private key", names(files))),
     }
 }
 
-/// The issuers in some files.
+/// Begins the chain with the certificate of the key. A converted Java keystore has its certificates in any order.
+fn certified(
+    mut rest: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, String> {
+    let key = provider()
+        .key_provider
+        .load_private_key(key)
+        .map_err(|_| "the private key is none of RSA (2048 to 8192 bits), ECDSA and Ed25519")?;
+    let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
+    let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
+    let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
+    // a certificate that only clients can read stays where it is
+    let own = own
+        .or(public(&rest[0]).is_none().then_some(0))
+        .ok_or("none of the certificates belongs to the private key")?;
+    let mut chain = vec![rest.remove(own)];
+    while let Some(last) = chain.last().and_then(parsed)
+        && let Some(issuer) = rest
+            .iter()
+            .position(|it| !chain.contains(it) && parsed(it).is_some_and(|it| it.subject == last.issuer))
+    {
+        chain.push(rest.remove(issuer));
+    }
+    rest.retain(|it| !chain.contains(it));
+    Ok(CertifiedKey::new([chain, rest].concat(), key))
+}
+
+/// The certificates in some files, as issuers and as they are.
 ///
 /// # Errors
 /// There is none, or a file cannot be read.
-pub(super) fn trusted(files: &[PathBuf]) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
+pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
+    let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
     for path in files {
         for certificate in certificates(path, &contents(path)?)? {
-            roots.add(certificate).map_err(|error| format!("{}: {error}", path.display()))?;
+            roots
+                .add(certificate.clone())
+                .map_err(|_| format!("{}: a certificate is malformed", path.display()))?;
+            listed.push(certificate);
         }
     }
-    if roots.is_empty() { Err(format!("{}: there is no certificate", names(files))) } else { Ok(roots) }
+    if roots.is_empty() {
+        Err(format!("{}: there is no certificate", names(files)))
+    } else {
+        Ok((roots, listed))
+    }
 }
 
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {

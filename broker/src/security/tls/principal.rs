@@ -1,6 +1,6 @@
 //! The user that a certificate stands for: its subject as Java writes it (RFC 2253), changed by `ssl.principal.mapping.rules` (KIP-371).
 
-use regex_lite::Regex;
+use regex::Regex;
 use x509_cert::{
     Certificate,
     attr::AttributeTypeAndValue,
@@ -48,7 +48,7 @@ impl MappingRules {
             let part = |at, default| found.get(at).map_or(default, |part| part.as_str());
             // Java ends the number of a group at the first letter, and escapes with a backslash.
             let replacement =
-                special.replace_all(part(2, "$0"), |it: &regex_lite::Captures<'_>| match it.get(1) {
+                special.replace_all(part(2, "$0"), |it: &regex::Captures<'_>| match it.get(1) {
                     Some(escaped) => escaped.as_str().replace('$', "$$"),
                     None => format!("${{{}}}", &it[2]),
                 });
@@ -57,7 +57,9 @@ impl MappingRules {
                 "U" => str::to_uppercase,
                 _ => str::to_owned,
             };
-            let pattern = regex(&format!("^(?:{})$", part(1, "(?s).*")))?;
+            let pattern = part(1, "(?s).*");
+            let pattern =
+                crate::patterns::whole(pattern).map_err(|why| format!("the pattern {pattern}: {why}"))?;
             rules.push(Rule { pattern, replacement: replacement.into_owned(), case });
             text = &text[found[0].len()..];
         }

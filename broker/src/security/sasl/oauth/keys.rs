@@ -1,0 +1,138 @@
+//! The public keys of a JWKS, as issuers write them, and the signatures of tokens.
+
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, jwk::Jwk};
+use serde_json::Value;
+
+/// A key for signatures.
+pub(super) enum Key {
+    Usual(DecodingKey),
+    /// An uncompressed point, for ES512, which `jsonwebtoken` lacks.
+    P521(Vec<u8>),
+}
+
+/// Reads base64 of either alphabet, with or without padding.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
+}
+
+/// The header (0) or the claims (1) of a token, not verified.
+pub(super) fn part_of(token: &str, part: usize) -> Option<Value> {
+    serde_json::from_slice(&decode(token.split('.').nth(part)?)?).ok()
+}
+
+impl Key {
+    /// Reads a JWK. Java writes numbers with a sign byte, or without their leading zeros.
+    pub(super) fn read(jwk: &Value) -> Result<Self, String> {
+        let width = match (jwk["kty"].as_str(), jwk["crv"].as_str()) {
+            (Some("RSA"), _) => 0,
+            (Some("EC"), Some("P-256")) | (Some("OKP"), Some("Ed25519")) => 32,
+            (Some("EC"), Some("P-384")) => 48,
+            (Some("EC"), Some("P-521")) => 66,
+            _ => return Err("it is none of RSA, P-256, P-384, P-521 and Ed25519".to_owned()),
+        };
+        let number = |name: &str| {
+            let bytes =
+                jwk[name].as_str().and_then(decode).ok_or(format!("'{name}' is missing or not base64"))?;
+            let digits = &bytes[bytes.iter().take_while(|byte| **byte == 0).count()..];
+            Ok::<_, String>([&vec![0; usize::saturating_sub(width, digits.len())], digits].concat())
+        };
+        if width == 66 {
+            return Ok(Self::P521([vec![4], number("x")?, number("y")?].concat()));
+        }
+        if width == 0 && number("n")?.len() < 256 {
+            return Err("an RSA key needs at least 2048 bits: openssl genrsa 2048 makes one".to_owned());
+        }
+        let mut normal = serde_json::json!({ "kty": jwk["kty"] });
+        if width > 0 {
+            normal["crv"] = jwk["crv"].clone();
+        }
+        for name in ["n", "e", "x", "y"].into_iter().filter(|name| jwk[name].is_string()) {
+            normal[name] = BASE64_URL_SAFE_NO_PAD.encode(number(name)?).into();
+        }
+        let key = serde_json::from_value::<Jwk>(normal).ok().and_then(|jwk| DecodingKey::from_jwk(&jwk).ok());
+        key.filter(|key| key.family() != AlgorithmFamily::Hmac)
+            .map(Self::Usual)
+            .ok_or("it is incomplete".to_owned())
+    }
+
+    /// The claims of a token that this key has signed. They are not checked.
+    pub(super) fn claims_of(&self, token: &str) -> Option<Value> {
+        match self {
+            Self::Usual(key) => {
+                let mut validation = Validation::new_for_family(key.family());
+                validation.required_spec_claims.clear();
+                (validation.validate_exp, validation.validate_aud) = (false, false);
+                jsonwebtoken::decode(token, key, &validation).ok().map(|it| it.claims)
+            }
+            Self::P521(point) => {
+                let (signed, signature) = token.rsplit_once('.').filter(|_| token.split('.').count() == 3)?;
+                UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point)
+                    .verify(signed.as_bytes(), &decode(signature)?)
+                    .ok()?;
+                part_of(token, 1).filter(|_| part_of(token, 0).is_some_and(|header| header["alg"] == "ES512"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::{
+        rand::SystemRandom,
+        rsa,
+        signature::{self, EcdsaKeyPair, KeyPair},
+    };
+    use base64::prelude::BASE64_STANDARD;
+    use serde_json::json;
+
+    use super::*;
+
+    fn token(algorithm: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
+        let signed = [json!({"alg": algorithm}), json!({"sub": "ann"})]
+            .map(|it| BASE64_URL_SAFE_NO_PAD.encode(it.to_string()))
+            .join(".");
+        format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(signed.as_bytes())))
+    }
+
+    #[test]
+    fn keys_are_read_as_java_writes_them() {
+        let (random, signed) =
+            (SystemRandom::new(), |bytes: &[u8]| BASE64_STANDARD.encode([&[0], bytes].concat()));
+        let rsa = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).unwrap();
+        let by_rsa = token("RS256", |message| {
+            let mut signature = vec![0; 256];
+            rsa.sign(&signature::RSA_PKCS1_SHA256, &random, message, &mut signature).unwrap();
+            signature
+        });
+        // in DER, the modulus is the 256 bytes after a head of 9
+        let modulus = &rsa.public_key().as_ref()[9..][..256];
+        let mut cases = vec![(json!({"kty": "RSA", "n": signed(modulus), "e": "AQAB"}), by_rsa)];
+        for (algorithm, curve, signing) in [
+            ("ES256", "P-256", &signature::ECDSA_P256_SHA256_FIXED_SIGNING),
+            ("ES512", "P-521", &signature::ECDSA_P521_SHA512_FIXED_SIGNING),
+        ] {
+            let pair = EcdsaKeyPair::generate(signing).unwrap();
+            let point = &pair.public_key().as_ref()[1..];
+            let (x, y) = point.split_at(point.len() / 2);
+            let jwk = json!({"kty": "EC", "crv": curve, "x": signed(x), "y": signed(y)});
+            cases.push((
+                jwk,
+                token(algorithm, |message| pair.sign(&random, message).unwrap().as_ref().to_vec()),
+            ));
+        }
+        for (jwk, own) in &cases {
+            let key = Key::read(jwk).unwrap();
+            for (_, token) in &cases {
+                assert_eq!(key.claims_of(token), (token == own).then(|| json!({"sub": "ann"})), "{jwk}");
+            }
+            let forged = own.replace(
+                &BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"ann"}"#),
+                &BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"bob"}"#),
+            );
+            assert_eq!(key.claims_of(&forged), None);
+        }
+        assert!(Key::read(&json!({"kty": "oct", "k": "c2VjcmV0"})).is_err());
+    }
+}
