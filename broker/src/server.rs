@@ -12,6 +12,7 @@
 //! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
 
 mod guards;
+mod log_lines;
 mod repeats;
 mod sockets;
 
@@ -314,6 +315,8 @@ async fn serve(
     });
     let retained = Arc::clone(&broker);
     admin_thread.runtime.spawn(supervise("retention", move || keep_retention(Arc::clone(&retained))));
+    let wiped = Arc::downgrade(&broker);
+    admin_thread.runtime.spawn(supervise("wiping", move || keep_wiping(Weak::clone(&wiped))));
     // `/livez` reports whether the clients' runtime still runs, so the tick runs on that one.
     tokio::spawn(admin.clone().tick());
     admin.started(Arc::clone(&broker));
@@ -388,6 +391,18 @@ async fn keep_retention(broker: Arc<Broker>) {
     loop {
         tokio::time::sleep(often.max(SHORTEST_CHECK)).await;
         broker.node.retention(broker.clock.now_ms() - broker.clock.doubt_ms(), producers).await;
+    }
+}
+
+/// Wipes the write-ahead log at intervals.
+async fn keep_wiping(broker: Weak<Broker>) {
+    let interval =
+        broker.upgrade().and_then(|it| it.config.values["wal.wipe.interval.ms"].0.trim().parse().ok());
+    while let Some(interval) = interval.map(Duration::from_millis) {
+        tokio::time::sleep(interval).await;
+        let Some(node) = broker.upgrade().map(|it| Arc::clone(&it.node)) else { return };
+        // a panic was logged where it happened
+        let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
     }
 }
 
@@ -664,15 +679,13 @@ impl SideThread {
 /// Log lines go to stderr, as text or as JSON.
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
     let filter = log_filter(&config.log_level).map_err(anyhow::Error::msg)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let is_json = config.log_json;
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || log_lines::Stderr { is_json });
     let installed = if config.log_json {
         builder.json().flatten_event(true).finish().with(repeats::Limit).try_init()
     } else {
-        builder
-            .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-            .finish()
-            .with(repeats::Limit)
-            .try_init()
+        builder.with_ansi(false).finish().with(repeats::Limit).try_init()
     };
     installed.map_err(|error| anyhow::anyhow!("could not set up logging: {error}"))
 }

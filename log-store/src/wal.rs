@@ -38,7 +38,8 @@
 //! - A round that holds only the position of a batch ([`WalRecord::Placed`]) is written after the batch is durable in its
 //!   segment ([`Segment::sync_placed`](crate::Segment::sync_placed), durability rule 1).
 //! - A round without records is a mark: recovery writes it when it continues an existing ring.
-//! - A file is overwritten only when a checkpoint covers all of its rounds ([`WalWriter::release`]).
+//! - A file is overwritten only when a checkpoint covers all of its rounds ([`WalWriter::release`]), and a round is wiped only when one covers
+//!   it ([`WalWriter::wipe_piece`]).
 //! - The first error of a write or a sync is final: every later call fails too (durability rule 6).
 //!
 //! # Assumed of the disk

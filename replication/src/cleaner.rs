@@ -72,6 +72,9 @@ const WORK: Duration = Duration::from_millis(4);
 
 /// How soon a shorter `log.cleaner.backoff.ms` counts.
 const SETTING_COUNTS: Duration = Duration::from_secs(2);
+/// How often, and how many times, the cleaner looks whether the checkpoint is written that a log needs.
+const CHECKPOINT_LOOK: Duration = Duration::from_millis(250);
+const CHECKPOINT_LOOKS: usize = 12;
 /// How long a log is left alone after its compaction failed.
 const AFTER_FAILURE: Duration = Duration::from_secs(600);
 
@@ -118,7 +121,7 @@ pub(crate) async fn compact_logs(node: Weak<Node>) {
             tokio::time::sleep(every.saturating_sub(rests_since.elapsed()).min(SETTING_COUNTS)).await;
             continue;
         }
-        while let Some((partition, dirt)) = node.upgrade().and_then(|node| node.dirtiest()) {
+        while let Some((partition, dirt)) = next_log(&node).await {
             let (limits, everywhere) = {
                 let Some(node) = node.upgrade() else { return };
                 let (image, id) = (node.metadata(), node.options.broker.id);
@@ -142,9 +145,21 @@ pub(crate) async fn compact_logs(node: Weak<Node>) {
     }
 }
 
+/// The log to compact next. One that is due waits a moment for its checkpoint, and not for the next interval.
+async fn next_log(node: &Weak<Node>) -> Option<(Arc<Partition>, Dirt)> {
+    for _ in 0..CHECKPOINT_LOOKS {
+        let (dirtiest, lacks_checkpoint) = node.upgrade()?.dirtiest();
+        if dirtiest.is_some() || !lacks_checkpoint {
+            return dirtiest;
+        }
+        tokio::time::sleep(CHECKPOINT_LOOK).await;
+    }
+    None
+}
+
 impl Node {
-    /// The log with the largest part that was not compacted, if that is large or old enough.
-    fn dirtiest(&self) -> Option<(Arc<Partition>, Dirt)> {
+    /// The log with the largest part that was not compacted, if that is large or old enough; and whether one lacks only a checkpoint.
+    fn dirtiest(&self) -> (Option<(Arc<Partition>, Dirt)>, bool) {
         let now_ms = (self.options.now)();
         let mut lacks_checkpoint = false;
         let (mut failed, now) = (lock(&self.compactions.failed), (self.options.monotonic)());
@@ -171,7 +186,7 @@ impl Node {
         if lacks_checkpoint && dirtiest.is_none() {
             self.flusher.cover();
         }
-        dirtiest
+        (dirtiest, lacks_checkpoint)
     }
 
     /// The offset up to which all other replicas of a partition have compacted their logs; 0 if one of them does not answer.

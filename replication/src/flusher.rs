@@ -29,6 +29,7 @@ mod planted;
 mod queue;
 #[cfg(test)]
 mod simulated;
+mod wiping;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -480,6 +481,7 @@ impl Flusher {
         let mut durable = self.checkpointed(durable);
         // the checkpoint covers all rounds, so backups of the directory need no other files of the ring
         let needless = durable.wal.shrink_to(1);
+        while wiping::wipe_piece(&mut durable) {}
         drop(durable);
         self.files.stop();
         self.files.remove(&needless);
@@ -1015,7 +1017,7 @@ impl Flusher {
             durable.checkpoint_after = (!written).then(|| (this.monotonic)() + TRY_AGAIN);
             match written {
                 true => {
-                    durable.wal.release(position.round);
+                    durable.wal.release_to(position);
                     if !this.is_ending() {
                         // much may have been written meanwhile, or the node may be idle by now
                         this.make_room(&mut durable);

@@ -217,6 +217,11 @@ impl Node {
         }
     }
 
+    /// Overwrites the records in the write-ahead log that segments have durably. Blocks for seconds.
+    pub fn wipe_wal(&self) {
+        self.flusher.wipe();
+    }
+
     /// Counters of the flusher.
     pub fn flusher_stats(&self) -> FlusherStats {
         self.flusher.stats()

@@ -166,6 +166,12 @@ pub const SETTINGS: &[Setting] = &[
         "Directory of the write-ahead log where it should be on another device; empty: `wal` in the data directory.",
     ),
     setting(
+        "wal.wipe.interval.ms",
+        integer(100, I32_MAX),
+        "300000",
+        "How often old records in the write-ahead log are overwritten, so that deleted ones leave the disk; milliseconds.",
+    ),
+    setting(
         "wal.file.bytes",
         integer(1 << 20, 1 << 30),
         "67108864",

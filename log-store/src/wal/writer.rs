@@ -1,8 +1,11 @@
 //! Writes rounds, syncs them, and manages the files of the ring: makes new ones and reuses old ones.
 
+mod wiping;
+
 use std::{
     collections::VecDeque,
     io::IoSlice,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -158,7 +161,7 @@ impl NewWalFile {
         }
         let dir = self.path.parent().unwrap_or(Path::new("."));
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
-        WalFile::open(disk, self.number, self.path)
+        WalFile::open(disk, self.number, self.path).map(|file| WalFile { used: 0..0, ..file })
     }
 
     fn make_as(
@@ -183,6 +186,8 @@ pub struct WalFile {
     number: u32,
     pub(super) path: PathBuf,
     file: Arc<dyn DiskFile>,
+    /// No records are outside of this range.
+    used: Range<u64>,
 }
 
 impl WalFile {
@@ -192,7 +197,7 @@ impl WalFile {
     /// [`LogStoreError::Io`].
     pub(crate) fn open(disk: &dyn Disk, number: u32, path: PathBuf) -> Result<Self, LogStoreError> {
         let file = disk.open(&path, Access::Direct).map_err(LogStoreError::io("open", &path))?;
-        Ok(Self { number, path, file })
+        Ok(Self { number, path, file, used: 0..u64::MAX })
     }
 }
 
@@ -242,6 +247,8 @@ pub struct WalWriter {
     uncovered_bytes: u64,
     /// Writes the number of each durable round to the file `last-round`.
     last_round: Option<LastRound>,
+    /// Bytes at the start of the current file whose rounds a checkpoint covers.
+    covered: u64,
 }
 
 impl WalWriter {
@@ -272,6 +279,7 @@ impl WalWriter {
             uncovered: VecDeque::new(),
             uncovered_bytes: 0,
             last_round: None,
+            covered: 0,
         }
     }
 
@@ -485,10 +493,12 @@ impl WalWriter {
             let Some(next) = self.free.pop_front() else { return Err(LogStoreError::WalFull) };
             let full = std::mem::replace(&mut self.current, next);
             self.full.push_back((full, self.round));
-            self.position = 0;
+            (self.position, self.covered) = (0, 0);
         }
         let number = self.round + 1;
         let (crc, bytes) = round.seal(number, self.crc);
+        let used = &mut self.current.used;
+        *used = used.start.min(self.position)..used.end.max(self.position + padded as u64);
         if let Err(source) = self.current.file.write_all_at(&[IoSlice::new(bytes)], self.position) {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("write", &self.current.path)(source));

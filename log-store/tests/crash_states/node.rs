@@ -726,7 +726,8 @@ impl Node {
                 checkpoint.write(&*self.seam, data)?;
             }
             _ => {
-                self.wal.release(running.position.round);
+                self.wal.release_to(running.position);
+                while running.position.round % 2 == 1 && self.wal.wipe_piece()? {}
                 if running.position.round % 3 == 0 {
                     // the node is idle
                     for path in self.wal.shrink_to(1) {
