@@ -88,6 +88,11 @@ impl TextInput {
         &mut self.input
     }
 
+    /// The text byte by byte, in UTF-8.
+    pub(crate) fn bytes_of_text(&mut self) -> io::Bytes<&mut Self> {
+        Read::bytes(self)
+    }
+
     /// The next piece of the text, as [`BufRead::fill_buf`] gives it; empty at the end.
     ///
     /// # Errors

@@ -186,7 +186,7 @@ fn rows(ran: &Ran) -> Vec<Value> {
 }
 
 /// Commands that print rows, and a word of their tables' headers.
-const PRINT_ROWS: [(&str, &str); 35] = [
+const PRINT_ROWS: [(&str, &str); 36] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
     ("topic describe every", "TOPIC"),
@@ -200,6 +200,7 @@ const PRINT_ROWS: [(&str, &str); 35] = [
     ("topic offsets every", "TOPIC"),
     ("queue seek workers every --to start", "UNFINISHED"),
     ("queue describe workers", "UNFINISHED"),
+    ("queue list", "IN-FLIGHT"),
     ("group config workers share.delivery.count.limit=3", "VALUE"),
     ("group list", "GROUP"),
     ("group describe readers", "GROUP"),

@@ -315,8 +315,34 @@ fn lacks_replicas(topic: &Topic, partition: &Partition) -> Option<String> {
 
 /// Turns an answer into that of a refused batch.
 fn refuse_batch(answer: &mut PartitionResponse, error: &BatchError) {
-    refuse(answer, ErrorCode::from(error), Str::from(error.to_string()));
+    let message = match error {
+        BatchError::Refused(records) => format!(
+            "{} record(s) refused, the first: record {}, {}",
+            records.len(),
+            records[0].index,
+            in_words(records[0].reason)
+        ),
+        other => other.to_string(),
+    };
+    refuse(answer, ErrorCode::from(error), Str::from(message));
     answer.record_errors = record_errors(error);
+}
+
+/// Writes times as dates.
+fn in_words(reason: log_store::batch::RefusalReason) -> String {
+    use crate::cli::time::Rfc3339;
+    match reason {
+        log_store::batch::RefusalReason::Timestamp { timestamp, earliest, latest } => {
+            let (side, limit, setting) =
+                if timestamp > latest { ("ahead", latest, "after") } else { ("back", earliest, "before") };
+            format!(
+                "timestamp {timestamp} ({}) is too far {side}: message.timestamp.{setting}.max.ms allows up to {}",
+                Rfc3339(timestamp),
+                Rfc3339(limit)
+            )
+        }
+        other => other.to_string(),
+    }
 }
 
 fn record_errors(error: &BatchError) -> Vec<RecordError> {
@@ -325,7 +351,7 @@ fn record_errors(error: &BatchError) -> Vec<RecordError> {
         .iter()
         .map(|record| RecordError {
             batch_index: record.index,
-            message: Some(Str::from(record.reason.to_string())),
+            message: Some(Str::from(in_words(record.reason))),
         })
         .collect()
 }

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 50] = [
+const SPOKEN: [(i16, &str, i16, i16); 51] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -84,6 +84,7 @@ const SPOKEN: [(i16, &str, i16, i16); 50] = [
     (66, "ListTransactions", 0, 0),
     (69, "ConsumerGroupDescribe", 0, 1),
     (76, "ShareGroupHeartbeat", 1, 1),
+    (77, "ShareGroupDescribe", 1, 1),
     (78, "ShareFetch", 2, 2),
     (79, "ShareAcknowledge", 2, 2),
     (90, "DescribeShareGroupOffsets", 0, 1),

@@ -140,11 +140,16 @@ impl Sink<'_> {
     }
 
     fn flush(&mut self) -> Result<(), CommandError> {
+        let shown =
+            if matches!(self, Sink::Jsonl(_)) { crate::printable::json } else { crate::printable::lines };
         match self {
             Sink::Rows(rows, _) => rows.flush(),
             Sink::Format(_, out) | Sink::Jsonl(out) => {
                 let mut stdout = io::stdout().lock();
-                stdout.write_all(out)?;
+                match io::IsTerminal::is_terminal(&stdout) {
+                    true => stdout.write_all(shown(&String::from_utf8_lossy(out)).as_bytes())?,
+                    false => stdout.write_all(out)?,
+                }
                 stdout.flush()?;
                 out.clear();
                 Ok(())

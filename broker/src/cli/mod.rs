@@ -21,6 +21,7 @@ mod complete;
 mod connection;
 mod consume;
 mod consumer;
+mod csv_input;
 mod demo;
 mod doctor;
 mod dump;
@@ -227,7 +228,10 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
             return failure.exit();
         }
     };
-    let terminal = Terminal::new(settings.output, settings.color, &process_env);
+    let terminal = Terminal {
+        escapes_formulas: parsed.global.escape_formulas,
+        ..Terminal::new(settings.output, settings.color, &process_env)
+    };
     if let Command::Server(arguments) = parsed.command {
         return server::run(arguments, &terminal);
     }
@@ -391,7 +395,8 @@ mod tests {
         for arg in globals.get_arguments().filter(|arg| arg.is_global_set()) {
             if let Some(long) = arg.get_long() {
                 let known = crate::config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
-                assert_eq!(known.unwrap().variable, variable(long));
+                let own = arg.get_env().and_then(|name| name.to_str());
+                assert_eq!(known.map(|setting| setting.variable).or(own), Some(&*variable(long)));
             }
         }
     }

@@ -17,6 +17,7 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 
 use super::failure::{CommandError, Exit, Failure, exit_of};
+use crate::printable;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -177,12 +178,12 @@ impl Report {
                     total: self.total.as_ref(),
                     errors: &self.failures,
                 };
-                serde_json::to_writer(&mut *out, &envelope)?;
+                terminal.write_json(out, &envelope)?;
                 writeln!(out)
             }
             OutputMode::Jsonl => {
                 for row in &self.rows {
-                    serde_json::to_writer(&mut *out, row)?;
+                    terminal.write_json(out, row)?;
                     writeln!(out)?;
                 }
                 Ok(())
@@ -190,14 +191,14 @@ impl Report {
             OutputMode::Csv => {
                 write_csv(out, self.columns.iter().map(|column| column.csv_header.to_lowercase()))?;
                 for row in &self.rows {
-                    write_csv(out, self.columns.iter().map(|column| raw_cell(row, column)))?;
+                    write_csv(out, self.columns.iter().map(|column| terminal.csv_cell(row, column)))?;
                 }
                 Ok(())
             }
             OutputMode::Name => {
                 for row in &self.rows {
                     if let Some(column) = self.columns.first() {
-                        writeln!(out, "{}", raw_cell(row, column))?;
+                        writeln!(out, "{}", printable::line(&raw_cell(row, column)))?;
                     }
                 }
                 Ok(())
@@ -286,19 +287,7 @@ fn table_cell(row: &Value, column: &Column) -> String {
     if raw.is_empty() {
         return "-".to_owned();
     }
-    if raw.chars().any(char::is_control) {
-        return raw
-            .chars()
-            .flat_map(|character| {
-                let escaped: Vec<char> = match character.is_control() {
-                    true => character.escape_default().collect(),
-                    false => vec![character],
-                };
-                escaped
-            })
-            .collect();
-    }
-    raw
+    printable::line(&raw).into_owned()
 }
 
 /// Writes one line of CSV (RFC 4180, but lines end in LF).
@@ -382,14 +371,17 @@ impl<'a> RowStream<'a> {
         match self.terminal.mode {
             OutputMode::Json => {
                 self.out.write_all(if self.rows == 0 { b"\n" } else { b",\n" })?;
-                serde_json::to_writer(&mut self.out, row).map_err(io::Error::from)?;
+                self.terminal.write_json(&mut self.out, row)?;
             }
             OutputMode::Jsonl => {
-                serde_json::to_writer(&mut self.out, row).map_err(io::Error::from)?;
+                self.terminal.write_json(&mut self.out, row)?;
                 self.out.write_all(b"\n")?;
             }
             OutputMode::Csv => {
-                write_csv(&mut self.out, self.columns.iter().map(|column| raw_cell(row, column)))?;
+                write_csv(
+                    &mut self.out,
+                    self.columns.iter().map(|column| self.terminal.csv_cell(row, column)),
+                )?;
             }
             OutputMode::Table | OutputMode::Wide => {
                 let cells: Vec<String> = self.columns.iter().map(|column| table_cell(row, column)).collect();
@@ -398,7 +390,7 @@ impl<'a> RowStream<'a> {
             }
             OutputMode::Name => {
                 if let Some(column) = self.columns.first() {
-                    writeln!(self.out, "{}", raw_cell(row, column))?;
+                    writeln!(self.out, "{}", printable::line(&raw_cell(row, column)))?;
                 }
             }
         }
@@ -445,7 +437,7 @@ impl<'a> RowStream<'a> {
     pub(crate) fn finish(mut self) -> Result<Exit, CommandError> {
         if self.terminal.mode == OutputMode::Json {
             self.out.write_all(if self.rows == 0 { b"],\"errors\":" } else { b"\n],\"errors\":" })?;
-            serde_json::to_writer(&mut self.out, &self.failures).map_err(io::Error::from)?;
+            self.terminal.write_json(&mut self.out, &self.failures)?;
             self.out.write_all(b"}\n")?;
         }
         self.out.flush()?;
@@ -466,6 +458,10 @@ pub(crate) struct Terminal {
     pub(crate) color: bool,
     /// Whether stderr gets colour.
     pub(crate) error_color: bool,
+    /// Whether stdout is a terminal.
+    pub(crate) is_shown: bool,
+    /// Whether CSV is for a spreadsheet.
+    pub(crate) escapes_formulas: bool,
 }
 
 impl Terminal {
@@ -475,18 +471,41 @@ impl Terminal {
             mode,
             color: color.enabled(io::stdout().is_terminal(), env),
             error_color: color.enabled(io::stderr().is_terminal(), env),
+            is_shown: io::stdout().is_terminal(),
+            escapes_formulas: false,
         }
+    }
+
+    fn write_json(&self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
+        match self.is_shown {
+            true => out.write_all(printable::json(&serde_json::to_string(value)?).as_bytes()),
+            false => Ok(serde_json::to_writer(out, value)?),
+        }
+    }
+
+    /// A pipe or a file gets the value as it is, unless the user has asked for more.
+    fn csv_cell(&self, row: &Value, column: &Column) -> String {
+        let mut cell = raw_cell(row, column);
+        if self.escapes_formulas
+            && cell.starts_with(['=', '+', '-', '@', '\t', '\r'])
+            && cell.parse::<f64>().is_err()
+        {
+            cell.insert(0, '\'');
+        }
+        if self.is_shown { printable::line(&cell).into_owned() } else { cell }
     }
 
     /// Prints a failure to stderr: what failed and why, then what to try.
     pub(crate) fn complain(&self, failure: &Failure) {
+        let message = failure.to_string();
+        let message = printable::lines(&message);
         let mut text = match self.error_color {
-            true => format!("\x1b[1;31merror:\x1b[0m {failure}\n"),
-            false => format!("error: {failure}\n"),
+            true => format!("\x1b[1;31merror:\x1b[0m {message}\n"),
+            false => format!("error: {message}\n"),
         };
         if let Some(hint) = &failure.hint {
             text.push_str("  try: ");
-            text.push_str(hint);
+            text.push_str(&printable::lines(hint));
             text.push('\n');
         }
         // if stderr is closed, the message is lost
@@ -496,7 +515,7 @@ impl Terminal {
     /// Prints to stderr what the user should know although everything worked.
     pub(crate) fn warn(&self, text: &str) {
         // if stderr is closed, the message is lost
-        let _ = writeln!(io::stderr(), "warning: {text}");
+        let _ = writeln!(io::stderr(), "warning: {}", printable::lines(text));
     }
 
     /// Prints the failure of a whole command as the output mode wants it, and returns the exit code.
@@ -589,7 +608,7 @@ mod tests {
     use super::*;
 
     fn terminal(mode: OutputMode) -> Terminal {
-        Terminal { mode, color: false, error_color: false }
+        Terminal { mode, color: false, error_color: false, is_shown: false, escapes_formulas: false }
     }
 
     fn report() -> Report {
@@ -628,7 +647,7 @@ mod tests {
             printed(OutputMode::Csv),
             "name,partitions,topic-id,replicas\norders,6,\"x,y\",\"1,2\"\n\"a\nb\",12,,\n"
         );
-        assert_eq!(printed(OutputMode::Name), "orders\na\nb\n");
+        assert_eq!(printed(OutputMode::Name), "orders\na\\nb\n");
         assert_eq!(printed(OutputMode::Jsonl).lines().count(), 2);
         let document: Value = serde_json::from_str(&printed(OutputMode::Json)).unwrap();
         assert_eq!(document["v"], 1);

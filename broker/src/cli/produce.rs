@@ -17,6 +17,7 @@ use tokio::{sync::mpsc, time::Instant};
 use super::{
     Context,
     client::Client,
+    csv_input::{CsvArgs, CsvReader},
     failure::{CommandError, Exit, Failure},
     interrupted,
     notice::{note, warn},
@@ -25,12 +26,12 @@ use super::{
     record_format::{RecordFormat, RecordReader},
     transaction::Transaction,
 };
-use crate::records::json::{JsonReader, ProducedRecord};
+use crate::records::json::{JsonReader, NO_VALUE, ProducedRecord};
 use crate::text_input::{TextInput, Wrong};
 
 #[derive(Args)]
 #[command(
-    after_help = "Without -f and --jsonl each line is a value. Lines end in \\n or \\r\\n; UTF-16 is converted.\n\
+    after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n; UTF-16 is converted.\n\
                         Formats (-f): %k key (none if empty), %v value, %p partition, %d timestamp; %K %V lengths that are read \
                         first, such as -f '%V{big32}%v', which keeps every byte; \\n \\t \\xNN.\n\
                         JSON (--jsonl): {\"key\":\"k\",\"value\":\"v\",\"timestamp\":1700000000000,\"headers\":[[\"name\",\"value\"]]}, \
@@ -60,10 +61,12 @@ pub(super) struct ProduceArgs {
     /// How the input is cut into records
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "jsonl")]
     format: Option<String>,
-    /// The input is one JSON object a line
+    /// The input is JSON records: one a line, or an array
     #[arg(long)]
     jsonl: bool,
-    /// In lines and formats, the text that stands for a null key or value, as `consume --null` writes it
+    #[command(flatten)]
+    table: CsvArgs,
+    /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
     #[arg(long, value_name = "TEXT", conflicts_with = "jsonl")]
     null: Option<String>,
     /// Begin at this line of the input, to go on where an error or an interrupt has ended the command
@@ -106,6 +109,7 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         headers.push((Bytes::from(name.to_owned()), Some(Bytes::from(value.to_owned()))));
     }
     let reader = match (&arguments.format, arguments.jsonl) {
+        _ if arguments.table.csv => Reader::Csv(arguments.table.clone(), arguments.null.clone()),
         (_, true) => Reader::Json(JsonReader::default()),
         (format, false) => {
             let format = format.as_deref().unwrap_or("%v\\n");
@@ -116,6 +120,13 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
             )
         }
     };
+    if let Some(name) =
+        arguments.values.iter().find(|value| value.contains('.') && std::path::Path::new(value).is_file())
+    {
+        warn(format!(
+            "'{name}' is sent as a value, although a file has this name; -F {name} sends what is in it"
+        ));
+    }
     let from_arguments = !arguments.values.is_empty() || arguments.tombstone;
     let opened = match from_arguments {
         true => None,
@@ -195,15 +206,45 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
 enum Reader {
     Json(JsonReader),
     Format(RecordReader),
+    /// With the text that stands for null.
+    Csv(CsvArgs, Option<String>),
 }
 
+/// Gives the next record with its number.
+type Records = Box<dyn FnMut() -> Result<Option<(u64, ProducedRecord)>, Wrong>>;
+
 impl Reader {
-    fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+    fn over(self, mut text: TextInput) -> Records {
         match self {
-            Self::Json(reader) => reader.next(text),
-            Self::Format(reader) => reader.next(text),
+            Self::Json(mut reader) => Box::new(move || reader.next(&mut text)),
+            Self::Format(mut reader) => Box::new(move || reader.next(&mut text)),
+            Self::Csv(arguments, null) => match CsvReader::start(text, &arguments, null) {
+                Ok(mut reader) => Box::new(move || reader.next()),
+                Err(wrong) => Box::new(move || Err(wrong.clone())),
+            },
         }
     }
+}
+
+/// What to tell a user whose input is read as plain lines, if its name or its first line suggests something else.
+fn suspicion(name: &str, first: &[u8]) -> Option<&'static str> {
+    let is_name = |cell: &[u8]| {
+        let cell = cell.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\"")).unwrap_or(cell);
+        cell.first().is_some_and(u8::is_ascii_alphabetic)
+            && cell.iter().all(|it| it.is_ascii_alphanumeric() || b"_- ".contains(it))
+    };
+    let is_header = |separator: &u8| {
+        first.split(|it| it == separator).count() >= 3 && first.split(|it| it == separator).all(is_name)
+    };
+    if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
+        || b",;\t".iter().any(is_header)
+    {
+        return Some(
+            "it looks like a table, but each line becomes a record, the header too; --csv reads rows and quotes",
+        );
+    }
+    (matches!(first.trim_ascii(), b"[" | b"{" | b"[{") || first.starts_with(b"[{\"") && name.ends_with(".json"))
+        .then_some("it looks like one JSON document, but each line becomes a record; --jsonl reads records, and jq -c '.[]' makes a line of each element")
 }
 
 /// Records as they are cut out of the input.
@@ -218,17 +259,18 @@ struct Input {
 
 impl Input {
     /// Reads on a thread of its own, because standard input may wait for a user.
-    fn start(mut text: TextInput, mut reader: Reader, from: u64) -> Self {
+    fn start(text: TextInput, reader: Reader, from: u64) -> Self {
         let unit = match &reader {
-            Reader::Json(_) => "line",
+            Reader::Json(_) | Reader::Csv(..) => "line",
             Reader::Format(reader) => reader.unit(),
         };
         let name = text.name().to_owned();
         // few: each may have megabytes
         let (sender, records) = mpsc::channel(64);
         std::thread::spawn(move || {
+            let mut read = reader.over(text);
             loop {
-                let next = match reader.next(&mut text) {
+                let next = match read() {
                     Ok(None) => return,
                     Ok(Some((number, _))) if number < from => continue,
                     Err(wrong) if wrong.number < from && !wrong.last => continue,
@@ -513,8 +555,13 @@ async fn produce_stream(
                 }
                 Some(Ok((number, record))) => {
                     if let Some(remark) = record.remark.filter(|remark| !remarks.contains(remark)) {
-                        note(format!("{}: {remark}", input.place(number)));
+                        let say = if remark == NO_VALUE { warn } else { note };
+                        say(format!("{}: {remark}", input.place(number)));
                         remarks.push(remark);
+                    }
+                    let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.csv;
+                    if are_lines && number == 1 && let Some(doubt) = suspicion(&input.name, record.value.as_deref().unwrap_or_default()) {
+                        warn(format!("{}: {doubt}", input.name));
                     }
                     let record = complete(record);
                     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Bytes::len));

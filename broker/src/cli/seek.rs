@@ -21,7 +21,7 @@ use super::{
     failure::{CommandError, Exit, Failure},
     group::known,
     group_member::commit_topics,
-    notice::note,
+    notice::{note, warn},
     offset_spec::{Bound, SeekTarget, meant_as_time},
     output::{Column, Report, count_of},
     time::UTC_ASSUMED,
@@ -141,7 +141,11 @@ async fn inside(
     let partitions: Vec<_> = offsets.keys().cloned().collect();
     for (partition, (start, end)) in client.watermarks(&partitions).await? {
         if let Some(offset) = offsets.get_mut(&partition) {
-            *offset = (*offset).clamp(start, end);
+            let inside = (*offset).clamp(start, end);
+            if inside != *offset {
+                warn(format!("{partition} has the offsets {start} to {end}, so {offset} becomes {inside}"));
+            }
+            *offset = inside;
         }
     }
     Ok(offsets)
@@ -325,6 +329,10 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
     let mut first = true;
     while text.next_line(&mut line)? {
         let line = String::from_utf8_lossy(&line);
+        if line.trim_start().starts_with('{') {
+            add_json(&line, &mut groups)?;
+            continue;
+        }
         let separator = [',', ';', '\t'].into_iter().find(|separator| line.contains(*separator));
         let fields: Vec<&str> = match separator {
             Some(separator) => line.split(separator).map(|field| field.trim().trim_matches('"')).collect(),
@@ -362,6 +370,28 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
     Ok(groups)
 }
 
+/// Adds the rows of what `group lag` prints with `-O json` or `-O jsonl`.
+fn add_json(line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
+    let json: serde_json::Value = serde_json::from_str(line)
+        .map_err(|_| "it is not JSON on one line; jq -c . FILE makes that of it")?;
+    for row in json["data"].as_array().map_or(std::slice::from_ref(&json), Vec::as_slice) {
+        let partition = row["partition"].as_i64().and_then(|it| i32::try_from(it).ok());
+        let offset = ["committed", "offset"].iter().find_map(|name| row.get(name));
+        let (Some(topic), Some(partition), Some(offset)) = (row["topic"].as_str(), partition, offset) else {
+            return Err("a row lacks 'topic', 'partition' or 'committed'".to_owned());
+        };
+        if !offset.is_null() {
+            let offset = offset
+                .as_i64()
+                .filter(|it| *it >= 0)
+                .ok_or_else(|| format!("{topic}-{partition} has no offset"))?;
+            let offsets = groups.entry(row["group"].as_str().map(str::to_owned)).or_default();
+            offsets.insert(TopicPartition { topic: topic.into(), partition }, offset);
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Cursor;
@@ -387,6 +417,10 @@ mod tests {
             ("topic,partition,offset\norders,0,2.0\norders,1,3.0\n", None),
             ("TOPIC   PARTITION  NEW-OFFSET\norders  0          2\norders  1          3\n", None),
             ("accounting,orders,0,2\naccounting,orders,1,3\n", Some("accounting")),
+            (
+                r#"{"data":[{"committed":2,"group":"g","partition":0,"topic":"orders"},{"committed":3,"group":"g","partition":1,"topic":"orders"},{"committed":null,"partition":2,"topic":"orders"}]}"#,
+                Some("g"),
+            ),
             (
                 "group,topic,partition,committed,log-end,lag\naccounting,orders,0,2,9,7\naccounting,orders,1,3,3,0\n\
                  accounting,orders,2,,3,3\n",

@@ -44,6 +44,9 @@ pub(crate) struct GlobalArgs {
     /// When to use colour [default: auto]
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub(crate) color: Option<ColorChoice>,
+    /// With -O csv: put ' before texts that a spreadsheet would run as formulas
+    #[arg(long, global = true, env = "ALLUVIUM_ESCAPE_FORMULAS", hide_env = true, value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) escape_formulas: bool,
     /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate, user, password,
     /// token, mechanism (or Kafka's name for it)
     #[arg(short = 'X', global = true, value_name = "KEY=VALUE")]

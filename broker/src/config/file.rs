@@ -42,6 +42,8 @@ pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Resul
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let bytes = std::fs::read(path).map_err(|error| fail(error.to_string()))?;
     let text = decode_text(&bytes).map_err(fail)?;
+    // Java ends lines at a carriage return, too
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     if path.extension().is_some_and(|extension| extension == "properties") || is_properties(&text) {
         return Ok(from_kafka(path, properties(&text)));
     }
@@ -206,6 +208,12 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
         } else if SETTINGS.iter().any(|setting| setting.name == canonical(&name))
             || of_listener(&name).is_some()
         {
+            if value.contains(" #") || value.contains("\t#") {
+                contents.warnings.push(format!(
+                    "{}: the value of {name} includes its '#' and what follows, as in Kafka; a comment needs a line of its own",
+                    path.display()
+                ));
+            }
             contents.values.push((name, value));
         } else if !KAFKAS.lines().any(|kafkas| kafkas == name)
             && let Some(suggestion) = suggestion(&name)
