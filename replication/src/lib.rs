@@ -67,6 +67,9 @@ mod tests;
 mod transport;
 mod unclean;
 
+#[doc(hidden)]
+pub use peers::fuzz::peer_frames as fuzz_peer_frames;
+
 use std::{
     sync::{Condvar, Mutex, MutexGuard},
     time::Duration,

@@ -1,0 +1,69 @@
+//! The parsers of what clients and other nodes send, each as a function that must survive any bytes. `tests/fuzz/run` drives them.
+
+use std::io::Cursor;
+
+use bytes::Bytes;
+use serde_json::value::RawValue;
+
+use crate::{
+    api,
+    protocol::ErrorCode,
+    records::{has_text, json::JsonReader, json_text::canonical},
+    security::sasl::scram,
+    text_input::TextInput,
+};
+
+/// A parser, and inputs that it accepts.
+pub struct Target {
+    /// Its name on the command line.
+    pub name: &'static str,
+    /// Parses an input.
+    pub parse: fn(&[u8]),
+    /// What a fuzzer begins with.
+    pub seeds: &'static [&'static [u8]],
+}
+
+/// All of them.
+pub const TARGETS: [Target; 4] = [
+    Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
+    Target { name: "peers", parse: replication::fuzz_peer_frames, seeds: &[&[4; 64]] },
+    Target {
+        name: "json",
+        parse: json_records,
+        seeds: &[br#"[{"key":{"a": "\u00fc"},"value":{"base64":"YQ=="},"headers":[["h",null]],"timestamp":"2013-01-15T10:00:00Z"}]"#],
+    },
+    Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
+];
+
+/// Decodes a request, and encodes a response of the same shape.
+fn kafka_request(frame: &[u8]) {
+    drop(api::refusal(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
+}
+
+fn json_records(input: &[u8]) {
+    let (mut text, mut reader) =
+        (TextInput::new(String::new(), Box::new(Cursor::new(input.to_vec()))), JsonReader::default());
+    while reader.next(&mut text).map_or_else(|wrong| !wrong.last, |record| record.is_some()) {}
+    has_text(input, "ü");
+    if let (Ok(json), Ok(value)) =
+        (serde_json::from_slice::<&RawValue>(input), serde_json::from_slice::<serde_json::Value>(input))
+    {
+        assert_eq!(serde_json::from_str(&canonical(json)).ok(), Some(value), "a key keeps its meaning");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    proptest! {
+        #[test]
+        fn no_parser_panics_near_its_seeds(changes in vec(any::<(usize, u8)>(), 0..4)) {
+            for (target, seed) in super::TARGETS.iter().flat_map(|it| it.seeds.iter().map(move |seed| (it, seed))) {
+                let mut input = seed.to_vec();
+                changes.iter().for_each(|(at, byte)| input[at % seed.len()] = *byte);
+                (target.parse)(&input);
+            }
+        }
+    }
+}

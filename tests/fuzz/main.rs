@@ -1,0 +1,20 @@
+//! The fuzzer's program; `run` builds it. `ALLUVIUM_FUZZ` names the parser, and `ALLUVIUM_CORPUS` the directory for its seeds.
+#![no_main]
+
+use std::{env, fs, path::Path, sync::LazyLock};
+
+use alluvium::fuzz::{TARGETS, Target};
+
+static TARGET: LazyLock<Target> = LazyLock::new(|| {
+    let name = env::var("ALLUVIUM_FUZZ").expect("ALLUVIUM_FUZZ");
+    TARGETS.into_iter().find(|it| it.name == name).expect("the name of a parser")
+});
+
+fn write_seeds() {
+    let corpus = env::var("ALLUVIUM_CORPUS").expect("ALLUVIUM_CORPUS");
+    for (number, seed) in TARGET.seeds.iter().enumerate() {
+        fs::write(Path::new(&corpus).join(format!("seed-{number}")), seed).expect("writing a seed");
+    }
+}
+
+libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| (TARGET.parse)(input));
