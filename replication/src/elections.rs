@@ -5,7 +5,8 @@
 //!  nobody leads              ├─> the first living replica in the order of the placement stands for election, the next one
 //!  the leader is isolated    │   a little later
 //!  the leader no longer leads┘
-//!  this node stops           ──> each of its leaders hands over to a replica in sync
+//!  this node stops, or no    ──> each of its leaders hands over to a replica in sync
+//!    other node reaches it
 //!  a leader is not the first ──> hands over to the first one, as soon as that is in sync again
 //!    in the placement
 //! ```
@@ -126,7 +127,7 @@ impl Node {
         // those that are about to stop stand last
         living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
         let place = living.iter().position(|node| **node == self.options.broker.id)?;
-        let place = if progress.is_on_probation() || self.space.admit().is_err() {
+        let place = if progress.is_on_probation() || self.space.admit().is_err() || self.is_unreachable() {
             place + living.len()
         } else {
             place
@@ -143,9 +144,10 @@ impl Node {
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             // Just after a start no heartbeat has shown yet that the others reach this node, and there is no time to wait for one.
-            let willing =
-                self.in_sync_voters(&partition, topic).filter(|(node, _)| self.is_willing_to_lead(*node));
-            let to = self.any_successors(&partition, topic).chain(willing).next()?;
+            let to = self
+                .any_successors(&partition, topic)
+                .chain(self.willing_successors(&partition, topic))
+                .next()?;
             Some((partition, to))
         });
         let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.metadata), to));
@@ -187,6 +189,15 @@ impl Node {
         let on_probation =
             self.in_sync_voters(partition, topic).filter(|(node, _)| self.is_only_on_probation(*node));
         self.successors(partition, topic).chain(on_probation)
+    }
+
+    /// The same as [`Node::successors`], whether or not their nodes reach this one.
+    fn willing_successors<'a>(
+        &'a self,
+        partition: &Partition,
+        topic: &'a TopicInfo,
+    ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
+        self.in_sync_voters(partition, topic).filter(|(node, _)| self.is_willing_to_lead(*node))
     }
 
     /// The other voters of a partition that are in sync, on nodes that are not in maintenance.

@@ -14,6 +14,7 @@
 mod book;
 mod codec;
 pub(crate) mod frame;
+pub(crate) mod fuzz;
 mod link;
 pub(crate) mod net;
 pub(crate) mod probe;
@@ -205,6 +206,9 @@ pub(crate) struct Wire {
     /// A simulated fault: the replica with this ID rejects every append.
     #[cfg(test)]
     pub(crate) rejects_entries_of: std::sync::atomic::AtomicU64,
+    /// A simulated fault: requests for votes are sent late.
+    #[cfg(test)]
+    pub(crate) delays_votes: AtomicBool,
 }
 
 impl fmt::Debug for Wire {
@@ -234,6 +238,8 @@ impl Wire {
             stopped: AtomicBool::new(false),
             #[cfg(test)]
             rejects_entries_of: 0.into(),
+            #[cfg(test)]
+            delays_votes: false.into(),
         })
     }
 
@@ -608,7 +614,14 @@ impl Transport for Wire {
         request.leadership_transfer |= peer.topic != METADATA_TOPIC_ID;
         let kind = if before { PRE_VOTE } else { VOTE };
         let body = codec::put_vote_request(&request);
-        self.ask_replica(peer, kind, Ok(body), SHORT, codec::get_voted).boxed()
+        async move {
+            #[cfg(test)]
+            if self.delays_votes.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(120)).await;
+            }
+            self.ask_replica(peer, kind, Ok(body), SHORT, codec::get_voted).await
+        }
+        .boxed()
     }
 
     fn hand_over(&self, peer: Target, request: TransferLeaderRequest<TypeConfig>) -> Answer<'_, ()> {

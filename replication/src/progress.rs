@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
 //! | a leader commits nothing for 2.5 s, although it reaches a majority without congestion | leaves the partition out of its list of leaders | a partition without a leader |
+//! | no other node has reached this one for 1.5 s, although it reaches them | transfers its leaders, and stands last in elections | new leaders |
 //! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
 //! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
@@ -29,8 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STALLED_CHECKS: u32 = 4;
 /// A leader is stuck after so many checks without a commit.
 const STUCK_CHECKS: u32 = 5;
-/// A controller gives up after so many checks at which no other node could reach it. Its own connections keep it elected.
-const UNREACHABLE_CHECKS: u64 = 3;
+/// Leaders give up after so many checks at which no other node could reach this one. Their own connections keep them elected.
+const UNREACHABLE_CHECKS: u32 = 3;
 /// A node is out of touch after so many checks without a majority.
 const CUT_OFF_CHECKS: u32 = 2;
 /// How long a node that failed as a leader asks for no leadership.
@@ -44,6 +45,8 @@ pub(crate) struct NodeProgress {
     has_withdrawn: AtomicBool,
     /// Consecutive checks at which the node heard no majority, or nobody reached it.
     cut_off_checks: AtomicU32,
+    /// Consecutive checks at which nobody reached it.
+    unreachable_checks: AtomicU32,
     probation_ends: Mutex<Option<Instant>>,
 }
 
@@ -59,6 +62,11 @@ impl NodeProgress {
 
     pub(crate) fn has_withdrawn(&self) -> bool {
         self.has_withdrawn.load(Ordering::Relaxed)
+    }
+
+    /// Whether no other node has reached this one for a while.
+    pub(crate) fn stays_unreachable(&self) -> bool {
+        self.unreachable_checks.load(Ordering::Relaxed) >= UNREACHABLE_CHECKS
     }
 
     pub(crate) fn is_on_probation(&self) -> bool {
@@ -82,6 +90,10 @@ struct Uncommitted {
 /// may fail and reconnect in turn, but a leader is stuck only while the others can take over.
 fn count(checks: u32, could_commit: bool) -> u32 {
     if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
+}
+
+fn count_consecutive(checks: &AtomicU32, holds: bool) {
+    checks.store(if holds { checks.load(Ordering::Relaxed).saturating_add(1) } else { 0 }, Ordering::Relaxed);
 }
 
 impl Node {
@@ -188,7 +200,6 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
     // the flusher's count of rounds at the last check, and whether it had work then
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
-    let mut unreachable_checks: u64 = 0;
     // the last applied entry of a controller with uncommitted ones, and the checks since
     let mut undecided = (None, 0);
     loop {
@@ -203,18 +214,14 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
             if !is_unchanged || now.1 || !uncommitted.is_empty() {
                 uncommitted = node.check_commits(uncommitted);
             }
-            unreachable_checks = if node.is_unreachable() { unreachable_checks + 1 } else { 0 };
-            let cut_off = &node.replicas.progress().cut_off_checks;
-            let is_cut_off = node.is_cut_off() || unreachable_checks > 0;
-            cut_off.store(
-                if is_cut_off { cut_off.load(Ordering::Relaxed).saturating_add(1) } else { 0 },
-                Ordering::Relaxed,
-            );
+            let (progress, is_unreachable) = (node.replicas.progress(), node.is_unreachable());
+            count_consecutive(&progress.unreachable_checks, is_unreachable);
+            count_consecutive(&progress.cut_off_checks, is_unreachable || node.is_cut_off());
             let applied = node.metadata.awaits_commit_after();
             let is_unchanged = applied.is_some() && applied == undecided.0;
             undecided =
                 (applied, if is_unchanged { count(undecided.1, node.other_voters_work()) } else { 0 });
-            node.check_controller(unreachable_checks >= UNREACHABLE_CHECKS || undecided.1 >= STUCK_CHECKS);
+            node.check_controller(progress.stays_unreachable() || undecided.1 >= STUCK_CHECKS);
         }
     }
 }

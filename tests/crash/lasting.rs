@@ -92,6 +92,13 @@ fn create_topics(nodes: &Nodes) {
     }
 }
 
+/// All faults, or those that `ALLUVIUM_FAULTS` lists, as in `NoInbound,HungDisk`.
+fn chosen_faults() -> Vec<Fault> {
+    let Ok(names) = std::env::var("ALLUVIUM_FAULTS") else { return Fault::ALL.into() };
+    let named = |name| Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name);
+    names.split(',').map(|name| named(name).unwrap_or_else(|| panic!("no fault is named {name}"))).collect()
+}
+
 /// The first fault is a bridge cut. Then every fault comes once in random order, and so on. Returns when each began and ended.
 fn inflict_faults(
     nodes: &mut Nodes,
@@ -102,7 +109,7 @@ fn inflict_faults(
     go_on("before the first fault");
     while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
         if next.is_empty() {
-            next = Fault::ALL.into();
+            next = chosen_faults();
         }
         let fault = next.swap_remove(random.below(next.len() as u64) as usize);
         // after some faults a node leads nothing for a while, so the choice is among leaders

@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use kafka_protocol::{
@@ -34,6 +34,8 @@ pub(super) const BALANCES: &str = "balances";
 const PARTITIONS: [(&str, i32); 4] = [(LEDGER, 0), (LEDGER, 1), (LEDGER, 2), (BALANCES, 0)];
 /// Keys of each producer in [`BALANCES`].
 const KEYS: usize = 50;
+/// A transaction has up to eight requests. One that takes longer than this is printed.
+const SLOW_REQUEST: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -90,6 +92,7 @@ impl Producer {
         (request, version): (&R, i16),
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Fenced> {
+        let begun = Instant::now();
         let ended = poll(|| match self.router.call(to, request, version) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => None,
             // without an epoch of its own, a late request would count for the next transaction
@@ -110,6 +113,9 @@ impl Producer {
                 ),
             },
         });
+        if begun.elapsed() > SLOW_REQUEST {
+            println!("{}: API {} at {to:?} took {:.1?} with its retries", self.id, R::KEY, begun.elapsed());
+        }
         ended.unwrap_or_else(|| panic!("{}: API {} keeps failing at {to:?}", self.id, R::KEY))
     }
 

@@ -44,15 +44,35 @@ impl Node {
         }
         join_all(moves.into_iter().map(|(partition, to)| self.hand_over(partition, to))).await.len()
     }
+
+    /// Transfers the leaders of a node that no other node reaches. They still replicate, but get no transaction markers, and their followers
+    /// cannot replace a busy one, because a candidate's log is behind by the time that it asks for votes. Only a partition whose other
+    /// replicas can elect a leader without this one is transferred.
+    async fn leave_unreachable(&self) {
+        let (image, own) = (self.metadata(), self.options.broker.id);
+        let candidates = self.replicas.partitions().into_iter().filter_map(|partition| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            partition.offsets().ok().filter(|_| !self.may_be_replaced(&partition))?;
+            let nodes = || topic.counted_nodes(partition.index());
+            let others = nodes().filter(|node| *node != own && self.is_alive(*node)).count();
+            let successors: Vec<_> = self.willing_successors(&partition, topic).collect();
+            (2 * others > nodes().count() && !successors.is_empty()).then_some((partition, successors))
+        });
+        self.transfer_leaders(candidates.collect(), "no other node reaches this one").await;
+    }
 }
 
-/// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full or it is in
-/// maintenance, as long as the node exists.
+/// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full, it is
+/// unreachable or it is in maintenance, as long as the node exists.
 pub(crate) async fn balance_leaders(node: Weak<Node>) {
     let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
     loop {
         tokio::time::sleep(if is_urgent { URGENT_INTERVAL } else { BUSY_INTERVAL }).await;
         let Some(node) = node.upgrade() else { return };
+        if node.replicas.progress().stays_unreachable() {
+            node.leave_unreachable().await;
+            continue;
+        }
         // each leader on a full disk rejects writes, a new one too
         let is_full = node.space.admit().is_err();
         if !is_full && !is_urgent && Instant::now() < due {

@@ -18,6 +18,7 @@ use super::{
     on_virtual_time, pass,
 };
 use crate::{
+    Acks, Completion,
     metadata::{Configs, MetadataError, NewTopic},
     partition::Health,
     placement::{Move, Pinning},
@@ -94,6 +95,39 @@ fn a_leader_with_a_broken_network_is_replaced() {
         Fault::StaleName,
         Fault::LateName,
     ]);
+}
+
+/// The leader's own connections work, and its clients keep its log growing, so a candidate's log is shorter than the voter's.
+#[test]
+fn a_busy_leader_that_no_node_reaches_hands_over() {
+    on_virtual_time(async {
+        let (cluster, [leader, second, third]) = Cluster::led_by_controller(94).await;
+        let (partition, id) = (cluster.led(0).await, cluster.members[leader].id);
+        cluster.network.corrupt_no_frames();
+        for other in [second, third] {
+            cluster.network.block_calls(cluster.members[other].id, id);
+            cluster.node(other).cluster.as_ref().unwrap().wire.delays_votes.store(true, Ordering::Relaxed);
+        }
+        let busy = async {
+            loop {
+                partition.append(batch(&["busy"]), Acks::All, Completion::Nowhere);
+                pass(5).await;
+            }
+        };
+        let watch = async {
+            pass(1600).await;
+            assert_eq!(cluster.node_of(&*cluster.led(0).await), leader, "the followers cannot replace it");
+            pass(2400).await;
+            assert_ne!(cluster.node_of(&*cluster.led(0).await), leader);
+        };
+        tokio::select! {
+            () = watch => {}
+            () = busy => {}
+        }
+        cluster.assert_serves(leader).await;
+        drop(partition);
+        cluster.end().await;
+    });
 }
 
 #[test]
