@@ -11,6 +11,7 @@ mod conformance;
 mod crash;
 mod faults;
 mod flights;
+mod limits;
 mod operations;
 mod queues;
 mod security;

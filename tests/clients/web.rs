@@ -39,6 +39,8 @@ fn scripts_and_browsers_work_against_the_demo() {
     let example = |language: &str| {
         manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
     };
+    let curled = run_well(Command::new("sh").arg("-e").env("no_proxy", "*"), example("sh")).stdout;
+    assert!(curled.contains(r#""value":"hello""#) && curled.ends_with(r#"{"failed":[]}"#), "{curled}");
     let python = toolchain::requests();
     assert_eq!(example("python").lines().count(), 5);
     assert_eq!(

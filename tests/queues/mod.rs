@@ -4,6 +4,8 @@
 mod beyond;
 mod consumers;
 mod http;
+mod inputs;
+mod jobs;
 mod rest_proxy;
 mod shares;
 

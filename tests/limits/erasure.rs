@@ -1,0 +1,49 @@
+//! Deleted records leave every file, the write-ahead log too.
+
+use std::{fs, path::Path};
+
+use super::well;
+use crate::support::{broker::Broker, wait::eventually};
+
+fn is_in(folder: &Path, text: &str) -> bool {
+    let mut paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.any(|path| {
+        is_in(&path, text)
+            || fs::read(&path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+    })
+}
+
+#[test]
+fn compaction_retention_and_deletion_erase() {
+    let data = tempfile::tempdir().expect("a data directory");
+    let settings = [
+        "wal.file.bytes=1048576",
+        "wal.wipe.interval.ms=300",
+        "log.cleaner.backoff.ms=200",
+        "log.retention.check.interval.ms=200",
+    ];
+    let settings = settings.map(|it| format!("--set={it}"));
+    let arguments = settings.each_ref().map(String::as_str);
+    let mut broker = Broker::on(data.path(), &arguments);
+    well(&broker, "topic create compacted -c cleanup.policy=compact -c max.compaction.lag.ms=100", "");
+    well(&broker, "topic create expired deleted kept gone", "");
+    for topic in ["compacted", "expired", "deleted", "kept"] {
+        well(&broker, &format!("produce {topic} -k k secret-{topic}"), "");
+    }
+    well(&broker, "topic config set expired retention.ms=1", "");
+    well(&broker, "topic delete deleted --yes", "");
+    eventually("the values are in no file", || {
+        well(&broker, "produce compacted -k k newer", "");
+        ["compacted", "expired", "deleted"]
+            .iter()
+            .all(|topic| !is_in(data.path(), &format!("secret-{topic}")))
+    });
+    well(&broker, "produce kept last", "");
+    broker.kill();
+    let mut broker = Broker::on(data.path(), &arguments[..1]);
+    assert_eq!(well(&broker, "consume kept -e -f%v,", ""), "secret-kept,last,");
+    well(&broker, "produce gone secret-gone", "");
+    well(&broker, "topic delete gone --yes", "");
+    broker.terminate();
+    assert!(broker.wait().success() && !is_in(data.path(), "secret-gone"), "a clean stop wipes, too");
+}

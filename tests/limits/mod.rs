@@ -1,0 +1,170 @@
+//! No client can exhaust the broker, and deleted records leave its disk.
+
+mod erasure;
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    process::Command,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use crate::support::{
+    broker::{Broker, http_get, program},
+    http::{ask, each, ok, send},
+    toolchain,
+    wait::eventually,
+};
+
+const POST: &str = "POST /v1/topics/t/records";
+
+fn well(broker: &Broker, line: &str, input: &str) -> String {
+    let ran = toolchain::run(
+        Command::new(program()).args(line.split(' ')).args(["-B", &broker.bootstrap, "--timeout", "30s"]),
+        input,
+    );
+    assert!(ran.success, "{line}: {}", ran.stderr);
+    ran.stdout
+}
+
+/// Sends bytes, and reads nothing.
+fn open(address: &str, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(address.trim_start_matches("http://")).expect("a connection");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
+    // the broker may have closed it
+    drop(stream.write_all(bytes));
+    stream
+}
+
+fn status(stream: &mut TcpStream) -> String {
+    let mut head = [0; 12];
+    stream
+        .read_exact(&mut head)
+        .map(|()| String::from_utf8_lossy(&head[9..]).into_owned())
+        .unwrap_or_default()
+}
+
+fn memory_in_use(broker: &Broker) -> u64 {
+    let metrics = http_get(&broker.admin, "/metrics");
+    metrics
+        .lines()
+        .find_map(|it| it.strip_prefix("alluvium_request_memory_bytes ")?.parse().ok())
+        .expect("the metric")
+}
+
+#[test]
+fn no_body_becomes_a_tree() {
+    let broker = Broker::ephemeral();
+    let tree = |items: usize| format!("[{}{{}}]", r#"{"":0},"#.repeat(items));
+    let (small, large) = (tree(280_000), tree(1_000_000));
+    let before = broker.peak_resident_bytes();
+    for (line, kind, body, status) in [
+        ("POST /v1/topics", "", format!(r#"{{"name":"t","settings":{{"a":{small}}}}}"#), 400),
+        ("PATCH /v1/groups/g/settings", "", format!(r#"{{"a":{small}}}"#), 400),
+        ("POST /consumers/g", "", format!(r#"{{"auto.commit.enable":{small}}}"#), 400),
+        ("POST /v1/topics", "", large.clone(), 413),
+        (POST, "application/x-ndjson", format!(r#"{{"value":{large}}}"#), 413),
+        (POST, "application/x-ndjson", format!(r#"{{"value":"","headers":{large}}}"#), 400),
+    ] {
+        assert_eq!(send(&broker.http, line, &[("Content-Type", kind)], body.as_bytes()).0, status, "{line}");
+    }
+    assert!(broker.peak_resident_bytes() - before < 100 << 20);
+}
+
+#[test]
+fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=queued.max.request.bytes=134217728",
+        "--set=connections.max.idle.ms=8000",
+    ]);
+    let (base, value) = (&broker.http, "x".repeat(500_000));
+    ok(base, POST, json!({"records": vec![json!({"value": value}); 16]}));
+    let read = b"GET /v1/topics/t/records HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    let head = format!("{POST} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{value}", 16 << 20);
+    let uploads = [(); 12].map(|()| open(base, head.as_bytes()));
+    let mut readers = [(); 20].map(|()| open(base, read));
+    assert!(readers.iter_mut().map(status).all(|it| it == "200" || it == "503"));
+    assert!(memory_in_use(&broker) <= 96 << 20);
+    ok(base, POST, json!({"records": [{"value": "x".repeat(300_000)}]}));
+    drop(uploads);
+    eventually("the readers are disconnected", || memory_in_use(&broker) < 1 << 20);
+}
+
+#[test]
+fn decompressed_records_are_bounded() {
+    let broker = Broker::ephemeral();
+    well(&broker, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    well(&broker, "topic create t", "");
+    well(&broker, "produce t -z zstd", &format!("{}\n", "0".repeat(900_000)).repeat(14));
+    let receive = || {
+        ok(&broker.http, "POST /v1/queues/g/receive?topic=t&limit=100&wait=20", Value::Null)["records"].take()
+    };
+    assert_eq!(each(&receive(), "delivery_count"), json!(vec![1; 10]));
+    assert_eq!(each(&receive(), "delivery_count"), json!(vec![1; 4]), "what did not fit was not delivered");
+
+    let mut batch = log_store::batch::BatchBuilder::new(log_store::compression::Codec::Zstd);
+    for value in [&b"before"[..], &vec![0; 40 << 20], b"after"] {
+        batch.append(crate::support::peer::now_ms(), None, Some(value), &[]);
+    }
+    well(&broker, "topic create huge", "");
+    let batch = batch.build().to_bytes();
+    let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
+    crate::support::peer::produce(&mut connection, "huge", 0, batch).expect("a response");
+    let read =
+        |offset| ask(&broker.http, &format!("GET /v1/topics/huge/records?offset={offset}"), Value::Null);
+    assert_eq!(
+        [each(&read(0).1["records"], "value"), each(&read(2).1["records"], "value")],
+        [json!(["before"]), json!(["after"])]
+    );
+    assert!(matches!(read(1), (413, error) if error.to_string().contains("go on at offset 2")));
+    ok(&broker.http, "PATCH /v1/groups/h/settings", json!({"errors.deadletterqueue.topic.name": "dead"}));
+    let receive = |wait| {
+        ok(&broker.http, &format!("POST /v1/queues/h/receive?topic=huge&limit=9&wait={wait}"), Value::Null)["records"].take()
+    };
+    assert_eq!(each(&receive(20), "value"), json!(["before", "after"]));
+    eventually("it becomes a dead letter without its record", || {
+        receive(0) == json!([])
+            && ok(&broker.http, "GET /v1/topics/dead/records", Value::Null)
+                .to_string()
+                .contains("record.omitted")
+    });
+}
+
+#[test]
+fn idle_connections_of_the_admin_port_take_no_descriptors_of_the_log() {
+    let broker = Broker::ephemeral_with_descriptors(512, &[]);
+    well(&broker, "topic create t --config segment.bytes=1048576", "");
+    let mut idle: Vec<_> = (0..600).map(|_| open(&broker.admin, b"GET /")).collect();
+    for _ in 0..6 {
+        ok(&broker.http, POST, json!({"records": [{"value": "x".repeat(400_000)}]}));
+    }
+    assert!(http_get(&broker.admin, "/readyz").contains("200 OK"));
+    assert_eq!(status(&mut idle[0]), "");
+}
+
+/// The port is bound to a loopback address that is written as a mapped one, which the broker treats as any other address.
+#[test]
+fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=http.listen=[::ffff:127.0.0.1]:0",
+        "--set=http.allowed.origins=http://console.example",
+    ]);
+    let (http, admin) =
+        (format!("127.0.0.1:{}", broker.http.rsplit(':').next().expect("a port")), &broker.admin);
+    for (headers, expected) in [
+        ("Host: page.example\r\nUser-Agent: Mozilla/5.0", "403"),
+        ("Host: page.example\r\nUser-Agent: curl/8\r\nAccept-Language: *", "403"),
+        ("Host: page.example\r\nOrigin: http://page.example", "403"),
+        ("Host: console.example\r\nUser-Agent: Mozilla/5.0", "200"),
+        ("Host: 10.0.0.7:8082\r\nUser-Agent: Mozilla/5.0", "200"),
+        ("Host: service.example\r\nUser-Agent: Prometheus/3", "200"),
+        ("Host: service.example\r\nUser-Agent: node\r\nAccept-Language: *\r\nSec-Fetch-Mode: cors", "200"),
+    ] {
+        for (address, path) in [(&http, "/v1/topics"), (admin, "/metrics")] {
+            let request = format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n");
+            assert_eq!(status(&mut open(address, request.as_bytes())), expected, "{request}");
+        }
+    }
+}

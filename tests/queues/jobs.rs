@@ -1,0 +1,171 @@
+//! No queue skips a job, its counts are right, and a receipt settles only its own lock.
+
+use serde_json::{Value, json};
+
+use super::{configure, run, start, well};
+use crate::support::{
+    broker::{Broker, http_get},
+    cluster::Cluster,
+    http::{ask, each, ok},
+    ports::free_addresses,
+    wait::{eventually, wait_for},
+};
+
+fn receive(base: &str, limit: usize) -> Value {
+    ok(base, &format!("POST /v1/queues/g/receive?topic=jobs&limit={limit}&wait=20"), Value::Null)["records"]
+        .take()
+}
+
+fn settle(base: &str, verb: &str, body: Value) -> (u16, Value) {
+    ask(base, &format!("POST /v1/queues/g/{verb}"), body)
+}
+
+/// Ready, in flight, delayed and dead-lettered.
+fn counts(base: &str) -> Value {
+    let group = ok(base, "GET /v1/groups/g", Value::Null);
+    ["ready", "in_flight", "delayed", "dead_lettered"].map(|state| group["counts"][state].clone()).into()
+}
+
+fn with_jobs(records: Value) -> Broker {
+    let broker = start(&[]);
+    ok(&broker.http, "POST /v1/topics/jobs/records", json!({ "records": records }));
+    broker
+}
+
+fn keep_dead_letters(at: &str) {
+    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    configure(at, "g", "errors.deadletterqueue.topic.name=dead");
+}
+
+#[test]
+fn a_queue_has_one_start_position_on_all_nodes() {
+    let (addresses, mut at) = (free_addresses(3), 0..);
+    let mut settings = || {
+        [
+            "offsets.topic.num.partitions=1".to_owned(),
+            format!("http.listen={}", addresses[at.next().expect("a node")]),
+        ]
+        .map(|it| format!("--set={it}"))
+        .into()
+    };
+    let cluster = Cluster::start(&mut settings);
+    let (brokers, base) = (&cluster.brokers(), &format!("http://{}", addresses[0]));
+    well(brokers, "topic create jobs -p 6", "");
+    well(
+        brokers,
+        "produce jobs -f%k:%v\\n",
+        &(0..60).map(|job| format!("{job}:{job}\n")).collect::<String>(),
+    );
+    assert_eq!(settle(base, "ack", json!({"receipts": each(&receive(base, 1), "receipt")})).0, 200);
+    eventually("all partitions count", || counts(base) == json!([59, 0, 0, 0]));
+    well(brokers, "topic add-partitions jobs -p 7", "");
+    well(brokers, "produce jobs -p 6 added", "");
+    let printed = well(brokers, "consume jobs --share-group g -n 60 -f%v\\n", "");
+    assert!(printed.lines().count() == 60 && printed.contains("added"), "{printed}");
+
+    well(&cluster.bootstrap[1], "group config early share.auto.offset.reset=earliest", "");
+    assert_eq!(well(brokers, "consume jobs --share-group early -n 61 -f%v\\n", "").lines().count(), 61);
+}
+
+#[test]
+fn records_are_counted_by_state_everywhere() {
+    let later = json!({"value": "later", "headers": {"alluvium-delay": "1h"}});
+    let broker = with_jobs(json!([{"value": "held", "timestamp": "2026-01-01T00:00Z"}]));
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    ok(
+        base,
+        "POST /v1/topics/jobs/records",
+        json!([{"value": "bad"}, {"value": "a"}, {"value": "b"}, later]),
+    );
+    keep_dead_letters(at);
+    let taken = receive(base, 2);
+    assert_eq!(counts(base), json!([2, 2, 1, 0]));
+    assert_eq!(
+        settle(base, "reject", json!({"receipts": [taken[1]["receipt"]], "reason": "no such user"})).0,
+        200
+    );
+    assert_eq!(counts(base), json!([2, 1, 1, 1]));
+    let letters = ok(base, "GET /v1/topics/dead/records?wait=20", Value::Null);
+    assert!(
+        letters["records"][0]["headers"].to_string().contains("rejected by its reader: no such user"),
+        "{letters}"
+    );
+    let listed = wait_for(|| {
+        Some(well(at, "queue list -O csv", "")).filter(|it| it.contains("g,jobs,Stable,2,1,1,1,"))
+    });
+    assert!(
+        listed.trim().rsplit(',').next().and_then(|ms| ms.parse::<i64>().ok()) > Some(3_600_000),
+        "{listed}"
+    );
+    assert!(well(at, "queue describe g -O json", "").contains(r#""in_flight":1"#));
+    assert_eq!(
+        well(at, "queue describe g -O csv", "").lines().next(),
+        Some("topic,partition,start,unfinished")
+    );
+    let metrics = http_get(&broker.admin, "/metrics");
+    for line in [
+        r#"alluvium_queue_records{group="g",topic="jobs",state="delayed"} 1"#,
+        r#"alluvium_queue_dead_lettered_total{group="g",topic="jobs"} 1"#,
+    ] {
+        assert!(metrics.contains(line), "{line}: {metrics}");
+    }
+    assert_eq!(settle(base, "release", json!({"receipts": [taken[0]["receipt"]], "delay": "1h"})).0, 200);
+    assert_eq!(counts(base), json!([2, 0, 2, 1]));
+    well(at, "group delete g --yes", "");
+    assert_eq!(run(at, "queue describe g", "").code, Some(3));
+    assert!(!http_get(&broker.admin, "/metrics").contains("alluvium_queue_records"));
+}
+
+#[test]
+fn a_receipt_whose_lock_has_ended_fails_alone() {
+    let broker = with_jobs(json!([{"value": "rejected"}, {"value": "accepted"}]));
+    let base = &broker.http;
+    let receipts = each(&receive(base, 2), "receipt");
+    assert_eq!(settle(base, "reject", json!({"receipts": [receipts[0]]})).0, 200);
+    for verb in ["renew", "ack", "ack"] {
+        let (status, answer) = settle(base, verb, json!({"receipts": receipts}));
+        assert_eq!((status, &answer["failed"]), (409, &json!([receipts[0]])), "{verb}");
+    }
+    let again = ["ack", "renew", "release", "reject"]
+        .map(|verb| settle(base, verb, json!({"receipts": [receipts[1]]})).0);
+    assert_eq!((again, counts(base)), ([200, 409, 409, 409], json!([0, 0, 0, 0])));
+    assert_eq!(settle(base, "ack", json!({"receipts": receipts, "delay": 5})).0, 400);
+    broker.wait_for_log("records were dropped");
+    assert!(http_get(&broker.admin, "/metrics").contains("alluvium_queue_dropped_total 1"));
+}
+
+#[test]
+fn a_redrive_sends_a_selection_once() {
+    let broker = with_jobs(["a", "b", "c", "d"].map(|it| json!({"value": format!("job-{it}")})).into());
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    keep_dead_letters(at);
+    settle(base, "reject", json!({"receipts": each(&receive(base, 4), "receipt")}));
+    ok(base, "GET /v1/topics/dead/records?offset=0:3&wait=20", Value::Null);
+    let sent = |body| settle(base, "redrive", body).1["sent"].clone();
+    assert_eq!(
+        [json!({"letters": ["0:2"]}), json!({"letters": ["0:2"]}), json!({"letters": []})].map(sent),
+        [1, 0, 0]
+    );
+    assert!(well(at, "queue redrive g --filter job-b -O csv", "").contains("dead,1,"));
+    assert_eq!(run(at, "queue redrive g --letters 2", "").code, Some(2));
+    assert_eq!(sent(Value::Null), 2);
+    let again = ok(base, "GET /v1/topics/jobs/records?offset=4", Value::Null);
+    assert_eq!(each(&again["records"], "value"), json!(["job-c", "job-b", "job-a", "job-d"]));
+}
+
+#[test]
+fn a_new_isolation_level_applies_to_released_and_waiting_records() {
+    let broker = with_jobs(json!([{"value": "plain"}]));
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    // its last line is no record, so the transaction is aborted
+    let aborted =
+        run(at, "produce jobs --jsonl --tx=t", "{\"value\":\"aborted\"}\n{\"value\":\"aborted\"}\nwrong");
+    assert!(aborted.stderr.contains("was aborted"), "{}", aborted.stderr);
+    well(at, "produce jobs last", "");
+    let taken = receive(base, 2);
+    assert_eq!(each(&taken, "value"), json!(["plain", "aborted"]));
+    configure(at, "g", "share.isolation.level=read_committed");
+    assert_eq!(settle(base, "release", json!({"receipts": each(&taken, "receipt")})).0, 200);
+    eventually("two records are left", || counts(base) == json!([2, 0, 0, 0]));
+    assert_eq!(each(&receive(base, 9), "value"), json!(["plain", "last"]));
+}
