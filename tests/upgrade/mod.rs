@@ -305,6 +305,26 @@ fn format_8_of_a_stopped_node_opens_whole() {
     assert_eq!(ask("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
 }
 
+/// A queue over two partitions, with one dead letter, one record that was in flight, and two that are ready.
+#[test]
+fn format_10_of_a_stopped_node_opens_whole() {
+    use crate::support::http::{each, ok};
+    opens_whole("format-10", "stopped");
+    let (temporary, _) = unpack("format-10", "stopped");
+    let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
+    let mut values = Vec::new();
+    while values.len() < 3 {
+        let received =
+            ok(&broker.http, "POST /v1/queues/workers/receive?topic=jobs&limit=9&wait=20", Value::Null);
+        let more = each(&received["records"], "value").as_array().cloned().unwrap_or_default();
+        assert!(!more.is_empty(), "only {values:?}");
+        values.extend(more.iter().map(Value::to_string));
+    }
+    values.sort();
+    assert_eq!(values.concat(), r#""before""before""new""#);
+    assert_eq!(ok(&broker.http, "GET /v1/groups/workers", Value::Null)["counts"]["dead_lettered"], 1);
+}
+
 /// Standard base64 without padding of a topic's id, as Kafka's tools and the files here have it.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
