@@ -49,14 +49,15 @@ impl Node {
     /// cannot replace a busy one, because a candidate's log is behind by the time that it asks for votes. Only a partition whose other
     /// replicas can elect a leader without this one is transferred.
     async fn leave_unreachable(&self) {
-        let (image, own) = (self.metadata(), self.options.broker.id);
+        let image = self.metadata();
         let candidates = self.replicas.partitions().into_iter().filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             partition.offsets().ok().filter(|_| !self.may_be_replaced(&partition))?;
-            let nodes = || topic.counted_nodes(partition.index());
-            let others = nodes().filter(|node| *node != own && self.is_alive(*node)).count();
-            let successors: Vec<_> = self.willing_successors(&partition, topic).collect();
-            (2 * others > nodes().count() && !successors.is_empty()).then_some((partition, successors))
+            let nodes: Vec<_> = topic.counted_nodes(partition.index()).collect();
+            let successors = self.willing_successors(&partition, topic);
+            let successors: Vec<_> =
+                successors.filter(|(node, _)| !self.is_isolated(*node, &nodes)).collect();
+            (!successors.is_empty()).then_some((partition, successors))
         });
         self.transfer_leaders(candidates.collect(), "no other node reaches this one").await;
     }
@@ -71,6 +72,7 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         if node.replicas.progress().stays_unreachable() {
             node.leave_unreachable().await;
+            is_urgent = false;
             continue;
         }
         // each leader on a full disk rejects writes, a new one too
