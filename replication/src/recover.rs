@@ -351,6 +351,13 @@ impl Node {
         forgets_addresses: bool,
     ) -> Vec<MetadataRecord> {
         let (mut records, mut next) = (Vec::new(), self.next_metadata_replica(image, ""));
+        // The original may still run at this node's former address. With several survivors, a start shuns all such addresses.
+        if let Some(own) =
+            image.brokers.get(&self.options.broker.id).filter(|_| forgets_addresses && survivors.len() < 2)
+        {
+            let peer = own.peer.clone().map(|it| PeerInfo { address: String::new(), ..it });
+            records.push(MetadataRecord::Broker(BrokerInfo { peer, ..own.clone() }));
+        }
         for broker in image.brokers.values().filter(|it| it.id != self.options.broker.id) {
             let Some(PeerInfo { address, replica, directory }) = broker.peer.clone() else { continue };
             let gone = Gone { node: broker.id, replica };

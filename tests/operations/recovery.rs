@@ -397,6 +397,19 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn one_nodes_copy_becomes_a_cluster_beside_its_original() {
+    let (production, mut drill) = (Site::of(3), Site::new());
+    production.run("topic create orders -p 1 -r 3").succeeds();
+    production.back_up_to(&drill);
+    drill.run(&format!("recover --data-dir {} --new-cluster --yes", drill.data(2).display())).succeeds();
+    drill.start(&[2]);
+    drill.run("produce orders drill").succeeds();
+    assert_ne!(drill.cluster_id(), production.cluster_id());
+    production.wait_until_healthy();
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn one_nodes_backup_rejoins_on_a_new_host() {
     let (mut site, backup) = (Site::of(3), Site::new());
     site.run("topic create orders -p 1 -r 3").succeeds();

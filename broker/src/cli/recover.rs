@@ -105,7 +105,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             Some(first) => format!("recovered: start it with node {first} among its seeds"),
             None if recovery.survivors.len() > 1 => format!(
                 "recovered: it belongs to cluster {}. Run the same command, with --survivors {} in this order, on each other survivor. Then \
-                 start them all, and run 'alluvium transaction abort-hanging'",
+                 start them all, and run 'alluvium cluster recover --all' and 'alluvium transaction abort-hanging'",
                 result.cluster_id,
                 recovery.survivors.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
             ),

@@ -189,8 +189,8 @@ impl Book {
         let (own, Hello { node, address, .. }) = (self.own().node, other);
         let advice = format!(
             "nodes {own} and {node} (at {address}) were recovered apart: each was first in its own 'alluvium recover', so their metadata \
-             differs and they cannot form a cluster. Keep one, and start the other on an empty directory; then run 'alluvium cluster \
-             recover --all'. Keep the other's old directory: 'alluvium recover --new-cluster' serves its records separately"
+             differs and they cannot form a cluster. Keep the one with the higher end offsets, and start the other on an empty directory; \
+             then run 'alluvium cluster recover --all'. Keep the other's old directory: 'alluvium recover --new-cluster' serves its records separately"
         );
         if lock(&self.split).replace(advice.clone()).is_none() {
             tracing::error!("{advice}");

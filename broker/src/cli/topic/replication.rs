@@ -161,11 +161,12 @@ async fn submit(
             of_topic.iter().map(|it| (it.partition.partition, Some(it.new.clone()))).collect();
         let real =
             BTreeSet::from_iter(of_topic.iter().filter(|it| it.is_due()).map(|it| it.partition.partition));
+        let is_retriable = |code| ErrorCode::from_number(code).is_some_and(|it| it.is_retriable());
         for (index, code, message) in client
             .reassign(topic, &moves, crate::protocol::messages::alter_partition_reassignments::KEEP_PINNING)
             .await?
             .into_iter()
-            .filter(|it| it.1 != 0 && real.contains(&it.0))
+            .filter(|it| it.1 != 0 && (real.contains(&it.0) || is_retriable(it.1)))
         {
             let partition = TopicPartition { topic: Arc::clone(topic), partition: index };
             let item = partition.to_string();
