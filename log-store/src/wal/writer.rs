@@ -249,6 +249,8 @@ pub struct WalWriter {
     last_round: Option<LastRound>,
     /// Bytes at the start of the current file whose rounds a checkpoint covers.
     covered: u64,
+    /// Files that were begun since [`WalWriter::needs_wiping`] was called.
+    files_begun: usize,
 }
 
 impl WalWriter {
@@ -280,6 +282,7 @@ impl WalWriter {
             uncovered_bytes: 0,
             last_round: None,
             covered: 0,
+            files_begun: 0,
         }
     }
 
@@ -494,6 +497,7 @@ impl WalWriter {
             let full = std::mem::replace(&mut self.current, next);
             self.full.push_back((full, self.round));
             (self.position, self.covered) = (0, 0);
+            self.files_begun += 1;
         }
         let number = self.round + 1;
         let (crc, bytes) = round.seal(number, self.crc);

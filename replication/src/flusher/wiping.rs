@@ -13,9 +13,9 @@ use crate::lock;
 const REST: Duration = Duration::from_millis(5);
 
 impl Flusher {
-    /// Has a checkpoint cover all rounds so far, and wipes them. Blocks for seconds. A busy node overwrites its ring anyway.
+    /// Has a checkpoint cover all rounds so far, and wipes them. Blocks for seconds.
     pub(crate) fn wipe(self: &Arc<Self>) {
-        if !lock(&self.durable).wal.may_hold_records() || self.files.is_busy() {
+        if !lock(&self.durable).wal.needs_wiping() {
             return;
         }
         // a checkpoint that is being written may be older than the last rounds

@@ -28,9 +28,11 @@ impl WalWriter {
         }
     }
 
-    /// Whether any file may hold records.
-    pub fn may_hold_records(&self) -> bool {
-        !self.full.is_empty() || self.free.iter().chain([&self.current]).any(|file| !file.used.is_empty())
+    /// Whether any file may hold records that were written before the last call. None does if rounds have overwritten the whole ring since.
+    pub fn needs_wiping(&mut self) -> bool {
+        let has_turned_over = std::mem::take(&mut self.files_begun) > self.files();
+        let is_used = |file: &WalFile| !file.used.is_empty();
+        !has_turned_over && (!self.full.is_empty() || self.free.iter().chain([&self.current]).any(is_used))
     }
 
     /// The most calls of [`WalWriter::wipe_piece`] that the ring as it is can need.
