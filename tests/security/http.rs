@@ -1,5 +1,6 @@
 //! HTTP has the TLS and the sign-in of a listener, and the same ACLs.
 
+use alluvium::protocol::messages::{alter_configs, incremental_alter_configs as incremental};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use replication::access::acl::{
     Operation::{Describe, Read, Write},
@@ -80,6 +81,29 @@ fn dead_letters_cross_no_permissions() {
     );
     well(&doors.open, "acl create ann alter-configs group:g");
     assert_eq!([set(name), set(&format!("{copy}false}}")), set(&format!("{copy}null}}"))], [403, 200, 403]);
+    let (mut wire, resource_type, copies) =
+        (doors.enter("u1"), 32, "errors.deadletterqueue.copy.record.enable");
+    well(&doors.open, "acl create u1 alter-configs group:g");
+    let resources = vec![alter_configs::AlterConfigsResource {
+        resource_type,
+        resource_name: "g".into(),
+        configs: vec![],
+    }];
+    let replaced = wire.call(&alter_configs::AlterConfigsRequest { resources, validate_only: false }, 2);
+    let configs = vec![incremental::AlterableConfig {
+        name: copies.into(),
+        config_operation: 1,
+        value: Some("false".into()),
+    }];
+    let resources =
+        vec![incremental::AlterConfigsResource { resource_type, resource_name: "g".into(), configs }];
+    let deleted =
+        wire.call(&incremental::IncrementalAlterConfigsRequest { resources, validate_only: false }, 1);
+    assert_eq!(
+        [replaced.responses[0].error_code, deleted.responses[0].error_code],
+        [30, 30],
+        "the default copies records"
+    );
     well(&doors.open, "acl create ann read group:g");
     assert_eq!(set(name), 403);
     well(&doors.open, "acl create ann write topic:dead");

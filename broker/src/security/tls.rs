@@ -152,6 +152,23 @@ pub(crate) fn reason(error: &io::Error) -> String {
              openssl req -x509 -addext basicConstraints=CA:FALSE"
                 .to_owned()
         }
+        _ => explain(error),
+    }
+}
+
+/// An error of a handshake, with the way out if the other side's certificate has to be issued again.
+fn explain(error: &io::Error) -> String {
+    use rustls::{CertificateError, Error::InvalidCertificate};
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        )) => "the certificate's signature cannot be verified safely (SHA-1, or PSS with an unusual salt): issue it again with \
+               openssl x509 -req -sha256"
+            .to_owned(),
+        Some(InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. })) if presented.is_empty() => {
+            format!("{error}; its CN does not count: issue it again with openssl x509 -req -extfile <(echo subjectAltName=DNS:NAME)")
+        }
         _ => error.to_string(),
     }
 }

@@ -132,7 +132,10 @@ impl Guarded for AlterConfigsRequest {
     fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
             let changes = it.configs.iter().map(|it| (&*it.name, it.value.as_deref()));
-            asker.alters(configured(it.resource_type, &it.resource_name), changes)
+            // what is left out returns to its default
+            let omitted =
+                it.configs.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
+            asker.alters(configured(it.resource_type, &it.resource_name), changes.chain(omitted))
         })
     }
 
@@ -147,7 +150,11 @@ impl Guarded for AlterConfigsRequest {
 impl Guarded for IncrementalAlterConfigsRequest {
     fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
-            let changes = it.configs.iter().map(|it| (&*it.name, it.value.as_deref()));
+            // DELETE ignores its value
+            let changes = it
+                .configs
+                .iter()
+                .map(|it| (&*it.name, it.value.as_deref().filter(|_| it.config_operation != 1)));
             asker.alters(configured(it.resource_type, &it.resource_name), changes)
         })
     }
