@@ -5,7 +5,7 @@
 //! | a Kafka request or an HTTP body | all | 3/4 |
 //! | a Kafka request from 1 MiB | 3/4, with other such requests | 1/2 |
 //! | work on a request: parsing, reading records | 7/8 | 5/8 |
-//! | an HTTP body from 512 KiB, and more than one record or batch in a response | 1/2 | 3/8 |
+//! | an HTTP body from 512 KiB, and more than one record or batch in a response | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
 //!
 //! So a few clients that announce huge requests, or read no responses, cannot stop the others. A response that exists already is *charged*,
 //! even beyond these limits, which holds up its user's next requests. A user without authentication is an IP address.
@@ -100,6 +100,12 @@ impl Budget {
         (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
     }
 
+    /// Bytes that are left for large bodies and responses. A user that holds little is served although others hold much.
+    fn left_for_large(&self) -> usize {
+        let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
+        self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
+    }
+
     /// Takes `bytes` for a frame; none if so many are not free now.
     pub fn try_take(&self, bytes: usize) -> Option<Share> {
         let (large, of_user) = if bytes >= LARGE { (bytes, 4) } else { (0, 6) };
@@ -145,7 +151,7 @@ impl Budget {
 
     /// How many bytes of records a response may have: 1 if a single record or batch is all, and 0 if it has to stay empty.
     pub(crate) fn for_records(&self) -> usize {
-        self.left(4, 3).max(self.left(7, 6).min(1))
+        self.left_for_large().max(self.left(7, 6).min(1))
     }
 
     /// Whether a request may begin its work.
@@ -161,6 +167,11 @@ impl Budget {
     /// Bytes taken now.
     pub fn used(&self) -> usize {
         self.shared.used.load(Ordering::Relaxed)
+    }
+
+    /// All of its bytes.
+    pub(crate) fn total(&self) -> usize {
+        self.shared.total
     }
 
     /// The largest frame that can ever be taken.
@@ -208,8 +219,11 @@ impl Share {
 
     /// Adds memory for bytes that have arrived, if it is free.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let left =
-            if self.bytes + bytes < LARGE_GROWTH { self.budget.left(8, 6) } else { self.budget.left(4, 3) };
+        let left = if self.bytes + bytes < LARGE_GROWTH {
+            self.budget.left(8, 6)
+        } else {
+            self.budget.left_for_large()
+        };
         let fits = bytes <= left;
         self.charge(if fits { bytes } else { 0 });
         fits
@@ -278,7 +292,7 @@ mod tests {
         let work = greedy.reserve(usize::MAX).await.expect("a whole body can be worked on");
         let again = budget.of_user("greedy".to_owned());
         let frames: Vec<_> = std::iter::from_fn(|| again.try_take(64 << 10)).collect();
-        assert_eq!((budget.used(), greedy.for_records(), other.for_records()), (48 << 20, 0, 1));
+        assert_eq!((budget.used(), greedy.for_records(), other.for_records()), (48 << 20, 0, 4 << 20));
         assert!(greedy.reserve(1).await.is_err() && other.reserve(4 << 20).await.is_ok());
         let response = body.attach(Bytes::from_static(b"response")).slice(1..);
         drop((work, frames));

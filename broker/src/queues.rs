@@ -14,6 +14,7 @@ pub(crate) mod calls;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 mod hosted;
+mod memory;
 pub(crate) mod reading;
 pub(crate) mod redrive;
 pub(crate) mod sessions;
@@ -37,10 +38,12 @@ use tokio::time::{Instant, timeout_at};
 
 use self::{
     hosted::{Hosted, Supply},
+    memory::Memory,
     sessions::Sessions,
 };
 use crate::{
     broker::{Broker, Context},
+    budget::Budget,
     clock::entropy,
     groups::settings::Reset,
     partitions::{Lookup, TopicCounters},
@@ -85,6 +88,7 @@ enum Absent {
 #[derive(Default)]
 pub(crate) struct Queues {
     by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<Hosted>>>>,
+    memory: Memory,
     pub(crate) sessions: Sessions,
     /// The groups whose dead letters this node is sending back.
     pub(crate) redrives: Mutex<HashSet<String>>,
@@ -135,21 +139,24 @@ impl Queues {
     pub(crate) async fn take(
         &self,
         broker: &Arc<Broker>,
+        budget: &Budget,
         reader: &Reader,
         mut partitions: Vec<PartitionId>,
         mut room: Room,
     ) -> Vec<(PartitionId, Result<Taken, Refused>)> {
         room.bytes = room.bytes.min(MOST_BYTES);
         // whoever sends the batches on charges them anew
-        let mut memory = broker.budget.charge(0);
+        let mut memory = budget.charge(0);
         // so that no partition always comes last
         let first = entropy() as usize % partitions.len().max(1);
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
             let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
-                Ok(Some(queue)) => queue.take(broker, &reader.member, &mut room, &mut memory).await,
-                other => other.map(|_| None),
+                Ok(Some(queue)) => queue.take(broker, budget, &reader.member, &mut room, &mut memory).await,
+                // `wait` could not load it
+                Ok(None) => self.memory.check(broker, true).map(|()| None),
+                Err(refused) => Err(refused),
             };
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
                 TopicCounters::add(&topic.counters.bytes_out, taken.batches.len() as u64);
@@ -244,6 +251,7 @@ impl Queues {
             Absent::Load => None,
             Absent::Begin(unset) => Some(unset),
         };
+        self.memory.check(broker, unset.is_some())?;
         let queue = Hosted::start(broker, group, partition, epoch, unset);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
         Ok(Some(queue))

@@ -168,3 +168,28 @@ fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
         }
     }
 }
+
+/// Each group's queue would otherwise keep the whole topic in memory.
+#[test]
+fn queues_of_many_groups_share_one_bound() {
+    let broker = Broker::ephemeral_with(&[
+        "--set=queued.max.request.bytes=16777216",
+        "--set=socket.request.max.bytes=4194304",
+    ]);
+    ok(&broker.http, "POST /v1/topics/t/records", json!(vec![json!({"value": ""}); 15_000]));
+    let receive = |group: usize| {
+        ask(
+            &broker.http,
+            &format!("POST /v1/queues/g{group}/receive?topic=t&limit=1000&wait=20"),
+            Value::Null,
+        )
+        .1["records"]
+            .as_array()
+            .map_or(0, Vec::len)
+    };
+    let received = Vec::from_iter((0..8).map(receive));
+    assert!(
+        received[0] > 128 && (1..=128).contains(&received[7]),
+        "later ones read less ahead: {received:?}"
+    );
+}

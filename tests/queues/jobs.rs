@@ -135,6 +135,20 @@ fn a_receipt_whose_lock_has_ended_fails_alone() {
 }
 
 #[test]
+fn the_acknowledgement_of_a_slow_job_can_be_repeated() {
+    let broker = with_jobs(json!(vec![json!({"value": ""}); 10_100]));
+    let base = &broker.http;
+    well(&broker.bootstrap, "group config g share.record.lock.duration.ms=60000", "");
+    let (slow, mut left) = (json!({"receipts": each(&receive(base, 1), "receipt")}), 10_099);
+    while left > 0 {
+        let receipts = each(&receive(base, 1000), "receipt");
+        left -= receipts.as_array().map(Vec::len).filter(|count| *count > 0).expect("records");
+        assert_eq!(settle(base, "ack", json!({"receipts": receipts})).0, 200);
+    }
+    assert_eq!([slow.clone(), slow].map(|body| settle(base, "ack", body).0), [200, 200]);
+}
+
+#[test]
 fn a_redrive_sends_a_selection_once() {
     let broker = with_jobs(["a", "b", "c", "d"].map(|it| json!({"value": format!("job-{it}")})).into());
     let (base, at) = (&broker.http, &broker.bootstrap);
@@ -148,6 +162,8 @@ fn a_redrive_sends_a_selection_once() {
     );
     assert!(well(at, "queue redrive g --filter job-b -O csv", "").contains("dead,1,"));
     assert_eq!(run(at, "queue redrive g --letters 2", "").code, Some(2));
+    assert_eq!(run(at, "queue redrive g --letters 0:99", "").code, Some(2));
+    assert_eq!(settle(base, "redrive", json!({"letters": ["7:0"]})).0, 400);
     assert_eq!(sent(Value::Null), 2);
     let again = ok(base, "GET /v1/topics/jobs/records?offset=4", Value::Null);
     assert_eq!(each(&again["records"], "value"), json!(["job-c", "job-b", "job-a", "job-d"]));

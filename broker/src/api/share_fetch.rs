@@ -254,7 +254,8 @@ async fn deliver(
         is_empty: true,
     };
     let mut bytes = 0;
-    for (id, taken) in broker.queues.take(broker, reader, partitions, room).await {
+    for (id, taken) in broker.queues.take(broker, &broker.budget.of(context), reader, partitions, room).await
+    {
         let answer = answers.entry(id).or_default();
         (answer.error_code, answer.error_message) = outcome(taken.map(|taken| {
             bytes += taken.batches.len();

@@ -91,7 +91,9 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
         |it: &str| user.broker.partitions.topic(it).is_some_and(|it| it.config.cleanup_policy.compact);
     let (before, mut done) =
         (commits_of(&user, &progress).await?.remove(&name).unwrap_or_default(), Redriven::default());
-    for (index, end) in locate(&user, &letters, None, "end").await? {
+    let ends = locate(&user, &letters, None, "end").await?;
+    selection.check(&ends).map_err(Refused::invalid)?;
+    for (index, end) in ends {
         let mut sent = before
             .get(&index)
             .map(|(below, metadata)| redrive::Sent::of(*below, metadata))

@@ -157,7 +157,7 @@ impl Call {
             }
             Self::Take { reader, partitions, room } => {
                 queues.wait(broker, &reader.group, &partitions, UNSET, 1, Duration::ZERO).await;
-                let mut all = queues.take(broker, &reader, partitions, room).await;
+                let mut all = queues.take(broker, &broker.budget, &reader, partitions, room).await;
                 if all.iter().any(|(_, taken)| taken.is_ok()) {
                     all.retain(|(_, taken)| taken.is_ok());
                 }

@@ -26,11 +26,13 @@ use super::{
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
-    lock, reading, start,
+    lock,
+    memory::QUEUE_BYTES,
+    reading, start,
 };
 use crate::{
     broker::Broker,
-    budget::Share,
+    budget::{Budget, Share},
     caller::{ANSWER, Site},
     clock::entropy,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, Reset},
@@ -117,6 +119,8 @@ pub(super) struct Hosted {
     pub(super) partition: Arc<Partition>,
     pub(super) epoch: i32,
     state: Mutex<State>,
+    /// What it holds of the queues' memory.
+    held: Mutex<usize>,
     /// Wakes the readers that wait.
     pub(super) readers: Notify,
     /// Each wakes one part of the task.
@@ -150,12 +154,14 @@ impl Hosted {
             partition,
             epoch,
             state: Mutex::new(state),
+            held: Mutex::new(0),
             readers: Notify::new(),
             feeding: Arc::default(),
             storing: Notify::new(),
             burying: Notify::new(),
             stored: watch::Sender::new(Ok(0)),
         });
+        broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
         broker.runtime.clone().spawn(async move {
             let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
@@ -170,6 +176,7 @@ impl Hosted {
                 sleep(LATER).await;
             }
             broker.queues.remove(&this);
+            broker.queues.memory.set(&mut lock(&this.held), 0);
         });
         hosted
     }
@@ -241,6 +248,7 @@ impl Hosted {
     pub(super) async fn take(
         &self,
         broker: &Broker,
+        budget: &Budget,
         member: &str,
         room: &mut Room,
         memory: &mut Share,
@@ -253,7 +261,7 @@ impl Hosted {
         if room.records == 0 || !matches!(self.supply(broker, 1)?, Supply::Bytes(1..)) {
             return Ok(None);
         }
-        match broker.budget.for_records() {
+        match budget.for_records() {
             0 => {
                 // so that the consumer does not ask again at once
                 sleep(LATER / 100).await;
@@ -387,6 +395,7 @@ impl Hosted {
                 }
                 let due_in = Duration::from_millis((queue.next_deadline() - now_ms).max(1).unsigned_abs());
                 let wanted = queue.wanted(offsets.visible_to(settings.isolation), now_ms);
+                let wanted = broker.queues.memory.allow(broker, &mut lock(&self.held), queue, wanted);
                 let scan = wanted.map(|range| reading::Scan {
                     unfinished: queue.unfinished(&range),
                     range,

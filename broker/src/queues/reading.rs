@@ -28,7 +28,7 @@ const PRIORITY: &[u8] = b"alluvium-priority";
 /// Bytes of one read.
 pub(super) const READ_BYTES: usize = 256 << 10;
 /// Most offsets of one scan: a compressed batch may have millions.
-const SCAN_OFFSETS: i64 = 1 << 15;
+pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
 /// Runs `read` on a thread that may wait for the disk.
 pub(super) async fn aside<T: Send + 'static>(

@@ -3,7 +3,10 @@
 //! The group `GROUP.redrive` commits, for each partition of the dead letters, the offset below which all were sent. The commit's metadata lists
 //! the later ones that a selection has sent, such as `7,10-12`.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use crate::records::json::ConsumedRecord;
 
@@ -38,6 +41,14 @@ impl Selection {
 
     fn is_all(&self) -> bool {
         self.letters.is_empty() && self.filter.is_none()
+    }
+
+    /// Fails if a letter is named that was never written. `ends` has the end offset of each partition.
+    pub(crate) fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
+        match self.letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end)) {
+            Some((index, offset)) => Err(format!("there is no dead letter {index}:{offset}")),
+            None => Ok(()),
+        }
     }
 
     /// The part of a partition's unsent offsets that has to be read.

@@ -22,6 +22,8 @@ pub(crate) const OPENS: i32 = 0;
 pub(crate) const CLOSES: i32 = -1;
 /// Most partitions of a session.
 const MOST_PARTITIONS: usize = 20_000;
+/// A session grows beyond the first number of partitions only while all sessions together have at most the second.
+const LARGE_SESSIONS: (usize, usize) = (250, 500_000);
 
 struct Session {
     epoch: i32,
@@ -71,13 +73,20 @@ impl Sessions {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
         (session.epoch, session.connection) = (epoch.checked_add(1).unwrap_or(1), connection);
+        let before = session.partitions.len();
         change(&mut session.partitions);
-        if session.partitions.len() > MOST_PARTITIONS {
-            sessions.remove(reader);
-            broker.queues.abandon(broker, reader);
-            return Err(ErrorCode::InvalidRequest);
-        }
-        Ok(session.partitions.iter().copied().collect())
+        let partitions: Vec<_> = session.partitions.iter().copied().collect();
+        let of_all = || sessions.values().map(|it| it.partitions.len()).sum::<usize>();
+        let error = match partitions.len() {
+            count if count > MOST_PARTITIONS => ErrorCode::InvalidRequest,
+            count if count > before.max(LARGE_SESSIONS.0) && of_all() > LARGE_SESSIONS.1 => {
+                ErrorCode::ShareSessionLimitReached
+            }
+            _ => return Ok(partitions),
+        };
+        sessions.remove(reader);
+        broker.queues.abandon(broker, reader);
+        Err(error)
     }
 
     /// Whether a reader's session has gone on at another connection.

@@ -16,7 +16,7 @@ pub mod receipts;
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::{Range, RangeInclusive},
     sync::Arc,
 };
@@ -32,6 +32,9 @@ const MOST_PAGES: usize = 50_000;
 const MOST_TRIED: usize = 100_000;
 /// How soon unfinished records of an open transaction are looked at again.
 const UNSTABLE_MS: i64 = 500;
+/// About how much memory a record takes that a queue knows, and a page.
+pub const RECORD_BYTES: usize = 64;
+const PAGE_BYTES: usize = 512;
 
 /// The settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +144,8 @@ pub struct Queue {
     reasons: BTreeMap<i64, Arc<str>>,
     /// Who has accepted the last records by their receipts.
     accepted: BTreeMap<i64, Arc<str>>,
+    /// Their offsets, in the order in which they were accepted.
+    accepted_order: VecDeque<i64>,
 }
 
 impl Queue {
@@ -167,6 +172,7 @@ impl Queue {
             undelivered: end,
             reasons: BTreeMap::new(),
             accepted: BTreeMap::new(),
+            accepted_order: VecDeque::new(),
         };
         // Of a change that was stored in part, pages may lie beyond the end. Their records are read again as new ones.
         queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
@@ -220,6 +226,17 @@ impl Queue {
             _ if self.pages.len() >= MOST_PAGES || self.tried.len() >= MOST_TRIED => None,
             _ => (self.end < log_end).then_some(self.end..log_end),
         }
+    }
+
+    /// Whether an offset was never read.
+    pub fn is_new(&self, offset: i64) -> bool {
+        offset >= self.end
+    }
+
+    /// An estimate of its bytes in memory.
+    pub fn memory(&self) -> usize {
+        let records = self.ready.len() + self.locked.len() + self.tried.len() + self.accepted.len();
+        records * RECORD_BYTES + self.pages.len() * PAGE_BYTES
     }
 
     /// The unfinished offsets in a wanted range; `None` if it was never read.

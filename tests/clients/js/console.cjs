@@ -89,7 +89,7 @@ async function theConsole(page) {
     await open(group);
     await press("Seek");
     await type("To", "start\n");
-    await page.getByRole("definition").getByText(lag, { exact: true }).waitFor();
+    await page.getByRole("definition").getByText(lag, { exact: true }).first().waitFor();
   }
 
   await page.evaluate(axe.source);

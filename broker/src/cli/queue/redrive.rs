@@ -57,7 +57,10 @@ pub(super) async fn run(
     })?;
     let (progress, mut sent, mut omitted, mut refused) = (redrive_group(group), 0, 0, 0);
     let before = client.commits(&progress).await?;
-    for (partition, (start, end)) in client.watermarks(&client.partitions(&[(*topic).into()]).await?).await? {
+    let watermarks = client.watermarks(&client.partitions(&[(*topic).into()]).await?).await?;
+    let ends = watermarks.iter().map(|(partition, (_, end))| (partition.partition, *end)).collect();
+    selection.check(&ends).map_err(|why| Failure::usage(group, why))?;
+    for (partition, (start, end)) in watermarks {
         let mut done =
             before.get(&partition).map(|(below, metadata)| Sent::of(*below, metadata)).unwrap_or_default();
         done.below = done.below.max(start);

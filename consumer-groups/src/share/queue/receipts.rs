@@ -34,8 +34,8 @@ impl Queue {
                 ended.extend((!is_repeated).then_some(offset));
                 continue;
             };
-            if accepts {
-                self.accepted.insert(offset, Arc::clone(&lock.owner));
+            if accepts && self.accepted.insert(offset, Arc::clone(&lock.owner)).is_none() {
+                self.accepted_order.push_back(offset);
             }
             match settlement.verdict {
                 Some(verdict) => self.apply(offset, verdict, settlement.delay_ms, now_ms),
@@ -45,8 +45,8 @@ impl Queue {
                 self.reasons.extend(reason.clone().map(|reason| (offset, reason)));
             }
         }
-        while self.accepted.len() > REMEMBERED {
-            self.accepted.pop_first();
+        for oldest in self.accepted_order.drain(..self.accepted_order.len().saturating_sub(REMEMBERED)) {
+            self.accepted.remove(&oldest);
         }
         ended
     }
