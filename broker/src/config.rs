@@ -83,7 +83,7 @@ type Values = BTreeMap<&'static str, (String, Origin)>;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// There is no such setting.
-    #[error("{origin}: there is no setting '{name}'{}", match suggestion { Some(s) => format!("; did you mean '{s}'?"), None => String::new() })]
+    #[error("{origin}: there is no setting '{name}'{}", match suggestion { Some(meant) => format!("; {}", log_store::config::did_you_mean(name, meant)), None => String::new() })]
     Unknown {
         /// Where it stands.
         origin: Origin,

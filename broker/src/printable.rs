@@ -29,6 +29,11 @@ pub(crate) fn lines(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n', '\t'], |letter, out| out.extend(letter.escape_default()))
 }
 
+/// A message of several lines. The later ones are indented, so that none passes for another message.
+pub(crate) fn message(text: &str) -> String {
+    lines(text).replace('\n', "\n  ")
+}
+
 /// Lines of JSON with the same meaning, in which all such characters are escaped.
 pub(crate) fn json(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n'], |letter, out| _ = write!(out, "\\u{:04x}", u32::from(letter)))

@@ -605,8 +605,10 @@ impl TopicSetting {
             Some(SettingError::OfBroker { name: name.clone(), topic: setting.name, factor: synonym.1 })
         });
         Err(of_broker.unwrap_or_else(|| {
-            let suggestion =
-                closest(&name, TOPIC_SETTINGS.iter().chain(QUEUE_SETTINGS).map(|setting| setting.name));
+            let suggestion = closest(
+                name.trim_start_matches("log."),
+                TOPIC_SETTINGS.iter().chain(QUEUE_SETTINGS).map(|setting| setting.name),
+            );
             SettingError::Unknown { name, suggestion }
         }))
     }
@@ -764,6 +766,20 @@ pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         .map(|(_, candidate)| candidate)
 }
 
+/// Suggests a setting for a name that does not exist, with its unit if the name has another one.
+pub fn did_you_mean(name: &str, meant: &str) -> String {
+    let unit = match meant.rsplit('.').next() {
+        Some(unit) if without_unit(&name.to_ascii_lowercase()).1.is_none() || name.ends_with(unit) => "",
+        Some("ms") => ", which is in milliseconds",
+        Some("seconds") => ", which is in seconds",
+        Some("minutes") => ", which is in minutes",
+        Some("hours") => ", which is in hours",
+        Some("bytes") => ", which is in bytes",
+        _ => "",
+    };
+    format!("did you mean '{meant}'{unit}?")
+}
+
 /// A setting's name before its unit, and what the unit measures.
 fn without_unit(name: &str) -> (&str, Option<&'static str>) {
     const TIME: [&str; 22] = [
@@ -825,7 +841,7 @@ fn distance(left: &str, right: &str) -> usize {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// There is no such setting.
-    #[error("unknown topic setting '{name}'{}", .suggestion.map(|suggestion| format!("; did you mean '{suggestion}'?")).unwrap_or_default())]
+    #[error("unknown topic setting '{name}'{}", .suggestion.map(|meant| format!("; {}", did_you_mean(name, meant))).unwrap_or_default())]
     Unknown {
         /// What was given.
         name: String,

@@ -70,7 +70,18 @@ fn the_command_line_reads_a_file_or_says_why_not() {
         ("produce t --jsonl", r#"{"value":"x","timestamp":2013011510}"#, false, "2033-10-15"),
         (&format!("produce t {}", file.display()), "", true, "sends what is in it"),
         ("group seek g --to-file /dev/stdin", "t,0,999999", true, "so 999999 becomes"),
-        ("topic config set t retention.days=1", "", false, "'retention.ms'"),
+        ("topic config set t retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
+        ("topic create u -c log.retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
+        (
+            "produce t --jsonl",
+            r#"[{"value":"a"},{"value":"b"},{"value":"c","ts":"soon"}]"#,
+            false,
+            "--from-line 3,",
+        ),
+        ("produce t --from-line 2", "a\n", true, "before --from-line 2"),
+        ("produce t --csv", "1,Anna\n2,Bob\n", true, "is taken as the header"),
+        ("produce t --csv", "Report\nid;name\n", true, "the header has one column"),
+        ("produce t --csv", r#"[{"value":"a"}]"#, false, "--jsonl"),
     ] {
         let ran = run(at, line, input);
         assert!(ran.success == succeeds && ran.stderr.contains(words), "{line}: {}", ran.stderr);
@@ -91,7 +102,7 @@ fn names_stay_text_in_every_output() {
     for text in
         [well(at, "group list", ""), run(at, &format!("queue describe {name}"), "").stderr, broker.log()]
     {
-        assert!(!text.contains(['\u{1b}', '\u{202e}']), "{text}");
+        assert!(!text.contains(['\u{1b}', '\u{202e}']) && !text.contains("\nbilling"), "{text}");
     }
     assert!(!broker.log().contains("\nbilling"));
 }

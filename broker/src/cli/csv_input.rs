@@ -10,17 +10,22 @@ use clap::Args;
 use log_store::config::closest;
 use serde_json::Value;
 
-use super::time::{Instant, TIME_FORMS};
+use super::{
+    notice::warn,
+    time::{Instant, TIME_FORMS},
+};
 use crate::{
     records::json::ProducedRecord,
     text_input::{TextInput, Wrong},
 };
 
-const SEPARATORS: [u8; 4] = *b",;\t|";
+/// Of those that a header has equally often, the first is taken: names have commas more often than tabs.
+const SEPARATORS: [u8; 4] = *b"\t;,|";
 /// The largest row, and how much is searched for the header's end.
 const MAX_ROW_BYTES: u64 = 100 << 20;
 const MAX_HEADER_BYTES: usize = 1 << 20;
 const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252";
+const ONE_COLUMN: &str = "the header has one column, but this row has a separator: is the first line a title, or --separator wrong?";
 
 #[derive(Args, Clone, Default)]
 pub(super) struct CsvArgs {
@@ -46,7 +51,7 @@ fn parse_separator(text: &str) -> Result<u8, &'static str> {
     }
 }
 
-/// Ends every line with `\n` alone, so that they are counted alike, and notices a quoted cell that never ends.
+/// Ends every line with `\n` alone, so that they are counted alike, and notices a quoted cell that never ends, or ends too early.
 struct Lines<R> {
     text: R,
     separator: u8,
@@ -55,11 +60,18 @@ struct Lines<R> {
     is_quoted: bool,
     ends_quotes: bool,
     row_bytes: u64,
+    /// Text followed a closing quote. What came before it was passed on.
+    has_stray_quote: bool,
 }
 
 impl<R: Read> Read for Lines<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
+            if self.has_stray_quote {
+                return Err(io::Error::other(
+                    "text follows the quote that closes a cell of this row: a quote is missing, or one inside a cell is not doubled",
+                ));
+            }
             let (read, mut kept) = (self.text.read(into)?, 0);
             if read == 0 && self.is_quoted || self.row_bytes > MAX_ROW_BYTES {
                 return Err(io::Error::other("a quote that opens a cell of this row is never closed"));
@@ -70,6 +82,10 @@ impl<R: Read> Read for Lines<R> {
             }
             for at in 0..read {
                 let byte = into[at];
+                if self.ends_quotes && ![b'"', self.separator, b'\r', b'\n'].contains(&byte) {
+                    self.has_stray_quote = true;
+                    break;
+                }
                 let last = std::mem::replace(&mut self.last, byte);
                 let opens =
                     !self.is_quoted && (self.ends_quotes || [self.separator, b'\n', b'\r'].contains(&last));
@@ -145,6 +161,12 @@ impl CsvReader {
     ) -> Result<Self, Wrong> {
         let wrong = |why: String| Wrong { number: 1, why, last: true };
         let mut header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
+        if [&b"{\""[..], b"[{", b"[\n", b"{\n"]
+            .iter()
+            .any(|start| header.trim_ascii_start().starts_with(start))
+        {
+            return Err(wrong("it looks like JSON, which --jsonl reads".to_owned()));
+        }
         // Excel's way to name the separator
         let named = header
             .trim_ascii_start()
@@ -158,8 +180,15 @@ impl CsvReader {
         }
         let separator = arguments.separator.or(named).unwrap_or_else(|| separator_of(&header));
         let text: Box<dyn Read + Send> = Box::new(Cursor::new(header).chain(text));
-        let lines =
-            Lines { text, separator, last: b'\n', is_quoted: false, ends_quotes: false, row_bytes: 0 };
+        let lines = Lines {
+            text,
+            separator,
+            last: b'\n',
+            is_quoted: false,
+            ends_quotes: false,
+            row_bytes: 0,
+            has_stray_quote: false,
+        };
         let mut rows = csv::ReaderBuilder::new().delimiter(separator).flexible(true).from_reader(lines);
         let names: Vec<String> = rows
             .byte_headers()
@@ -167,6 +196,9 @@ impl CsvReader {
             .iter()
             .map(|it| decode(it).0.trim().to_owned())
             .collect();
+        if let Some(number) = names.iter().find(|name| name.parse().is_ok_and(f64::is_finite)) {
+            warn(format!("the first line is taken as the header, although '{number:.40}' is a number"));
+        }
         let mut seen = HashSet::new();
         if let Some(twice) = names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
             return Err(wrong(format!(
@@ -218,7 +250,7 @@ impl CsvReader {
             let inner = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count() as u64;
             let number = self.rows.position().line() - inner - 1 + self.skipped;
             // spreadsheets save empty rows as separators
-            if self.row.iter().any(|cell| !cell.is_empty()) {
+            if self.row.iter().any(|cell| !cell.trim_ascii().is_empty()) {
                 return self.record().map(|record| Some((number, record))).map_err(|why| Wrong {
                     number,
                     why,
@@ -232,11 +264,19 @@ impl CsvReader {
         if self.row.len() < self.names.len()
             || self.row.iter().skip(self.names.len()).any(|cell| !cell.is_empty())
         {
-            return Err(format!("the row has {} cells, and the header {}", self.row.len(), self.names.len()));
+            let is_spaced = self.row.iter().any(|cell| cell.starts_with(b" \""));
+            let cause = if is_spaced { "; a quote counts only right after the separator" } else { "" };
+            return Err(format!(
+                "the row has {} cells, and the header {}{cause}",
+                self.row.len(),
+                self.names.len()
+            ));
         }
         let (mut record, mut fields) = (ProducedRecord::default(), Vec::new());
         for (at, (name, (text, is_utf8))) in self.names.iter().zip(self.row.iter().map(decode)).enumerate() {
             record.remark = record.remark.or((!is_utf8).then_some(NOT_UTF8));
+            let is_undivided = self.names.len() == 1 && text.bytes().any(|byte| SEPARATORS.contains(&byte));
+            record.remark = record.remark.or(is_undivided.then_some(ONE_COLUMN));
             let cell = Some(text).filter(|text| Some(text) != self.null.as_ref());
             let filled = cell.as_deref().filter(|text| !text.is_empty());
             if Some(at) == self.key {
@@ -267,9 +307,21 @@ fn time_of(text: &str) -> Option<Instant> {
             true => (first, second),
             false => (Some(second).filter(|day| *day > 12)?, first),
         };
-        let zero = if clock.find(':') == Some(1) { "0" } else { "" };
-        Instant::parse(&format!("{year}-{month:02}-{day:02} {zero}{clock}")).filter(|_| year >= 1000)
+        Instant::parse(&format!("{year}-{month:02}-{day:02} {}", clock_of(clock)?)).filter(|_| year >= 1000)
     })
+}
+
+/// A time of day with 24 hours in two digits, from `9:30` or `9:30 PM` too.
+fn clock_of(text: &str) -> Option<String> {
+    let Some((hour, rest)) = text.split_once(':') else { return Some(text.to_owned()) };
+    let hour: u32 = hour.parse().ok()?;
+    let (hour, rest) = match (rest.strip_suffix("AM"), rest.strip_suffix("PM")) {
+        (None, None) => (hour, rest),
+        _ if hour > 12 => return None,
+        (Some(rest), _) => (hour % 12, rest),
+        (_, Some(rest)) => (hour % 12 + 12, rest),
+    };
+    Some(format!("{hour:02}:{}", rest.trim_end()))
 }
 
 #[cfg(test)]
@@ -297,7 +349,7 @@ mod tests {
             ..CsvArgs::default()
         };
         let rows = read(
-            b"sep=;\r\nid;at;city\r\n007;15.01.2013 10:00;Z\xfcrich\r\n;;\r\n\r\nNA;1/15/2013 10:00;5\" disk",
+            b"sep=;\r\nid;at;city\r\n007;15.01.2013 10:00;Z\xfcrich\r\n;;\r\n\r\nNA;1/15/2013 10:00 AM;5\" disk",
             &arguments,
         )
         .unwrap();
@@ -314,6 +366,7 @@ mod tests {
             ("id,at\n1,\n2\n", 3, "1 cells, and the header 2"),
             ("id,at\n1,01/02/2013\n", 2, "ambiguous"),
             ("id,at\n1,\n\"2,\n3,\n", 3, "never closed"),
+            ("id,at\n1,\n\"open,\n2,\n\"y\",\n", 3, "a quote is missing"),
         ] {
             let wrong = read(table.as_bytes(), &arguments).unwrap_err();
             assert!(wrong.number == line && wrong.why.contains(words), "{table}: {wrong:?}");

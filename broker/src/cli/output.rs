@@ -498,14 +498,14 @@ impl Terminal {
     /// Prints a failure to stderr: what failed and why, then what to try.
     pub(crate) fn complain(&self, failure: &Failure) {
         let message = failure.to_string();
-        let message = printable::lines(&message);
+        let message = printable::message(&message);
         let mut text = match self.error_color {
             true => format!("\x1b[1;31merror:\x1b[0m {message}\n"),
             false => format!("error: {message}\n"),
         };
         if let Some(hint) = &failure.hint {
             text.push_str("  try: ");
-            text.push_str(&printable::lines(hint));
+            text.push_str(&printable::message(hint));
             text.push('\n');
         }
         // if stderr is closed, the message is lost
@@ -515,7 +515,7 @@ impl Terminal {
     /// Prints to stderr what the user should know although everything worked.
     pub(crate) fn warn(&self, text: &str) {
         // if stderr is closed, the message is lost
-        let _ = writeln!(io::stderr(), "warning: {}", printable::lines(text));
+        let _ = writeln!(io::stderr(), "warning: {}", printable::message(text));
     }
 
     /// Prints the failure of a whole command as the output mode wants it, and returns the exit code.

@@ -268,15 +268,19 @@ impl Input {
         // few: each may have megabytes
         let (sender, records) = mpsc::channel(64);
         std::thread::spawn(move || {
-            let mut read = reader.over(text);
+            let (mut read, mut is_all_skipped) = (reader.over(text), from > 1);
             loop {
                 let next = match read() {
+                    Ok(None) if is_all_skipped => {
+                        return warn(format!("the input ends before --from-line {from}"));
+                    }
                     Ok(None) => return,
                     Ok(Some((number, _))) if number < from => continue,
                     Err(wrong) if wrong.number < from && !wrong.last => continue,
                     Ok(Some(next)) => Ok(next),
                     Err(wrong) => Err(wrong),
                 };
+                is_all_skipped = false;
                 let last = next.is_err();
                 if sender.blocking_send(next).is_err() || last {
                     return;

@@ -95,7 +95,8 @@ pub(crate) const GROUP_SETTINGS: &[TopicSetting] = &[
 pub(crate) fn find(name: &str) -> Result<&'static TopicSetting, Refused> {
     GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
         let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
-        let near = near.map(|near| format!("; did you mean '{near}'?")).unwrap_or_default();
+        let near =
+            near.map(|near| format!("; {}", log_store::config::did_you_mean(name, near))).unwrap_or_default();
         invalid(format!("groups have no setting '{name}'{near}"))
     })
 }

@@ -125,14 +125,33 @@ const LEAVE_OUT: &str = "; to send each line as it is, leave out --jsonl";
 pub(crate) struct JsonReader {
     layout: Option<Layout>,
     record: Vec<u8>,
+    /// The number of the last record of an array.
+    number: u64,
 }
 
 impl JsonReader {
-    /// The next record and the line on which it begins; `None` at the end.
+    /// The next record and the line on which it begins; `None` at the end. Records that share a line count as the next lines, so that
+    /// each has a number of its own from which to go on.
     ///
     /// # Errors
     /// What is wrong, and with which line. The next record can be read nevertheless, unless it is the last error.
     pub(crate) fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+        let mut read = self.read(text);
+        let (number, why) = match &mut read {
+            _ if !matches!(self.layout, Some(Layout::Array(_))) => return read,
+            Ok(None) => return read,
+            Ok(Some((number, _))) => (number, None),
+            Err(Wrong { number, why, .. }) => (number, Some(why)),
+        };
+        if let Some(why) = why.filter(|_| *number <= self.number) {
+            why.insert_str(0, "counting each record as a line: ");
+        }
+        self.number = (self.number + 1).max(*number);
+        *number = self.number;
+        read
+    }
+
+    fn read(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
         self.record.clear();
         let first = self.layout.is_none();
         let layout = match self.layout {

@@ -120,7 +120,7 @@ fn check_keys<'a>(
     let unknown = keys.find(|key| names().next().is_some() && !names().any(|name| name == *key));
     let Some(key) = unknown else { return Ok(()) };
     let hint = closest(key, names())
-        .map_or("alluvium cluster config get".to_owned(), |name| format!("did you mean '{name}'?"));
+        .map_or("alluvium cluster config get".to_owned(), |name| log_store::config::did_you_mean(key, name));
     Err(Failure::usage(key, format!("brokers have no setting '{key}'")).hint(hint))
 }
 

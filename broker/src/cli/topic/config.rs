@@ -176,8 +176,8 @@ fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -
     if let Err(of_broker @ SettingError::OfBroker { .. }) = TopicSetting::find(key) {
         return failure.hint(of_broker.to_string());
     }
-    match closest(key, settings.iter().map(|setting| &*setting.name)) {
-        Some(name) => failure.hint(format!("did you mean '{name}'?")),
+    match closest(key.trim_start_matches("log."), settings.iter().map(|setting| &*setting.name)) {
+        Some(name) => failure.hint(log_store::config::did_you_mean(key, name)),
         None => failure.hint(format!("alluvium topic config get {topic}")),
     }
 }
