@@ -138,8 +138,8 @@ fn topic_config_changes_settings() {
     for how in ["", "--dry-run"] {
         for (line, code, says) in [
             ("set conf.a retention.ms=soon", 1, "retention.ms"),
-            ("set conf.a retention.msec=1", 2, "did you mean 'retention.ms'?"),
-            ("unset conf.a retention.msec", 2, "did you mean 'retention.ms'?"),
+            ("set conf.a retention.msec=1", 2, "did you mean 'retention.ms',"),
+            ("unset conf.a retention.msec", 2, "did you mean 'retention.ms',"),
             ("set conf.a log.retention.ms=1", 2, "the topic's own, 'retention.ms'?"),
             ("unset conf.a log.retention.hours", 2, "which is in milliseconds"),
             ("set conf.a retention.ms", 2, "not KEY=VALUE"),

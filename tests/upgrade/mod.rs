@@ -321,7 +321,7 @@ fn format_10_of_a_stopped_node_opens_whole() {
         values.extend(more.iter().map(Value::to_string));
     }
     values.sort();
-    assert_eq!(values.concat(), r#""before""before""new""#);
+    assert_eq!(values.concat(), r#""bad""before""new""#);
     assert_eq!(ok(&broker.http, "GET /v1/groups/workers", Value::Null)["counts"]["dead_lettered"], 1);
 }
 

@@ -67,7 +67,10 @@ fn precedence_is_flag_set_environment_file_default() {
 #[test]
 fn unknown_name_says_what_was_meant() {
     let error = Config::with(&[("log.retention.msec", "1")]).unwrap_err().to_string();
-    assert_eq!(error, "--set: there is no setting 'log.retention.msec'; did you mean 'log.retention.ms'?");
+    assert_eq!(
+        error,
+        "--set: there is no setting 'log.retention.msec'; did you mean 'log.retention.ms', which is in milliseconds?"
+    );
     let error = Config::with(&[("quite.something.else", "1")]).unwrap_err().to_string();
     assert_eq!(error, "--set: there is no setting 'quite.something.else'");
 }
@@ -361,7 +364,7 @@ fn files_come_in_every_encoding_that_editors_write() {
 fn everything_that_is_wrong_in_a_file_is_said_at_once() {
     let text = "\"num.partitions\" = 0\n\"log.retention.msec\" = 5\n\"listeners\" = \"nowhere\"\n\"log.level\" = \"loud\"";
     let error = in_file("a.toml", text.as_bytes()).unwrap_err().to_string();
-    for part in ["4 settings are wrong", "from 1 to 10000", "'log.retention.ms'?", "HOST:PORT", "'loud'"] {
+    for part in ["4 settings are wrong", "from 1 to 10000", "'log.retention.ms',", "HOST:PORT", "'loud'"] {
         assert!(error.contains(part), "{part}: {error}");
     }
 }

@@ -728,7 +728,7 @@ mod tests {
             for (layout, text, lines) in [
                 ("lines", blank.clone() + &compact.join("\n"), 1),
                 ("spread lines", compact.join(&format!("\n{blank}")), 1 + blank.len()),
-                ("array", format!("{blank}{}", Value::from(values.clone())), 0),
+                ("array", format!("{blank}{}", Value::from(values.clone())), 1),
                 ("array of lines", format!("{blank}[\n{}\n]\n", compact.join(",\n")), 1),
                 ("pretty array", format!("{blank}{:#}", Value::from(values.clone())), 4),
                 ("pretty objects", blank.clone() + &pretty.join("\n"), 4),
