@@ -495,8 +495,20 @@ fn a_cluster_moves_to_other_nodes() {
             tokio::time::timeout(Duration::from_secs(120), node.taken_out()).await.expect("it is taken out");
             drop(node);
             cluster.end_node(gone, Fall::Killed).await;
-            let leader = cluster.led(0).await;
-            append(&leader, 8, gone as i32 * 10..gone as i32 * 10 + 10).await;
+            for sequence in gone as i32 * 10..gone as i32 * 10 + 10 {
+                // a preferred leader election may come in between, and the batch is then sent again
+                let mut attempts = 0..50;
+                while cluster
+                    .led(0)
+                    .await
+                    .append_committed(sequenced(8, 0, sequence, &["later"]))
+                    .await
+                    .is_err()
+                {
+                    attempts.next().expect("a leader accepts the batch");
+                    pass(100).await;
+                }
+            }
         }
         let node = cluster.elected().await;
         assert_eq!(node.metadata().brokers.keys().copied().collect::<Vec<_>>(), [4, 5, 6]);
