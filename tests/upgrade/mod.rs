@@ -14,8 +14,8 @@ use bytes::Bytes;
 use crc32fast::Hasher;
 use kafka_protocol::{
     messages::{
-        ApiVersionsRequest, DescribeConfigsRequest, MetadataRequest, MetadataResponse,
-        describe_configs_request::DescribeConfigsResource, metadata_response::MetadataResponseTopic,
+        ApiVersionsRequest, DescribeConfigsRequest, MetadataRequest,
+        describe_configs_request::DescribeConfigsResource,
     },
     protocol::StrBytes,
 };
@@ -48,14 +48,22 @@ fn digest(record: &Record<'_>, of_append: bool) -> String {
     format!("{:08x}", hasher.finalize())
 }
 
-/// All records of a partition from `start` to `end`, each as its digest.
-fn digests(connection: &mut Connection, (topic, partition): (&str, i32), start: i64, end: i64) -> String {
+/// All records of a partition from `start` to `end`, each as its digest. `None` if the broker no longer leads it.
+fn digests(
+    connection: &mut Connection,
+    (topic, partition): (&str, i32),
+    start: i64,
+    end: i64,
+) -> Option<String> {
     let (mut text, mut next) = (String::new(), start);
     let mut ended: Vec<(i64, i64)> = Vec::new();
     while next < end {
         let request = peer::fetch_request(topic, partition, next, 1_000).with_isolation_level(1);
         let response = connection.call(&request, 11).expect("a fetch");
         let data = &response.responses[0].partitions[0];
+        if data.error_code == 6 {
+            return None;
+        }
         assert_eq!(data.error_code, 0, "{topic}-{partition} at {next}");
         assert_eq!(data.log_start_offset, start, "{topic}-{partition}");
         let mut bytes = data.records.clone().unwrap_or_default();
@@ -88,7 +96,7 @@ fn digests(connection: &mut Connection, (topic, partition): (&str, i32), start: 
         }
         assert!(next > before, "{topic}-{partition}: nothing at {next}, the log should end at {end}");
     }
-    text
+    Some(text)
 }
 
 /// Compares everything that `expected` says with what is served there.
@@ -105,8 +113,11 @@ fn compare(bootstrap: &str, expected: &Value) {
         assert_eq!(base64(found.topic_id.as_bytes()), wanted["id"], "{topic}");
         for (partition, wanted) in (0..).zip(partitions) {
             let number = |key: &str| wanted[key].as_i64().expect("an offset");
-            let mut leader = leader_of(&metadata, found, partition);
-            let read = digests(&mut leader, (topic, partition), number("start"), number("end"));
+            // the balancer may move the partition meanwhile
+            let read = crate::support::wait::wait_for(|| {
+                let mut leader = leader_of(&mut connection, topic, partition)?;
+                digests(&mut leader, (topic, partition), number("start"), number("end"))
+            });
             assert_eq!(read, wanted["records"], "{topic}-{partition}");
         }
         compare_settings(&mut connection, (2, topic, 1), &wanted["settings"]);
@@ -137,12 +148,8 @@ fn compare_settings(connection: &mut Connection, (kind, name, source): (i8, &str
 }
 
 /// A connection to the broker that leads a partition.
-fn leader_of(metadata: &MetadataResponse, topic: &MetadataResponseTopic, partition: i32) -> Connection {
-    let leader =
-        topic.partitions.iter().find(|it| it.partition_index == partition).expect("a partition").leader_id;
-    let broker = metadata.brokers.iter().find(|broker| broker.node_id == leader);
-    let broker = broker.unwrap_or_else(|| panic!("{partition} has no leader"));
-    Connection::open(&format!("{}:{}", broker.host.as_str(), broker.port)).expect("connecting")
+fn leader_of(connection: &mut Connection, topic: &str, partition: i32) -> Option<Connection> {
+    Some(Connection::open(&connection.leader(topic, partition).ok()?).expect("connecting"))
 }
 
 /// What groups committed, by `topic-partition`: offset and metadata (`null`: none was given).
