@@ -365,7 +365,7 @@ fn run(cluster: &Cluster, line: &str) -> String {
 /// The third node has new replicas that vote: without the first node it serves every record.
 fn assert_rejoined(cluster: &mut Cluster) {
     let log = cluster.nodes[2].as_ref().expect("the third node").log();
-    assert!(log.contains("node 3 lost records or votes") && log.contains("It rejoins"), "{log}");
+    assert!(log.contains("an old copy") && log.contains("It rejoins"), "{log}");
     eventually("its replicas vote", || {
         !run(cluster, "cluster moves").contains("orders")
             && run(cluster, "cluster quorum -O csv").lines().filter(|it| !it.contains("observer")).count()

@@ -276,7 +276,7 @@ fn partitions_continue_from_their_last_replicas() {
     site.assert_filled(0);
     site.run("topic config set orders min.insync.replicas=2").succeeds();
     eventually("one replica is too few", || {
-        site.run("produce orders x --timeout 1s").stderr.contains("1 of 3 replicas are in sync")
+        site.run("produce orders x --delivery-timeout 1s").stderr.contains("1 of 3 replicas are in sync")
     });
     site.start(&[4, 5]);
     eventually("the empty replica is offered", || site.run("cluster recover single --dry-run").code == 0);
