@@ -438,7 +438,13 @@ fn a_ready_node_that_hears_of_its_loss_rejoins() {
     cluster.start_from(1, &mut Vec::new);
     cluster.start_all(&mut Vec::new);
     let third = cluster.nodes[2].as_ref().expect("the third node");
-    eventually("it is ready a second time", || third.log().matches(" ready ").count() == 2);
+    // a start that meets only the node that knows nothing is followed by another one
+    eventually("it is ready before and after it rejoins", || {
+        third
+            .log()
+            .split_once("It rejoins")
+            .is_some_and(|(before, after)| before.contains(" ready ") && after.contains(" ready "))
+    });
     assert_rejoined(&mut cluster);
 }
 
