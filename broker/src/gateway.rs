@@ -47,10 +47,9 @@ use crate::{
     config::{Config, Origin},
     connection::{
         Entrance,
-        place::{ByAddress, Place},
+        place::{Admission, ByAddress},
     },
     http::connection::{self, Stream, Timed, WRITE_TIMEOUT},
-    limits::Seldom,
     protocol::Refused,
     security::quotas,
     socket::Socket,
@@ -112,21 +111,10 @@ impl Port {
         // A server that nobody asks by HTTP spends nothing on it.
         let router = LazyLock::new(|| router(guard));
         let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
-        let (begun, refusals) = (broker.clock.instant(), Seldom::default());
+        let admission = Admission::new(&broker, by_address);
         loop {
             let (stream, peer) = Listener::accept(&mut socket).await;
-            let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-            broker.metrics.connections_accepted.inc();
-            let place = match Place::take(&broker, &by_address, peer.ip()) {
-                Ok(place) => place,
-                Err(limit) => {
-                    broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
-                    if let Some(more) = refusals.pass(broker.clock.instant() - begun) {
-                        tracing::warn!(%peer, more, "connection closed at once: {limit}");
-                    }
-                    continue;
-                }
-            };
+            let Some((peer, place)) = admission.admit(peer) else { continue };
             let context =
                 Context { client_id: "http".into(), api: "HTTP", ..Context::new(peer, self.listener) };
             let user = User::new(Caller { broker: Arc::clone(&broker), context }, place);

@@ -45,7 +45,7 @@ use crate::{
     broker::{Broker, Endpoint},
     clock::{CORRECTION_INTERVAL, Clock, entropy},
     config::{Config, Origin, Peers, log_filter},
-    connection::place::{ByAddress, Place},
+    connection::place::{Admission, ByAddress},
     connection::{self, Entrance},
     ephemeral::Ephemeral,
     gateway::Port,
@@ -532,7 +532,7 @@ fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Re
         .collect())
 }
 
-/// Accepts the clients of one listener, within the limits that [`Place::take`] checks.
+/// Accepts the clients of one listener, within the limits that [`Admission`] checks.
 async fn accept(
     broker: Arc<Broker>,
     listener: TcpListener,
@@ -541,7 +541,7 @@ async fn accept(
     by_address: ByAddress,
 ) {
     let begun = broker.clock.instant();
-    let (failures, refusals) = (Seldom::default(), Seldom::default());
+    let (failures, admission) = (Seldom::default(), Admission::new(&broker, by_address));
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -553,19 +553,7 @@ async fn accept(
                 continue;
             }
         };
-        // A socket on :: takes IPv4 as well, and calls it ::ffff:127.0.0.1.
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        broker.metrics.connections_accepted.inc();
-        let place = match Place::take(&broker, &by_address, peer.ip()) {
-            Ok(place) => place,
-            Err(limit) => {
-                broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
-                if let Some(more) = refusals.pass(broker.clock.instant() - begun) {
-                    tracing::warn!(%peer, more, "connection closed at once: {limit}");
-                }
-                continue;
-            }
-        };
+        let Some((peer, place)) = admission.admit(peer) else { continue };
         // A small answer must not wait for the acknowledgement of the one before.
         let _ = stream.set_nodelay(true);
         let (broker, entrance) = (Arc::clone(&broker), entrance.clone());

@@ -2,11 +2,13 @@
 
 use std::{
     collections::HashMap,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
 };
 
-use crate::{broker::Broker, queues::lock, security::Principal};
+use tokio::time::Instant;
+
+use crate::{broker::Broker, limits::Seldom, queues::lock, security::Principal};
 
 /// Connections of each client address, over all listeners.
 pub(crate) type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
@@ -18,13 +20,39 @@ pub(crate) struct Place {
     address: IpAddr,
 }
 
+/// Admits the connections of one listener.
+pub(crate) struct Admission {
+    broker: Arc<Broker>,
+    by_address: ByAddress,
+    begun: Instant,
+    rejections: Seldom,
+}
+
+impl Admission {
+    pub(crate) fn new(broker: &Arc<Broker>, by_address: ByAddress) -> Self {
+        let (broker, begun) = (Arc::clone(broker), broker.clock.instant());
+        Self { broker, by_address, begun, rejections: Seldom::default() }
+    }
+
+    /// Counts an accepted connection, and returns the client's canonical address. `None`: it is over a limit, and has to be closed.
+    pub(crate) fn admit(&self, peer: SocketAddr) -> Option<(SocketAddr, Place)> {
+        let broker = &self.broker;
+        // A socket on :: takes IPv4 as well, and calls it ::ffff:127.0.0.1.
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        broker.metrics.connections_accepted.inc();
+        let place = Place::take(broker, &self.by_address, peer.ip()).inspect_err(|limit| {
+            broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
+            if let Some(more) = self.rejections.pass(broker.clock.instant() - self.begun) {
+                tracing::warn!(%peer, more, "connection closed at once: {limit}");
+            }
+        });
+        Some((peer, place.ok()?))
+    }
+}
+
 impl Place {
     /// Counts a connection in. The error names the limit that is reached, and the setting to change.
-    pub(crate) fn take(
-        broker: &Arc<Broker>,
-        by_address: &ByAddress,
-        address: IpAddr,
-    ) -> Result<Self, String> {
+    fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
         let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
         let most = broker.config.max_connections;
         if open >= most {
