@@ -11,6 +11,7 @@
 //!   <data>/last-round  what the write-ahead log must reach, see `last_round`
 //!   <data>/promises    in a cluster: how much other nodes have said that they wrote, and what was committed
 //!   <data>/recovering  exists while `alluvium recover` runs, and after it was interrupted
+//!   <data>/rejoining   exists while a node that lost records or votes waits for new replicas
 //!   <data>/unclaimed/  directories that no durable record names, see `unclaimed`
 //! ```
 //! The first start writes `meta.toml` last. A directory without it contains nothing that was ever acknowledged: an
@@ -46,6 +47,8 @@ pub const PROMISES: &str = "promises";
 pub const RECOVERING: &str = "recovering";
 /// Marks a survivor that takes another one's metadata at its next start.
 pub const SUPERSEDED: &str = "metadata-superseded";
+/// Marks a node that was told that it lost records or votes, until it has rejoined its cluster.
+pub const REJOINING: &str = "rejoining";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
 

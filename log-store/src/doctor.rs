@@ -28,7 +28,7 @@ use crate::{
     checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
     config::LogConfig,
     data_directory::{
-        DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, SUPERSEDED, identity, own_wal_dir,
+        DataDirectory, LOCK, META, Opener, PROMISES, RECOVERING, REJOINING, SUPERSEDED, identity, own_wal_dir,
     },
     disk::{Access, Disk, write_file_atomically},
     inspect::{offset_entries, time_entries},
@@ -200,7 +200,7 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
 
 /// Whether this is one of Alluvium's own names in a data directory, other than a partition's.
 fn is_ours(name: &str) -> bool {
-    const NAMES: [&str; 12] = [
+    const NAMES: [&str; 13] = [
         META,
         LOCK,
         CHECKPOINT,
@@ -208,6 +208,7 @@ fn is_ours(name: &str) -> bool {
         LAST_ROUND,
         PROMISES,
         RECOVERING,
+        REJOINING,
         SUPERSEDED,
         UNCLAIMED,
         DAMAGED,

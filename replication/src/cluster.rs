@@ -14,6 +14,7 @@
 mod hearing;
 mod identity;
 mod joining;
+pub(crate) mod known_loss;
 mod liveness;
 mod rejoining;
 mod routing;

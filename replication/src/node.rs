@@ -29,7 +29,7 @@ pub(crate) use self::start::Unopened;
 use crate::{
     ClusterOptions, FlusherStats, Offsets, Partition, ReplicationError,
     cleaner::Compactions,
-    cluster::Cluster,
+    cluster::{Cluster, known_loss},
     controller::Controller,
     events::Events,
     flusher::Flusher,
@@ -211,9 +211,15 @@ impl Node {
     /// Waits until another node says that this one lost what it had promised. It must stop then, and after
     /// [`ReplicationError::Suspect`] start again.
     pub async fn disowned(&self) -> ReplicationError {
-        match &self.cluster {
-            Some(cluster) => cluster.wire.book.disowned().await,
-            None => std::future::pending().await,
+        let Some(cluster) = &self.cluster else { return std::future::pending().await };
+        let why = cluster.wire.book.disowned().await;
+        self.remember_loss(&why);
+        why
+    }
+
+    fn remember_loss(&self, why: &ReplicationError) {
+        if let ReplicationError::Suspect(loss) = why {
+            known_loss::write(&self.options, self.metadata.replica(), loss);
         }
     }
 

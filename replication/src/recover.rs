@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc};
 use futures_util::{FutureExt, future::join_all};
 use log_store::{
     LogId, LogStoreError, ReplicaId,
-    data_directory::{PROMISES, RECOVERING, SUPERSEDED, kafka_uuid},
+    data_directory::{PROMISES, RECOVERING, REJOINING, SUPERSEDED, kafka_uuid},
     disk::{Access, Disk, write_file_atomically},
 };
 use uuid::Uuid;
@@ -233,6 +233,7 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     }
     // what the survivors remember of each other may be from after the time of a backup
     remove(&options, PROMISES)?;
+    remove(&options, REJOINING)?;
     remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })
 }

@@ -424,28 +424,50 @@ fn a_node_that_hears_late_of_its_loss_rejoins() {
     assert_rejoined(&mut cluster);
 }
 
-/// The node with the old copy gets ready with a node that knows nothing of the loss. It restarts inside its process when the third one tells it.
+/// The node with the old copy gets ready with a node that knows nothing of the loss. Then the third one starts, and tells it.
+fn tell_a_ready_node_of_its_loss(cluster: &mut Cluster, kept: &Path) {
+    // what was heard is written down each second
+    thread::sleep(Duration::from_secs(2));
+    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    copy(kept, &cluster.folder.path().join("3"));
+    forget_promises(cluster, 2);
+    cluster.start_from(1, &mut Vec::new);
+    cluster.start_all(&mut Vec::new);
+}
+
+fn forget_promises(cluster: &Cluster, node: usize) {
+    // a node writes it only once it has heard of something
+    _ = fs::remove_file(cluster.folder.path().join(format!("{node}/promises")));
+}
+
+/// It restarts inside its process, and is not ready again before it has rejoined.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_ready_node_that_hears_of_its_loss_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let kept = outdate_a_copy(&mut cluster);
-    // what was heard is written down each second
-    thread::sleep(Duration::from_secs(2));
-    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
-    copy(&kept, &cluster.folder.path().join("3"));
-    fs::remove_file(cluster.folder.path().join("2/promises")).expect("removing what node 2 has heard");
-    cluster.start_from(1, &mut Vec::new);
-    cluster.start_all(&mut Vec::new);
+    tell_a_ready_node_of_its_loss(&mut cluster, &kept);
     let third = cluster.nodes[2].as_ref().expect("the third node");
-    // a start that meets only the node that knows nothing is followed by another one
-    eventually("it is ready before and after it rejoins", || {
-        third
-            .log()
-            .split_once("It rejoins")
-            .is_some_and(|(before, after)| before.contains(" ready ") && after.contains(" ready "))
-    });
+    eventually("it is ready a second time", || third.log().matches(" ready ").count() == 2);
     assert_rejoined(&mut cluster);
+}
+
+/// It is killed while it waits to rejoin, and afterwards no other node knows of the loss.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_node_remembers_its_loss_across_a_restart() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    let kept = outdate_a_copy(&mut cluster);
+    run(&cluster, "cluster balance pause");
+    tell_a_ready_node_of_its_loss(&mut cluster, &kept);
+    cluster.nodes[2].as_ref().expect("the third node").wait_for_log("waiting until this node's replicas");
+    cluster.end(2, Fall::Killed);
+    run(&cluster, "cluster balance on");
+    (0..2).for_each(|at| cluster.end(at, Fall::Killed));
+    (1..=2).for_each(|node| forget_promises(&cluster, node));
+    cluster.start_all(&mut Vec::new);
+    assert_rejoined(&mut cluster);
+    assert!(!cluster.folder.path().join("3/rejoining").exists());
 }
 
 /// The same byte rots on two of three nodes. No reader gets anything else than was written, the node says what is damaged, and other

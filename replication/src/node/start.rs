@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use log_store::{
     LogStoreError, ReplicaId,
-    data_directory::{DataDirectory, META, Opener, SUPERSEDED, identity, kafka_uuid},
+    data_directory::{DataDirectory, META, Opener, REJOINING, SUPERSEDED, identity, kafka_uuid},
     recovery::{self, Progress, RecoveredGroup, RecoveryOptions},
     segment::{PoolLimits, SegmentPool},
     wal::RING_FILES,
@@ -16,7 +16,7 @@ use super::{Node, NodeOptions};
 use crate::{
     ClusterOptions, ReplicationError,
     cleaner::compact_logs,
-    cluster::{Cluster, Founding, NO_REPLICA},
+    cluster::{Cluster, Founding, NO_REPLICA, known_loss},
     controller::Controller,
     features,
     flusher::{Faults, Flusher, FlusherSetup},
@@ -172,10 +172,14 @@ impl Unopened {
             Founding::Majority
         };
         let greeted = if is_new { cluster.meet(founding).await } else { cluster.greet_seeds().await };
+        let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
+        let greeted = greeted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
         let greeted = cluster.wire.book.why_disowned().map_or(greeted, Err);
         if let Err(ReplicationError::Suspect(loss)) = greeted {
             tracing::warn!("{loss}. It rejoins, and gets its records from the others");
+            known_loss::write(&self.options, self.own, &loss);
             self.own = cluster.rejoin(&self.replicas, &mut self.groups).await?;
+            recover::remove(&self.options, REJOINING)?;
             self.joins = true;
         } else if greeted.map(|()| is_new)? && cluster.wire.book.has_met_cluster() {
             let Hello { address, directory, .. } = cluster.wire.book.own();
@@ -328,6 +332,7 @@ impl Node {
         let (own, left_in_rounds) = (unopened.own, unopened.left_in_rounds);
         let (node, revived) = unopened.open().await?;
         if let Err(error) = node.enter(own).await {
+            node.remember_loss(&error);
             node.shutdown().await;
             return Err(error);
         }
