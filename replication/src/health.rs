@@ -21,6 +21,8 @@ pub enum NodeFault {
     MetadataLags,
     /// It cannot reach most of the cluster, or cannot be reached.
     CutOff,
+    /// It reaches a node with the same cluster ID that `alluvium recover` made a separate cluster.
+    RecoveredApart,
 }
 
 impl fmt::Display for NodeFault {
@@ -32,6 +34,7 @@ impl fmt::Display for NodeFault {
             Self::UnclaimedFiles => "files in unclaimed/",
             Self::MetadataLags => "a follower of its metadata lags",
             Self::CutOff => "cut off",
+            Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
         })
     }
 }
@@ -115,7 +118,7 @@ impl Node {
 
     fn own_faults(&self) -> Vec<NodeFault> {
         let is_stalled = self.disk_stall().is_some();
-        let lags = self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(NodeFault::MetadataLags));
+        let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
         let faults = [
             // a stalled disk might never respond
             (NodeFault::FullDisk, !is_stalled && !self.disk_space().is_ok_and(|space| !space.full)),
@@ -125,8 +128,9 @@ impl Node {
                 NodeFault::UnclaimedFiles,
                 !is_stalled && !unclaimed(&*self.options.disk, &self.options.data_dir).is_empty(),
             ),
-            (NodeFault::MetadataLags, lags),
+            (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
             (NodeFault::CutOff, !is_stalled && self.is_out_of_touch()),
+            (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
         ];
         faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
     }

@@ -247,6 +247,29 @@ fn survivors_that_were_recovered_apart_do_not_stop_each_other() {
     site.assert_filled(0);
 }
 
+/// They cannot reach each other at their starts, so neither is rejected.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
+    let mut site = Site::of(3);
+    site.end(&[1, 2, 3], Fall::Stopped);
+    for id in [1, 2] {
+        site.run(&format!("recover --data-dir {} --yes", site.data(id).display())).succeeds();
+    }
+    site.start(&[1]);
+    site.nodes[&1].signal(Signal::STOP);
+    site.start(&[2]);
+    site.nodes[&1].signal(Signal::CONT);
+    for node in site.nodes.values() {
+        eventually("it reports the other", || {
+            let ran = run(&node.bootstrap, "cluster health", "");
+            ran.code == 6 && (ran.stdout + &ran.stderr).contains("after a separate recovery")
+        });
+    }
+    site.end(&[2], Fall::Stopped);
+    site.wait_until_healthy();
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn partitions_continue_from_their_last_replicas() {

@@ -33,13 +33,14 @@ const DISK_IS_SLOW: i32 = -3;
 /// Probation is its only reason to want no leadership.
 const ONLY_ON_PROBATION: i32 = -4;
 /// The flags of the faults that fail the cluster's health check.
-const FAULTS: [(NodeFault, i32); 6] = [
+const FAULTS: [(NodeFault, i32); 7] = [
     (NodeFault::FullDisk, DISK_IS_FULL),
     (NodeFault::StalledDisk, -5),
     (NodeFault::OfflineReplicas, -6),
     (NodeFault::UnclaimedFiles, -7),
     (NodeFault::MetadataLags, -8),
     (NodeFault::CutOff, -9),
+    (NodeFault::RecoveredApart, -10),
 ];
 
 /// A partition's leader.

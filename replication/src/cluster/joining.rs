@@ -95,7 +95,11 @@ impl Cluster {
             tokio::spawn(async move {
                 while !wire.is_stopped() {
                     let answer = wire.ask(&seed, Question::Pulse, Bytes::new(), PATIENCE).await;
-                    let is_there = matches!(answer, Ok(_) | Err(Failure::Refused(_)));
+                    // a node that was recovered apart is a fault for as long as it responds
+                    let is_there = match &answer {
+                        Err(Failure::Refused(reason)) => wire.book.split().as_ref() != Some(reason),
+                        answer => answer.is_ok(),
+                    };
                     if let Some(first) = first.take() {
                         // nobody listens any more if the answer took long
                         let _ = first.send(answer);

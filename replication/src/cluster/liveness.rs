@@ -158,6 +158,7 @@ impl Watch {
         }
         cluster.liveness.set_fault(NodeFault::StalledDisk, node.disk_stall().is_some());
         cluster.liveness.set_fault(NodeFault::CutOff, node.is_out_of_touch());
+        cluster.liveness.set_fault(NodeFault::RecoveredApart, cluster.wire.book.split().is_some());
         let (progress, committed) =
             node.metadata.progress().filter(|_| node.leads_metadata()).unwrap_or_default();
         let is_up = |replica| node.place_of(&node.metadata, replica).is_some_and(|it| node.is_alive(it));

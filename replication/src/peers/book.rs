@@ -10,11 +10,12 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use log_store::ReplicaId;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     frame::Hello,
@@ -28,6 +29,9 @@ use crate::{
     metadata::{METADATA_TOPIC_ID, MetadataImage, PeerInfo},
     transport::Target,
 };
+
+/// How long a node that was recovered apart counts as running after it was last reached.
+const SPLIT_LASTS: Duration = Duration::from_secs(5);
 
 /// What this node tells about itself, and what it knows of the others.
 #[derive(Debug)]
@@ -45,7 +49,7 @@ pub(crate) struct Book {
     /// Whether this node was taken out of the cluster.
     is_gone: watch::Sender<bool>,
     /// See [`Book::note_split`].
-    split: Mutex<Option<String>>,
+    split: Mutex<Option<(Instant, String)>>,
 }
 
 #[derive(Debug, Default)]
@@ -192,15 +196,16 @@ impl Book {
              differs and they cannot form a cluster. Keep the one with the higher end offsets, and start the other on an empty directory; \
              then run 'alluvium cluster recover --all'. Keep the other's old directory: 'alluvium recover --new-cluster' serves its records separately"
         );
-        if lock(&self.split).replace(advice.clone()).is_none() {
+        if self.split().is_none() {
             tracing::error!("{advice}");
         }
+        *lock(&self.split) = Some((Instant::now(), advice.clone()));
         advice
     }
 
-    /// The last result of [`Book::note_split`].
+    /// The last result of [`Book::note_split`], if it is recent.
     pub(crate) fn split(&self) -> Option<String> {
-        lock(&self.split).clone()
+        lock(&self.split).as_ref().filter(|(at, _)| at.elapsed() < SPLIT_LASTS).map(|(_, it)| it.clone())
     }
 
     /// Whether a node has another address than the registered one, and was not accepted there.
