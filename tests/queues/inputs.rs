@@ -152,9 +152,11 @@ fn rest_proxy_takes_the_forms_of_its_clients() {
         ok(base, &format!("GET {instance}/offsets"), json!({"partitions": [place]}))["offsets"][0]["metadata"],
         "mine"
     );
-    let time = json!({"topic": "u", "partition": 0, "timestamp": "2020-01-01T00:00:00Z"});
-    ok(base, &format!("POST {instance}/positions"), json!({"timestamps": [time]}));
-    assert_eq!(each(&ok(base, &format!("GET {instance}/records"), Value::Null), "value"), json!([1]));
+    for timestamp in [json!("2020-01-01T00:00:00Z"), json!(0), json!(1_577_836_800_000_i64)] {
+        let time = json!({"topic": "u", "partition": 0, "timestamp": timestamp});
+        ok(base, &format!("POST {instance}/positions"), json!({"timestamps": [time]}));
+        assert_eq!(each(&ok(base, &format!("GET {instance}/records"), Value::Null), "value"), json!([1]));
+    }
     assert_eq!(ask(base, "POST /consumers/g", json!({"auto.commit.enable": "no"})).0, 400);
 }
 

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     api::Asker,
+    cli::time::{self, Rfc3339},
     connection::place::part_of_one_user,
     gateway::{
         Reply, User,
@@ -296,8 +297,11 @@ async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places
         let to = match uri.path().rsplit('/').next() {
             Some("beginning") => "start".to_owned(),
             Some("end") => "end".to_owned(),
-            _ => match &place.timestamp {
-                Some(time) => format!("@{}", time.get().trim_matches('"')),
+            _ => match place.timestamp.as_ref().map(|time| time.get().trim_matches('"')) {
+                Some(time) => match time.parse() {
+                    Ok(number) => format!("@{}", Rfc3339(time::Instant::from_number(number).ms)),
+                    Err(_) => format!("@{time}"),
+                },
                 None => place.offset()?.to_string(),
             },
         };
