@@ -91,6 +91,8 @@ impl Tls {
         expiry: IntGauge,
         runtime: &tokio::runtime::Handle,
     ) -> Result<Arc<Self>, String> {
+        // The first call computes for over 100 ms. In a handshake that would delay heartbeats.
+        provider().secure_random.fill(&mut [0]).map_err(|_| "the system provides no random numbers")?;
         let mut seen = stamps(&settings);
         let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(read(&settings, &expiry)?) });
         let watched = Arc::clone(&tls);

@@ -9,7 +9,7 @@
 
 use std::{num::NonZeroU32, ops::RangeInclusive, sync::Arc};
 
-use aws_lc_rs::{constant_time::verify_slices_are_equal, digest, hmac, pbkdf2, rand};
+use aws_lc_rs::{constant_time::verify_slices_are_equal, digest, hmac, pbkdf2};
 use base64::{Engine, prelude::BASE64_STANDARD as BASE64};
 use replication::access::{Access, Credential, Scram, Secret};
 
@@ -54,7 +54,8 @@ fn as_text(random: &[u8]) -> String {
 /// The system gives no random numbers.
 pub fn random_text() -> String {
     let mut random = [0; 32];
-    rand::fill(&mut random).expect("random numbers from the system");
+    // not from aws-lc, whose first call computes for over 100 ms and would delay heartbeats
+    getrandom::fill(&mut random).expect("random numbers from the system");
     as_text(&random)
 }
 
