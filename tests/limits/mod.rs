@@ -93,6 +93,35 @@ fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
 }
 
 #[test]
+fn fragments_of_a_websocket_message_count_although_pings_come_between() {
+    let broker = Broker::ephemeral();
+    well(&broker, "topic create t", "");
+    let upgrade = "GET /v1/topics/t/socket HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
+                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    let mut socket = open(&broker.http, upgrade.as_bytes());
+    assert_eq!(status(&mut socket), "101");
+    for opcode in std::iter::once(2).chain([0; 249]) {
+        // a fragment of 4,096 bytes and an empty ping, both with a mask of zeros
+        let frames = [&[opcode, 0xfe, 0x10, 0, 0, 0, 0, 0][..], &[b' '; 4096], &[0x89, 0x80, 0, 0, 0, 0]];
+        socket.write_all(&frames.concat()).expect("sending");
+    }
+    eventually("the message counts", || memory_in_use(&broker) > 1_000_000);
+    drop(socket);
+    eventually("it is freed", || memory_in_use(&broker) < 100_000);
+}
+
+/// The thread that creates it also sends the heartbeats.
+#[test]
+#[ignore = ".ci/run timing"]
+fn the_first_user_costs_little_processor_time() {
+    let broker = Broker::ephemeral();
+    let before = broker.processor_time();
+    well(&broker, "user create alice", "secret-enough\n");
+    let spent = broker.processor_time() - before;
+    assert!(spent < Duration::from_millis(60), "{spent:?}");
+}
+
+#[test]
 fn decompressed_records_are_bounded() {
     let broker = Broker::ephemeral();
     well(&broker, "topic create dead --config errors.deadletterqueue.group.enable=true", "");

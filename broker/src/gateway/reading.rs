@@ -241,15 +241,22 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
                 Some(streamed) => streamed.map(|it| json!(it)),
                 None => break,
             },
-            message = socket.recv() => match message.inspect(|_| user.connection.buffered.consumed()) {
+            message = socket.recv() => match message {
                 // The next read sends the answers to these.
-                Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_))) => continue,
+                Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
+                    user.connection.buffered.consumed_control_frame(payload.len());
+                    continue;
+                }
+                Some(Ok(Message::Close(_))) => continue,
                 Some(Err(error)) => {
                     last_words = close_frame(error);
                     break;
                 }
                 None => break,
-                Some(Ok(message)) => append_message(&user, &topic, message).await,
+                Some(Ok(message)) => {
+                    user.connection.buffered.consumed();
+                    append_message(&user, &topic, message).await
+                }
             },
             // Keeps proxies from closing it, and finds a client that is gone.
             () = tokio::time::sleep(LONGEST_WAIT / 2) => match socket.send(Message::Ping(Default::default())).await {

@@ -48,6 +48,13 @@ impl Buffered {
         lock(&self.0).0 = 0;
     }
 
+    /// A WebSocket control frame has left the buffer. The fragments of a message around it have not.
+    pub(crate) fn consumed_control_frame(&self, payload: usize) {
+        const HEADER_AND_MASK: usize = 6;
+        let buffered = &mut lock(&self.0).0;
+        *buffered = buffered.saturating_sub(HEADER_AND_MASK + payload);
+    }
+
     fn add(&self, bytes: usize) -> io::Result<()> {
         let (buffered, share) = &mut *lock(&self.0);
         *buffered += bytes;

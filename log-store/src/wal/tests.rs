@@ -47,6 +47,25 @@ fn a_stunted_ring_wants_its_checkpoints_sooner() {
     assert!(!writer.checkpoint_due());
 }
 
+#[test]
+fn wiping_is_skipped_only_while_rounds_overwrite_the_whole_ring() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut writer = writer(dir.path(), SALT, 0);
+    let fill_files = |writer: &mut WalWriter, files| {
+        for _ in 0..files {
+            let round = write(writer, &[control(44 << 10)]);
+            writer.release(round);
+        }
+    };
+    fill_files(&mut writer, 1);
+    assert!(writer.needs_wiping());
+    fill_files(&mut writer, 10);
+    assert!(!writer.needs_wiping());
+    assert!(writer.needs_wiping(), "the last rounds have not been overwritten since");
+    fill_files(&mut writer, 1);
+    assert!(writer.needs_wiping());
+}
+
 fn writer(dir: &Path, salt: u64, round: u64) -> WalWriter {
     let first = NewWalFile::new(&options(dir), 0);
     WalWriter::new(options(dir), salt, round, vec![first.make(&RealDisk, &|| true).unwrap()])
