@@ -135,6 +135,19 @@ impl Nodes {
         self.cluster.nodes[at].as_ref().expect("a running node")
     }
 
+    /// The last lines of all nodes, by time, without those about retention.
+    pub(super) fn recent_logs(&self) -> String {
+        let mut lines = Vec::new();
+        for (at, log) in
+            self.cluster.nodes.iter().enumerate().filter_map(|(at, it)| Some((at, it.as_ref()?.log())))
+        {
+            let events = log.lines().rev().filter(|line| !line.contains("::retention"));
+            lines.extend(events.take(20).map(|line| format!("{line:.260} (node {})", at + 1)));
+        }
+        lines.sort();
+        lines.join("\n")
+    }
+
     fn data(&self, at: usize) -> PathBuf {
         self.cluster.folder.path().join((at + 1).to_string())
     }

@@ -27,6 +27,8 @@ use crate::support::{
 
 /// Faults of a run without `ALLUVIUM_CRASH_MINUTES`.
 const FAULTS: usize = 3;
+/// After a longer pause the nodes' logs are printed.
+const LONG_PAUSE: Duration = Duration::from_secs(5);
 
 /// The workloads that have to go on, and those that only have to stop.
 struct Workloads {
@@ -56,7 +58,7 @@ impl Workloads {
         let mut waiting: Vec<_> = self.all().chain(&queue.progress).collect();
         poll(|| {
             for done in waiting.extract_if(.., |it| it.is_after(now)) {
-                took.insert(done.name.split('-').next().unwrap_or_default().to_owned(), now.elapsed());
+                took.insert(done.kind().to_owned(), now.elapsed());
             }
             waiting.is_empty().then_some(())
         });
@@ -66,6 +68,18 @@ impl Workloads {
             Vec::from_iter(waiting.iter().map(|it| &it.name))
         );
         took
+    }
+
+    /// For each kind but retention, the longest time without an acknowledged write since the last call.
+    fn take_longest_pauses(&self, queue: &Queue) -> BTreeMap<String, Duration> {
+        let mut pauses = BTreeMap::new();
+        for progress in
+            [&self.produces[..], &self.commits, &self.transactions, &queue.progress].into_iter().flatten()
+        {
+            let longest: &mut Duration = pauses.entry(progress.kind().to_owned()).or_default();
+            *longest = progress.take_longest_pause().max(*longest);
+        }
+        pauses
     }
 }
 
@@ -103,8 +117,10 @@ fn chosen_faults() -> Vec<Fault> {
 fn inflict_faults(
     nodes: &mut Nodes,
     random: &mut Random,
-    go_on: impl Fn(&str) -> BTreeMap<String, Duration>,
+    workloads: &Workloads,
+    queue: &Queue,
 ) -> Vec<(Instant, Instant)> {
+    let go_on = |during: &str| workloads.go_on(queue, during);
     let (begun, mut times, mut next) = (Instant::now(), Vec::new(), vec![Fault::Bridge]);
     go_on("before the first fault");
     while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
@@ -122,13 +138,19 @@ fn inflict_faults(
         nodes.wait_until_healthy();
         let inflicted = Instant::now();
         println!("{:.0?}: {during}", begun.elapsed());
+        workloads.take_longest_pauses(queue);
         nodes.inflict(fault, at);
         println!("resumed after {:.1?}", go_on(&during));
         if random.below(2) == 0 {
             nodes.operate(at);
         }
         sleep(Duration::from_millis(random.below(4000)));
-        println!("later, within {:.1?}", go_on(&during));
+        go_on(&during);
+        let pauses = workloads.take_longest_pauses(queue);
+        println!("longest pauses {pauses:.1?}");
+        if pauses.values().any(|pause| *pause > LONG_PAUSE) {
+            println!("{}", nodes.recent_logs());
+        }
         nodes.heal(at);
         times.push((inflicted, Instant::now()));
         go_on("after the fault");
@@ -157,14 +179,13 @@ fn every_workload_goes_on_through_lasting_faults() {
         }
         let producers = [0, 1].map(|at| {
             let (progress, random) = (&workloads.transactions[at], Random::new(random.next()));
-            scope.spawn(move || Producer::new(progress.name.clone(), at == 1, brokers).run(random, progress))
+            scope.spawn(move || Producer::new(progress, at == 1, brokers).run(random))
         });
         let (own, pause) = (random.next(), Duration::from_millis(60));
         let written =
             scope.spawn(move || compaction::write(&brokers.join(","), own, pause, &workloads.is_stopped));
-        let times = queue.run(Random::new(random.next()), || {
-            inflict_faults(&mut nodes, &mut random, |during| workloads.go_on(&queue, during))
-        });
+        let times = queue
+            .run(Random::new(random.next()), || inflict_faults(&mut nodes, &mut random, workloads, &queue));
         drop(stopping);
         (times, producers.map(|it| it.join().expect("a producer")), written.join().expect("the writer"))
     });

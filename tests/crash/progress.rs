@@ -5,19 +5,22 @@ use std::{
         Mutex,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 pub(super) struct Progress {
     pub(super) name: String,
     /// When the last operation that succeeded had begun.
     begun: Mutex<Option<Instant>>,
+    /// When a write was last acknowledged, and the longest time without one before that.
+    acknowledged: Mutex<(Instant, Duration)>,
     is_stopped: AtomicBool,
 }
 
 impl Progress {
     pub(super) fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), begun: Mutex::default(), is_stopped: false.into() }
+        let acknowledged = Mutex::new((Instant::now(), Duration::ZERO));
+        Self { name: name.into(), begun: Mutex::default(), acknowledged, is_stopped: false.into() }
     }
 
     /// Repeats an operation, which returns whether it succeeded, until [`Progress::stop`].
@@ -33,6 +36,23 @@ impl Progress {
     pub(super) fn succeeded(&self, begun: Instant) {
         let mut last = self.begun.lock().expect("the progress");
         *last = last.max(Some(begun));
+        self.acknowledged();
+    }
+
+    /// Notes that a write was acknowledged, which may be only a part of an operation.
+    pub(super) fn acknowledged(&self) {
+        let (last, longest) = &mut *self.acknowledged.lock().expect("the progress");
+        (*last, *longest) = (Instant::now(), last.elapsed().max(*longest));
+    }
+
+    /// The longest time without an acknowledged write since the last call.
+    pub(super) fn take_longest_pause(&self) -> Duration {
+        self.acknowledged();
+        std::mem::take(&mut self.acknowledged.lock().expect("the progress").1)
+    }
+
+    pub(super) fn kind(&self) -> &str {
+        self.name.split('-').next().unwrap_or_default()
     }
 
     /// Whether an operation that began after this moment has succeeded.

@@ -48,8 +48,9 @@ pub(super) enum Outcome {
 /// The producer has to initialize again, which ends its transaction.
 struct Fenced;
 
-pub(super) struct Producer {
+pub(super) struct Producer<'a> {
     id: String,
+    progress: &'a Progress,
     /// Whether it speaks version 2 of the transaction protocol, in which each transaction has its own epoch.
     bumps_epoch: bool,
     router: Router,
@@ -59,16 +60,17 @@ pub(super) struct Producer {
     outcomes: Vec<Outcome>,
 }
 
-impl Producer {
-    pub(super) fn new(id: String, bumps_epoch: bool, brokers: &[String]) -> Self {
+impl<'a> Producer<'a> {
+    pub(super) fn new(progress: &'a Progress, bumps_epoch: bool, brokers: &[String]) -> Self {
         let (router, identity) = (Router::new(brokers), (ProducerId(-1), -1));
-        Self { id, bumps_epoch, router, identity, sequences: HashMap::new(), outcomes: Vec::new() }
+        let id = progress.name.clone();
+        Self { id, progress, bumps_epoch, router, identity, sequences: HashMap::new(), outcomes: Vec::new() }
     }
 
     /// Runs transactions until the run ends. None is open afterwards.
-    pub(super) fn run(mut self, mut random: Random, progress: &Progress) -> Self {
+    pub(super) fn run(mut self, mut random: Random) -> Self {
         self.initialize();
-        progress.repeat(|| {
+        self.progress.repeat(|| {
             let commits = random.below(4) > 0;
             let ended = self.transact(commits).inspect_err(|Fenced| self.initialize());
             std::thread::sleep(Duration::from_millis(random.below(3) * 100));
@@ -98,7 +100,10 @@ impl Producer {
             // without an epoch of its own, a late request would count for the next transaction
             Err(_) => (!self.bumps_epoch).then_some(Err(Fenced)),
             Ok(response) => match code(&response) {
-                0 => Some(Ok(response)),
+                0 => {
+                    self.progress.acknowledged();
+                    Some(Ok(response))
+                }
                 // a late InitProducerId of this producer can fence it
                 47 | 90 | 120 => Some(Err(Fenced)),
                 3 | 5 | 6 | 7 | 14 | 15 | 16 | 19 | 20 | 51 | 55 | 56 => {
