@@ -145,7 +145,7 @@ impl Queues {
         mut room: Room,
     ) -> Vec<(PartitionId, Result<Taken, Refused>)> {
         room.bytes = room.bytes.min(MOST_BYTES);
-        // whoever sends the batches on charges them anew
+        // the caller charges the batches again for its response
         let mut memory = budget.charge(0);
         // so that no partition always comes last
         let first = entropy() as usize % partitions.len().max(1);
