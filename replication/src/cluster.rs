@@ -196,7 +196,8 @@ impl Node {
     /// Where the leader of the metadata is reached, which is another node.
     fn address_of_leader(&self, cluster: &Cluster) -> Result<Arc<str>, Failure> {
         let unknown = || Failure::Unreachable("no node leads it yet".to_owned());
-        let (replica, _) = self.metadata.leader().ok_or_else(unknown)?;
+        let (replica, _) =
+            self.metadata.leader().filter(|(it, _)| *it != self.metadata.replica()).ok_or_else(unknown)?;
         let target = Target { topic: METADATA_TOPIC_ID, partition: 0, replica };
         cluster.wire.book.address_of(target).ok_or_else(unknown)
     }

@@ -97,7 +97,7 @@ impl Cluster {
                     let answer = wire.ask(&seed, Question::Pulse, Bytes::new(), PATIENCE).await;
                     // a node that was recovered apart is a fault for as long as it responds
                     let is_there = match &answer {
-                        Err(Failure::Refused(reason)) => wire.book.split().as_ref() != Some(reason),
+                        Err(Failure::Refused(_)) => wire.book.split().is_none(),
                         answer => answer.is_ok(),
                     };
                     if let Some(first) = first.take() {
