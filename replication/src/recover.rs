@@ -8,7 +8,11 @@
 //! A file in the data directory keeps a server from starting between these steps. Each step can be repeated. The file lists the partitions
 //! that start empty, because the metadata no longer shows that when the command is repeated.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
 
 use futures_util::{FutureExt, future::join_all};
 use log_store::{
@@ -20,6 +24,7 @@ use uuid::Uuid;
 
 use crate::{
     Node, NodeOptions, ReplicationError, Sealing,
+    cluster::known_loss,
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
     peers::{probe::probe, promises::former_life},
@@ -82,6 +87,8 @@ pub struct Report {
     node: i32,
     /// The last entry of this node's metadata before it.
     pub metadata_end: Option<LogId>,
+    /// Why this node lacks records or votes that it had acknowledged, if it was told so and has not rejoined since.
+    pub known_loss: Option<String>,
     /// The cluster's ID afterwards.
     pub cluster_id: String,
     /// Whether that ID is new.
@@ -107,10 +114,14 @@ impl Report {
         let others =
             image.brokers.keys().filter(|node| **node != self.node).filter_map(|node| image.peer(*node));
         let probes = others.map(|peer| probe(&peer.address, sealing.clone()).map(move |hello| (peer, hello)));
-        let (mut running, mut warnings) = (BTreeSet::new(), Vec::new());
+        // by node: whether it votes, which it does not while it waits to rejoin
+        let (mut running, mut warnings) = (BTreeMap::new(), Vec::new());
         for (peer, hello) in join_all(probes).await {
             match hello {
-                Ok(hello) => running.extend(hello.filter(|it| it.cluster == image.cluster_id).map(|it| it.node)),
+                Ok(hello) => {
+                    let member = hello.filter(|it| it.cluster == image.cluster_id);
+                    running.extend(member.map(|it| (it.node, it.is_suspect != Some(true))));
+                }
                 Err(error) => warnings.push(format!(
                     "{} accepts connections but did not identify itself ({error}). If the nodes use TLS, pass this node's configuration",
                     peer.address
@@ -120,8 +131,10 @@ impl Report {
         if running.is_empty() {
             return Ok(warnings);
         }
-        let votes =
-            self.voters.iter().flatten().filter(|node| **node == self.node || running.contains(node)).count();
+        let votes = |node: &&i32| {
+            running.get(*node).copied().unwrap_or(**node == self.node && self.known_loss.is_none())
+        };
+        let votes = self.voters.iter().flatten().filter(votes).count();
         let advice = match 2 * votes > self.voters.len() {
             true => {
                 "with this node they are a majority, so start it as usual. To serve a backup separately, add --new-cluster"
@@ -131,7 +144,7 @@ impl Report {
         Err(ReplicationError::Refused(format!(
             "other nodes of cluster {} respond ({}): {advice}",
             image.cluster_id,
-            running.iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
+            running.keys().map(i32::to_string).collect::<Vec<_>>().join(", ")
         )))
     }
 }
@@ -174,11 +187,13 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     };
     let voters = held.map(|it| crate::doctor::voters_of(&it.state)).unwrap_or_default();
     let survivors = if recovery.survivors.is_empty() { vec![own] } else { recovery.survivors.clone() };
+    let known_loss = held.and_then(|it| known_loss::read(&options, it.state.replica).transpose());
     let old_id = &unopened.directory.meta().cluster_id;
     let mut report = Report {
         voters: voters.into_iter().map(node_of).collect(),
         node: own,
         metadata_end: held.and_then(|it| it.state.end.last),
+        known_loss: known_loss.transpose()?,
         cluster_id: recovery.new_cluster.as_ref().unwrap_or(old_id).clone(),
         is_new_cluster: recovery.new_cluster.as_ref().is_some_and(|id| id != old_id || was_interrupted),
         lost: image.brokers.keys().copied().filter(|it| !survivors.contains(it)).collect(),

@@ -270,6 +270,47 @@ fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
     site.wait_until_healthy();
 }
 
+/// A node that never gets ready. It is killed when this is dropped.
+struct Unready(std::process::Child);
+
+impl Drop for Unready {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn recover_does_not_trust_a_node_that_waits_to_rejoin() {
+    let mut site = Site::of(3);
+    site.create_on("pair", &[2, 3]);
+    let backup = site.folder.path().join("backup");
+    site.end(&[3], Fall::Stopped);
+    copy(&site.data(3), &backup);
+    site.start(&[3]);
+    site.wait_until_healthy();
+    site.end(&[1], Fall::Stopped);
+    for _ in 0..20 {
+        run(&site.brokers(), "produce pair", &numbers(0..1)).succeeds();
+    }
+    site.end(&[3], Fall::Killed);
+    copy(&backup, &site.data(3));
+    let mut third = Command::new(program());
+    third.args(["server", "--admin-listen", "127.0.0.1:0"]).args(site.arguments(3)).stderr(Stdio::null());
+    let third = Unready(third.spawn().expect("starting alluvium"));
+    eventually("it is told of its loss", || site.data(3).join("rejoining").exists());
+    site.lose(&[2]);
+    let preview =
+        |id, format| site.run(&format!("recover --data-dir {} --dry-run {format}", site.data(id).display()));
+    preview(1, "").fails(1, "stop them, and name every node");
+    drop(third);
+    let previewed = preview(3, "-O json").succeeds();
+    assert!(previewed.stderr.contains("node 3 lost records or votes"), "{previewed:?}");
+    let pair = previewed.rows().into_iter().find(|row| row["topic"] == "pair").expect("its row");
+    assert_eq!((&pair["end_offset"], &pair["loss"]), (&json!(0), &json!("possible")));
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn partitions_continue_from_their_last_replicas() {

@@ -96,6 +96,12 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             .for_each(warn);
     }
     preview(meta.node_id, &recovery, &result).into_iter().for_each(note);
+    if let Some(loss) = &result.known_loss {
+        warn(format!(
+            "{loss}. Any partition with a replica here may lack acknowledged records, even if a preview on another node or of 'cluster recover' \
+             shows LOSS none. If another survivor has the same partitions, recover without this node, and start it on an empty directory"
+        ));
+    }
     if arguments.consent.allows("Recover", vec![data.clone()], "directory").await? {
         result = recover_on(Arc::new(RealDisk)).await?;
         for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
@@ -182,6 +188,11 @@ fn report(result: &recover::Report) -> Report {
     for it in &result.partitions {
         let (loss, state) = match it.outcome {
             Outcome::Served => ("possible", "online"),
+            Outcome::Complete | Outcome::KeepsMajority
+                if result.known_loss.is_some() && it.end_offset.is_some() =>
+            {
+                ("possible", "online")
+            }
             Outcome::Complete | Outcome::KeepsMajority => ("none", "online"),
             Outcome::NeedsElection => ("possible", "offline"),
             Outcome::Empty => ("all", "online"),
