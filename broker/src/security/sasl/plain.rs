@@ -37,7 +37,7 @@ impl FixedUsers {
         if option.replace_all(line, "").contains(['"', '\'', '=']) {
             return Err("it takes options such as user_NAME=\"PASSWORD\"".to_owned());
         }
-        if pattern(r"\$\{.*\}")?.is_match(line) {
+        if pattern(r#"\$\{[\w.-]+(:[^}"']*)?\}"#)?.is_match(line) {
             return Err(
                 "a placeholder is no password; a TOML file can take ${NAME} from the environment".to_owned()
             );
@@ -132,13 +132,27 @@ mod tests {
         assert!(FixedUsers::parse(r#"user_ann="open"#).is_err());
     }
 
+    #[test]
+    fn only_a_placeholder_is_rejected_as_one() {
+        for line in [r#"user_ann="${}""#, r#"user_ann="${ }""#, r#"user_ann="a${b:" user_bob="}""#] {
+            assert!(FixedUsers::parse(line).is_ok(), "{line}");
+        }
+        for line in
+            [r#"user_ann="${PASSWORD}""#, r#"user_ann="x${file:/etc/kafka/secrets:ann}""#, "${env:JAAS}"]
+        {
+            assert!(FixedUsers::parse(line).unwrap_err().contains("placeholder"), "{line}");
+        }
+    }
+
     proptest::proptest! {
         #[test]
         fn any_jaas_line_is_read_or_refused(noise in r#"(user_|[a-cé=;"'\\/* \n])*"#, password in "[^\\n\\r]*") {
             let _ = FixedUsers::parse(&noise);
             let quoted = password.replace('\\', r"\\").replace('"', r#"\""#);
-            let users = FixedUsers::parse(&format!(r#"M required user_ann="{quoted}";"#)).unwrap();
-            assert_eq!(users.0.into_values().collect::<Vec<_>>(), [Secret(password.into_bytes())]);
+            match FixedUsers::parse(&format!(r#"M required user_ann="{quoted}";"#)) {
+                Ok(users) => assert_eq!(users.0.into_values().collect::<Vec<_>>(), [Secret(password.into_bytes())]),
+                Err(why) => assert!(password.contains("${") && why.contains("placeholder"), "{why}"),
+            }
         }
 
         #[test]
