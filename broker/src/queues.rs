@@ -48,6 +48,7 @@ use crate::{
     groups::settings::Reset,
     partitions::{Lookup, TopicCounters},
     protocol::{ErrorCode, Refused},
+    security::Principal,
 };
 
 /// Even a reader that does not want to wait waits so long for a queue that is being loaded or has records to look at.
@@ -74,14 +75,22 @@ pub(crate) struct Taken {
     pub(crate) batches: Vec<u8>,
 }
 
+/// For whom a queue is loaded.
+#[derive(Clone, Copy)]
+pub(crate) struct Consumer<'a> {
+    pub(crate) user: &'a Principal,
+    /// Where a new queue begins if its group does not say.
+    pub(crate) unset: Reset,
+}
+
 /// What to do about a queue that is not loaded.
 #[derive(Clone, Copy)]
-enum Absent {
+enum Absent<'a> {
     Leave,
     /// Load it if it has begun.
     Load,
-    /// Load it. A new one begins there, unless its group says otherwise.
-    Begin(Reset),
+    /// Load it, or begin a new one.
+    Begin(Consumer<'a>),
 }
 
 /// See the module.
@@ -97,20 +106,19 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Loads the queues of these partitions, and waits until they have so many bytes ready or one has an error. `unset`: where a new
-    /// queue begins if its group does not say.
+    /// Loads the queues of these partitions, and waits until they have so many bytes ready or one has an error.
     pub(crate) async fn wait(
         &self,
         broker: &Arc<Broker>,
         group: &str,
         partitions: &[PartitionId],
-        unset: Reset,
+        consumer: Consumer<'_>,
         min_bytes: usize,
         wait: Duration,
     ) {
         let queues: Vec<_> = partitions
             .iter()
-            .filter_map(|id| self.open(broker, group, *id, Absent::Begin(unset)).ok()?)
+            .filter_map(|id| self.open(broker, group, *id, Absent::Begin(consumer)).ok()?)
             .collect();
         if queues.is_empty() || queues.len() < partitions.len() {
             return;
@@ -140,6 +148,7 @@ impl Queues {
         &self,
         broker: &Arc<Broker>,
         budget: &Budget,
+        user: &Principal,
         reader: &Reader,
         mut partitions: Vec<PartitionId>,
         mut room: Room,
@@ -155,7 +164,7 @@ impl Queues {
             let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
                 Ok(Some(queue)) => queue.take(broker, budget, &reader.member, &mut room, &mut memory).await,
                 // `wait` could not load it
-                Ok(None) => self.memory.check(broker, true).map(|()| None),
+                Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
                 Err(refused) => Err(refused),
             };
             if let (Ok(Some(taken)), Some(topic)) = (&taken, broker.partitions.topic_by_id(id.0)) {
@@ -231,7 +240,7 @@ impl Queues {
         broker: &Arc<Broker>,
         group: &str,
         id: PartitionId,
-        absent: Absent,
+        absent: Absent<'_>,
     ) -> Result<Option<Arc<Hosted>>, Refused> {
         let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = match broker.partitions.partition(&topic, id.1) {
@@ -246,13 +255,13 @@ impl Queues {
         {
             return Ok(Some(Arc::clone(queue)));
         }
-        let unset = match absent {
+        let consumer = match absent {
             Absent::Leave => return Ok(None),
             Absent::Load => None,
-            Absent::Begin(unset) => Some(unset),
+            Absent::Begin(consumer) => Some(consumer),
         };
-        self.memory.check(broker, unset.is_some())?;
-        let queue = Hosted::start(broker, group, partition, epoch, unset);
+        self.memory.check(broker, consumer.map(|it| it.user))?;
+        let queue = Hosted::start(broker, group, partition, epoch, consumer);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
         Ok(Some(queue))
     }

@@ -143,3 +143,32 @@ fn a_certificate_says_who_asks() {
     );
     broker.wait_for_log("User:CN=");
 }
+
+#[test]
+fn one_user_cannot_load_all_queues() {
+    // room for 512 queues
+    let (broker, doors) = start(&[
+        "http.listen=127.0.0.1:0",
+        "queued.max.request.bytes=16777216",
+        "socket.request.max.bytes=4194304",
+    ]);
+    well(&doors.open, "topic create wide --partitions 530");
+    well(&doors.open, "topic create narrow --partitions 1");
+    for (user, topic) in [("ann", "wide"), ("bob", "narrow")] {
+        well(&doors.open, &format!("user create {user}"));
+        for right in
+            [format!("read topic:{topic}"), format!("write topic:{topic}"), format!("read group:{user}")]
+        {
+            well(&doors.open, &format!("acl create {user} {right}"));
+        }
+        let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{PASSWORD}")));
+        let call = |line: String, body: String| {
+            send(&broker.http, &line, &[("Authorization", &basic)], body.as_bytes())
+        };
+        let job = json!({"records": [{"value": "job", "partition": 0}]});
+        assert_eq!(call(format!("POST /v1/topics/{topic}/records"), job.to_string()).0, 200);
+        let (_, received) =
+            call(format!("POST /v1/queues/{user}/receive?topic={topic}&wait=20"), String::new());
+        assert_eq!(received["records"][0]["value"], "job", "{user}: {received}");
+    }
+}

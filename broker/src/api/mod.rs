@@ -421,8 +421,8 @@ pub(crate) fn passed_on(broker: &Arc<Broker>) -> ClientHandler {
         let broker = broker.upgrade();
         Box::pin(async move {
             let broker = broker?;
-            if let Some(call) = queues::calls::Call::in_frame(&frame) {
-                return Some(call.answer(broker).await);
+            if let Some((call, user)) = queues::calls::Call::in_frame(&frame) {
+                return Some(call.answer(broker, user).await);
             }
             let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {

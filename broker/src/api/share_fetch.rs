@@ -34,7 +34,7 @@ use crate::{
         primitive::Records,
     },
     queues::{
-        Reader, Verdicts,
+        Consumer, Reader, Verdicts,
         sessions::{CLOSES, OPENS},
     },
     security::quotas::{Account, throttle_time_ms},
@@ -227,13 +227,14 @@ async fn deliver(
     };
     let asker = Asker::new(broker, context);
     screen(&asker, &mut partitions);
+    let (user, budget) = (&context.principal, broker.budget.of(context));
     broker
         .queues
         .wait(
             broker,
             &reader.group,
             &partitions,
-            Reset::Latest,
+            Consumer { user, unset: Reset::Latest },
             request.min_bytes.max(1) as usize,
             wait_of(request),
         )
@@ -254,8 +255,7 @@ async fn deliver(
         is_empty: true,
     };
     let mut bytes = 0;
-    for (id, taken) in broker.queues.take(broker, &broker.budget.of(context), reader, partitions, room).await
-    {
+    for (id, taken) in broker.queues.take(broker, &budget, user, reader, partitions, room).await {
         let answer = answers.entry(id).or_default();
         (answer.error_code, answer.error_message) = outcome(taken.map(|taken| {
             bytes += taken.batches.len();

@@ -147,7 +147,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
                 is_empty: records.is_empty(),
             };
             match (Call::Take { reader: reader.clone(), partitions: partitions.clone(), room })
-                .ask::<Vec<_>>(&user.broker, node)
+                .ask_for::<Vec<_>>(&user.broker, node, &user.context.principal)
                 .await
             {
                 Ok(all) => {
@@ -172,7 +172,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             }
             waits.push(
                 Call::Wait { group: reader.group.clone(), partitions, wait: end - Instant::now() }
-                    .ask::<()>(&user.broker, node)
+                    .ask_for::<()>(&user.broker, node, &user.context.principal)
                     .boxed(),
             );
         }

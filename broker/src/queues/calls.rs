@@ -2,6 +2,7 @@
 //!
 //! A call is the API key -1 and a [`Call`], and its answer a `Result` whose error is (code, reason), both encoded by `postcard`. Nodes of
 //! two versions work together, so variants are only ever added at the end. A node that does not know one answers with no bytes.
+//! A user's name may follow a call, for that user's limits. Earlier versions ignore it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,12 +23,13 @@ use replication::features::QUEUES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{Reader, Verdicts, counts};
+use super::{Consumer, Reader, Verdicts, counts};
 use crate::{
     broker::Broker,
     caller::{ANSWER, Patience, Site, among_handlers},
     groups::settings::Reset,
     protocol::{ErrorCode, Refused},
+    security::Principal,
 };
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
@@ -61,8 +63,10 @@ pub(crate) enum Call {
 }
 
 impl Call {
-    pub(crate) fn in_frame(frame: &[u8]) -> Option<Self> {
-        postcard::from_bytes(frame.strip_prefix(&KEY)?).ok()
+    /// The call, and the user for whom it is made.
+    pub(crate) fn in_frame(frame: &[u8]) -> Option<(Self, Principal)> {
+        let (call, rest) = postcard::take_from_bytes(frame.strip_prefix(&KEY)?).ok()?;
+        Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
     }
 
     /// Asks a node, which may be this one.
@@ -71,9 +75,19 @@ impl Call {
         broker: &Arc<Broker>,
         node: i32,
     ) -> Result<T, Refused> {
+        self.ask_for(broker, node, &Principal::anonymous()).await
+    }
+
+    /// The same, within the limits of a user.
+    pub(crate) async fn ask_for<T: DeserializeOwned>(
+        self,
+        broker: &Arc<Broker>,
+        node: i32,
+        user: &Principal,
+    ) -> Result<T, Refused> {
         let answer = match node == broker.config.node_id {
-            true => among_handlers(broker, self.answer(Arc::clone(broker))).await,
-            false => Some(broker.node.ask_node(node, encode(&(KEY, self)), ANSWER).await?)
+            true => among_handlers(broker, self.answer(Arc::clone(broker), user.clone())).await,
+            false => Some(broker.node.ask_node(node, encode(&(KEY, self, user.name())), ANSWER).await?)
                 .filter(|answer| !answer.is_empty())
                 .ok_or_else(|| {
                     Refused::new(
@@ -112,17 +126,18 @@ impl Call {
         }
     }
 
-    pub(crate) fn answer(self, broker: Arc<Broker>) -> BoxFuture<'static, Bytes> {
+    pub(crate) fn answer(self, broker: Arc<Broker>, user: Principal) -> BoxFuture<'static, Bytes> {
         async move {
-            self.handle(&broker)
+            self.handle(&broker, &user)
                 .await
                 .unwrap_or_else(|it| encode(&Err::<(), _>((it.error.number(), it.reason))))
         }
         .boxed()
     }
 
-    async fn handle(self, broker: &Arc<Broker>) -> Result<Bytes, Refused> {
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Bytes, Refused> {
         let Broker { groups, queues, .. } = &**broker;
+        let consumer = Consumer { user, unset: UNSET };
         match self {
             Self::Load { group, partition, lease, start } => {
                 let loaded = groups.act(broker, &group, |groups, now_ms, outcome| {
@@ -153,11 +168,11 @@ impl Call {
                 _ = join_all(queues.of_group(&group).iter().map(|queue| queue.stored())).await
             }
             Self::Wait { group, partitions, wait } => {
-                queues.wait(broker, &group, &partitions, UNSET, 1, wait.min(ANSWER / 2)).await
+                queues.wait(broker, &group, &partitions, consumer, 1, wait.min(ANSWER / 2)).await
             }
             Self::Take { reader, partitions, room } => {
-                queues.wait(broker, &reader.group, &partitions, UNSET, 1, Duration::ZERO).await;
-                let mut all = queues.take(broker, &broker.budget, &reader, partitions, room).await;
+                queues.wait(broker, &reader.group, &partitions, consumer, 1, Duration::ZERO).await;
+                let mut all = queues.take(broker, &broker.budget, user, &reader, partitions, room).await;
                 if all.iter().any(|(_, taken)| taken.is_ok()) {
                     all.retain(|(_, taken)| taken.is_ok());
                 }
@@ -225,4 +240,22 @@ fn done(value: impl Serialize) -> Bytes {
 
 fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("these types can be encoded").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_with_or_without_a_user_is_read_by_both_versions() {
+        let call = || Call::Confirm { group: "g".to_owned() };
+        let (earlier, named) = (encode(&(KEY, call())), encode(&(KEY, call(), "ann")));
+        assert!(
+            matches!(Call::in_frame(&earlier), Some((Call::Confirm { .. }, user)) if user.is_anonymous())
+        );
+        assert!(matches!(Call::in_frame(&named), Some((Call::Confirm { .. }, user)) if user.name() == "ann"));
+        assert!(
+            matches!(postcard::from_bytes(&named[KEY.len()..]), Ok(Call::Confirm { group }) if group == "g")
+        );
+    }
 }

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    CATCH_UP, Taken,
+    CATCH_UP, Consumer, Taken,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
@@ -137,7 +137,7 @@ impl Hosted {
         group: &str,
         partition: Arc<Partition>,
         epoch: i32,
-        unset: Option<Reset>,
+        consumer: Option<Consumer<'_>>,
     ) -> Arc<Self> {
         let state = State {
             queue: Ok(None),
@@ -162,6 +162,7 @@ impl Hosted {
             stored: watch::Sender::new(Ok(0)),
         });
         broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
+        let (unset, ticket) = consumer.map(|it| (it.unset, broker.queues.memory.ticket(it.user))).unzip();
         let (this, broker) = (Arc::clone(&hosted), Arc::clone(broker));
         broker.runtime.clone().spawn(async move {
             let Err(end) = tokio::spawn(Arc::clone(&this).run(Arc::clone(&broker), unset))
@@ -177,6 +178,7 @@ impl Hosted {
             }
             broker.queues.remove(&this);
             broker.queues.memory.set(&mut lock(&this.held), 0);
+            drop(ticket);
         });
         hosted
     }
