@@ -143,6 +143,11 @@ fn choose<'a>(
 }
 
 impl Partition {
+    /// Whether the leader epoch is so high that an unclean election may have truncated the log at some time.
+    pub fn had_unclean_election(&self) -> bool {
+        self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
+    }
+
     /// Makes this replica the only voter of its group, with everything that its log has, and waits until it leads.
     pub(crate) async fn lead_alone(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let failed =

@@ -384,6 +384,29 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     assert_eq!(site.committed("ledger"), ["behind"]);
 }
 
+/// The queue has finished ten records, of which the survivor has five. New records reuse the other offsets.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_queue_skips_no_job_after_its_partition_lost_records() {
+    let mut site = Site::of(5);
+    site.create_on("jobs", &[4, 5, 1]);
+    let work = |site: &Site, jobs: std::ops::Range<usize>| {
+        run(&site.brokers(), "produce jobs", &numbers(jobs.clone())).succeeds();
+        let line = format!("consume jobs --share-group=workers -n {} -f%v\\n", jobs.len());
+        assert_eq!(site.run(&line).stdout, numbers(jobs));
+    };
+    site.run("group config set workers share.auto.offset.reset=earliest").succeeds();
+    work(&site, 0..5);
+    site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
+    site.wait_until_replicated();
+    site.end(&[1], Fall::Killed);
+    work(&site, 5..10);
+    site.lose(&[4, 5]);
+    site.start(&[1]);
+    eventually("the partition is recovered", || site.run("cluster recover jobs --yes").code == 0);
+    work(&site, 10..20);
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn each_of_three_disks_dies_in_turn() {

@@ -60,6 +60,10 @@ pub(crate) enum Call {
     Count { group: String, partitions: Vec<PartitionId> },
     /// To a group's coordinator: it has a consumer by HTTP.
     Consumes { group: String },
+    /// To a group's coordinator; the answer is the epoch of the leader that has made the queue's progress, if any.
+    LeaderEpoch { group: String, partition: PartitionId },
+    /// To a group's coordinator: the records of that epoch end at this offset. The answer is whether the queue was beyond it.
+    Truncate { group: String, partition: PartitionId, epoch: Option<i32>, end: i64 },
 }
 
 impl Call {
@@ -216,6 +220,19 @@ impl Call {
                     groups.ledger_for(&group, false).map(|ledger| ledger.note_consumer(&group, now_ms))
                 });
                 noted.await?;
+            }
+            Self::LeaderEpoch { group, partition } => {
+                let epoch = groups
+                    .act(broker, &group, |groups, _, _| Ok(groups.ledger().leader_epoch(&group, partition)));
+                return Ok(done(epoch.await?));
+            }
+            Self::Truncate { group, partition, epoch, end } => {
+                let truncated = groups.act(broker, &group, |groups, _, outcome| {
+                    let ledger = groups.ledger_for(&group, false);
+                    Ok(ledger
+                        .is_ok_and(|it| it.truncate(&group, partition, epoch, end, &mut outcome.records)))
+                });
+                return Ok(done(truncated.await?));
             }
         }
         Ok(done(()))

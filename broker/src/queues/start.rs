@@ -22,6 +22,12 @@ pub(super) async fn load(
     unset: Option<Reset>,
 ) -> Result<Progress, Refused> {
     let (partition, coordinator) = ((replica.topic_id(), replica.index()), Site::Coordinator(group));
+    if replica.had_unclean_election() {
+        match truncate(broker, group, replica).await {
+            Ok(()) | Err(Refused { error: ErrorCode::UnsupportedVersion, .. }) => {}
+            Err(refused) => return Err(refused),
+        }
+    }
     loop {
         let log_start = replica.offsets()?.log_start;
         let open = Call::Open { group: group.to_owned(), partition, lease, log_start };
@@ -40,6 +46,21 @@ pub(super) async fn load(
         }
         Call::Begin { group, topic: partition.0, starts }.insist::<()>(broker, coordinator).await?;
     }
+}
+
+/// Moves a queue back to where an unclean election has truncated its log, as a consumer does by KIP-320. It would otherwise skip the new
+/// records at those offsets.
+async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), Refused> {
+    let (partition, coordinator) = ((replica.topic_id(), replica.index()), Site::Coordinator(group));
+    let epoch: Option<i32> =
+        Call::LeaderEpoch { group: group.to_owned(), partition }.insist(broker, coordinator).await?;
+    let current = replica.offsets()?.epoch;
+    let Some((_, end)) = replica.end_offset_for_epoch(epoch.unwrap_or(current))? else { return Ok(()) };
+    let truncate = Call::Truncate { group: group.to_owned(), partition, epoch, end };
+    if truncate.insist(broker, coordinator).await? {
+        tracing::warn!(group, partition = ?replica, offset = end, "a queue is moved back, because a recovery truncated its log");
+    }
+    Ok(())
 }
 
 /// The start offset of each partition. A coordinator that `is_older` takes only that of this one, also for a queue that has begun.

@@ -171,6 +171,30 @@ impl Ledger {
         Ok(())
     }
 
+    /// The epoch of the leader that has made a queue's progress; `None` if no leader has loaded it since it was positioned.
+    pub fn leader_epoch(&self, group: &str, partition: PartitionId) -> Option<i32> {
+        self.head(group, partition).filter(|head| head.lease.id != 0).map(|head| head.lease.leader_epoch)
+    }
+
+    /// Forgets the progress from `end` on, because the log has lost those records and reuses their offsets. It has no effect unless
+    /// [`Ledger::leader_epoch`] is still `epoch`. Returns whether there was such progress. The next leader drops the pages beyond the end.
+    pub fn truncate(
+        &mut self,
+        group: &str,
+        partition: PartitionId,
+        epoch: Option<i32>,
+        end: i64,
+        records: &mut Vec<Record>,
+    ) -> bool {
+        let is_current = self.leader_epoch(group, partition) == epoch;
+        let Some(head) = self.head(group, partition).filter(|head| is_current && head.end > end) else {
+            return false;
+        };
+        let (lease, has_begun) = (Lease { id: 0, ..head.lease }, head.has_begun());
+        records.push(self.put_head(group, partition, Some(Head { lease, end, has_begun, ..head })));
+        true
+    }
+
     /// Has a queue begin anew at an offset.
     pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
         let before = self.head(group, partition).unwrap_or_default();
