@@ -721,22 +721,23 @@ impl<M: StateMachine> Host<M> {
                 Isolation::ReadUncommitted,
                 Waiting::ForDisk,
             )?;
-            let mut bytes =
-                joined(&read.slices).map_err(|error| ReplicationError::Storage(error.to_string()))?;
             let before = offset;
+            let corrupt = |reason: String| {
+                self.partition.check_read(before, read.bytes);
+                ReplicationError::Storage(reason)
+            };
+            let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
             while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
                 // without the records of this batch, groups would continue from older offsets
                 if !batch.crc_holds() {
-                    return Err(ReplicationError::Storage(format!(
-                        "the batch at offset {offset} is damaged"
-                    )));
+                    return Err(corrupt(format!("the batch at offset {offset} is damaged")));
                 }
                 self.replay(&mut machine, &batch, &mut inflater);
                 offset = batch.next_offset();
                 log_bytes += batch.size() as u64;
             }
             if offset == before {
-                return Err(ReplicationError::Storage(format!("nothing can be read at offset {offset}")));
+                return Err(corrupt(format!("nothing can be read at offset {offset}")));
             }
         }
         Ok((machine, offsets.epoch, log_bytes))

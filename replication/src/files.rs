@@ -7,7 +7,8 @@
 //!            segments, then writes the checkpoint and its copy. New files of the ring are zeroed slowly, if there is time.
 //!            While the node is busy it does not touch segments until a checkpoint is due: the disk then writes only the ring
 //!   worker   writes indexes of rolled segments and seals them, unlinks files, removes directories of deleted partitions
-//!   check    checks batches from before the node's start when a reader uses their segment; runs only while there are any
+//!   check    checks batches from before the node's start when a reader uses their segment, and reads that seem to fail; runs only
+//!            while there are any
 //!   (and one thread for each new file of the ring while it is made)
 //! ```
 
@@ -92,10 +93,22 @@ pub(crate) enum Job {
     Run(DiskWork),
 }
 
-/// Segments whose batches have to be checked. The thread that does it runs only while there are any.
+/// Batches whose CRCs are to be checked.
+#[derive(Clone, Copy)]
+pub(crate) enum Check {
+    /// A segment, by its base offset.
+    Segment(i64),
+    /// What a reader got. If that is corrupt, its whole segment is checked.
+    Read { offset: i64, bytes: usize },
+}
+
+/// Most checks of reads that wait. A reader that is stuck causes another one.
+const QUEUED_READS: usize = 16;
+
+/// What has to be checked, reads first. The thread that does it runs only while there are any.
 #[derive(Default)]
 struct Checks {
-    queue: VecDeque<(Weak<Partition>, i64)>,
+    queue: VecDeque<(Weak<Partition>, Check)>,
     running: bool,
     stopping: bool,
 }
@@ -240,6 +253,8 @@ pub(crate) struct Files {
     jobs: Mutex<Jobs>,
     job: Condvar,
     checks: Mutex<Checks>,
+    /// Notified when a file is found to be unreadable.
+    pub(crate) corruption: Arc<tokio::sync::Notify>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// A planted bug.
     #[cfg(test)]
@@ -275,6 +290,7 @@ impl Files {
             jobs: Mutex::default(),
             job: Condvar::new(),
             checks: Mutex::default(),
+            corruption: Arc::default(),
             threads: Mutex::default(),
             #[cfg(test)]
             checkpoint_first: Default::default(),
@@ -466,9 +482,18 @@ impl Files {
     }
 
     /// Has the batches of a segment checked that a reader just began to use.
-    pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, segment: i64) {
+    pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, check: Check) {
         let mut checks = lock(&self.checks);
-        checks.queue.push_back((Arc::downgrade(partition), segment));
+        let place = match check {
+            Check::Segment(_) => checks.queue.len(),
+            Check::Read { .. } => {
+                match checks.queue.partition_point(|(_, it)| matches!(it, Check::Read { .. })) {
+                    QUEUED_READS.. => return,
+                    reads => reads,
+                }
+            }
+        };
+        checks.queue.insert(place, (Arc::downgrade(partition), check));
         if checks.stopping || std::mem::replace(&mut checks.running, true) {
             return;
         }
@@ -486,12 +511,19 @@ impl Files {
         loop {
             let mut checks = lock(&self.checks);
             let next = checks.queue.pop_front().filter(|_| !checks.stopping);
-            let Some((partition, segment)) = next else {
+            let Some((partition, check)) = next else {
                 checks.running = false;
                 return;
             };
             drop(checks);
             let Some(partition) = partition.upgrade() else { continue };
+            let segment = match check {
+                Check::Segment(segment) => Some(segment),
+                Check::Read { offset, bytes } => {
+                    partition.open_log().and_then(|log| log.find_corrupt_segment(offset, bytes))
+                }
+            };
+            let Some(segment) = segment else { continue };
             let mut bytes = 0;
             partition.check_segment(segment, |batch| {
                 bytes += batch;

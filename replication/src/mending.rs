@@ -116,8 +116,8 @@ impl Node {
         new.into_iter().filter(is_safe).map(|(topic, index)| (topic.id, index)).collect()
     }
 
-    /// Asks for new replicas in place of damaged ones.
-    async fn mend(&self) {
+    /// Transfers the leadership of the corrupt replicas here, and returns all of them.
+    async fn demote_corrupt(&self) -> Vec<Arc<Partition>> {
         let image = self.metadata();
         let mut damaged = self.replicas.partitions();
         damaged.retain(|partition| partition.health() == Health::Damaged);
@@ -126,6 +126,12 @@ impl Node {
             Some((Arc::clone(partition), self.any_successors(partition, topic).collect()))
         });
         self.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
+        damaged
+    }
+
+    /// Asks for new replicas in place of damaged ones.
+    async fn mend(&self) {
+        let (mut damaged, image) = (self.demote_corrupt().await, self.metadata());
         damaged.retain(|it| {
             image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
         });
@@ -185,8 +191,16 @@ impl Node {
 
 /// Has corrupt replicas replaced and crashed Raft tasks restarted, as long as the node exists.
 pub(crate) async fn mend_replicas(node: Weak<Node>) {
+    let Some(corruption) = node.upgrade().map(|node| Arc::clone(&node.flusher.files().corruption)) else {
+        return;
+    };
     loop {
-        tokio::time::sleep(LOOK).await;
+        let due = Instant::now() + LOOK;
+        // readers wait for another leader
+        while tokio::time::timeout_at(due, corruption.notified()).await.is_ok() {
+            let Some(node) = node.upgrade() else { return };
+            node.demote_corrupt().await;
+        }
         let Some(node) = node.upgrade() else { return };
         // a request notices a crash at once, but an idle group gets none
         for partition in node.replicas.partitions().iter().chain([&node.metadata]) {

@@ -14,6 +14,7 @@
 
 mod aborted;
 mod any_role;
+mod corruption;
 mod recover;
 mod replica;
 pub(crate) mod rest;
@@ -266,6 +267,7 @@ pub struct Partition {
     broken: AtomicBool,
     /// Files that a reader found damaged, with the error of each.
     unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
+    repeated_reads: Mutex<corruption::RepeatedReads>,
     /// See [`PartitionSetup::changes`].
     changes: Arc<AtomicU64>,
     /// On the leader: which replicas are in sync, one bit for each in the order of the topic's placement.
@@ -562,8 +564,9 @@ impl Partition {
             Isolation::ReadUncommitted => None,
         };
         for segment in read.unchecked {
-            self.files.check(self, segment);
+            self.check_at_rest(segment);
         }
+        self.check_if_repeated(offset, read.bytes);
         Ok(ReadOutcome {
             offsets,
             slices: read.slices,

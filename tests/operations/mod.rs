@@ -1,5 +1,6 @@
 //! Running a cluster: recovery by the manual's commands, the health signals, and growth.
 
+mod corruption;
 mod growth;
 mod identity;
 mod recovery;
@@ -105,13 +106,21 @@ struct Site {
     hosts: BTreeMap<usize, Host>,
     nodes: BTreeMap<usize, Broker>,
     seeds: String,
+    /// Without this, files are on the real disk before they are synced, and a kill loses nothing.
+    cuts_power: bool,
 }
 
 impl Site {
     fn new() -> Self {
         let hosts: BTreeMap<_, _> = (1..=5).map(|id| (id, Host::new())).collect();
         let seeds = hosts.values().take(3).map(|it| &*it.peer).collect::<Vec<_>>().join(",");
-        Self { folder: tempfile::tempdir().expect("a folder"), hosts, nodes: BTreeMap::new(), seeds }
+        Self {
+            folder: tempfile::tempdir().expect("a folder"),
+            hosts,
+            nodes: BTreeMap::new(),
+            seeds,
+            cuts_power: true,
+        }
     }
 
     fn of(count: usize) -> Self {
@@ -150,12 +159,17 @@ impl Site {
         let Host { client, peer, behind, http, .. } = &self.hosts[&id];
         let line = format!(
             "--node-id {id} --data-dir {} --listen PLAINTEXT://{client} --peer-listen {behind} --peer-advertise {peer} --seeds {} \
-             --set http.listen={http} --simulate-power-cuts switch={}",
+             --set http.listen={http}",
             self.data(id).display(),
             self.seeds,
-            self.switch(id).display()
         );
-        line.split(' ').map(str::to_owned).chain(SETTINGS.map(|it| format!("--set={it}"))).collect()
+        let disk =
+            self.cuts_power.then(|| format!("--simulate-power-cuts=switch={}", self.switch(id).display()));
+        line.split(' ')
+            .map(str::to_owned)
+            .chain(disk)
+            .chain(SETTINGS.map(|it| format!("--set={it}")))
+            .collect()
     }
 
     fn try_start(&self, id: usize, more: &[&str]) -> Result<Broker, Refused> {

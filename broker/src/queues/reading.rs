@@ -57,11 +57,14 @@ pub(super) fn read(
         }
         read => read?,
     };
-    let batches =
-        records::batches(records::joined(&read.slices).map_err(damaged)?, read.aborted.unwrap_or_default())
-            .map_err(damaged)?;
+    let corrupt = |reason: String| {
+        partition.check_read(offset, read.bytes);
+        damaged(reason)
+    };
+    let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
+    let batches = records::batches(joined, read.aborted.unwrap_or_default()).map_err(corrupt)?;
     let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
-    let next = next.ok_or_else(|| damaged(format!("nothing can be read at offset {offset}")))?;
+    let next = next.ok_or_else(|| corrupt(format!("nothing can be read at offset {offset}")))?;
     Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
 }
 

@@ -821,6 +821,23 @@ impl Log {
         Ok(())
     }
 
+    /// Checks the CRCs of so many bytes of batches from an offset on. Returns the base offset of a segment in which that fails, for
+    /// [`Log::scrub`].
+    pub fn find_corrupt_segment(&self, offset: i64, mut bytes: usize) -> Option<i64> {
+        for view in self.views().0.iter().filter(|view| view.stats.end_offset > offset) {
+            let checked = self.find_batch(view, offset, i64::MAX, |header, batch| {
+                bytes = bytes.saturating_sub(header.size());
+                batch().map(|_| (bytes == 0).then_some(()))
+            });
+            match checked {
+                Ok(None) => {}
+                Ok(Some(())) => break,
+                Err(_) => return Some(view.segment.base_offset()),
+            }
+        }
+        None
+    }
+
     fn views(&self) -> (Vec<View>, i64) {
         let state = self.state();
         let filled = state.segments.iter().filter(|slot| !slot.is_empty());

@@ -246,7 +246,7 @@ impl Partition {
 
     /// Has a closed segment read. A damaged batch is then an error for its readers, and in [`Partition::damage`].
     pub(crate) fn check_at_rest(self: &Arc<Self>, segment: i64) {
-        self.files.check(self, segment);
+        self.files.check(self, crate::files::Check::Segment(segment));
     }
 
     /// The replicas that elect the group's leader, as far as this one knows; none if it knows of no group.

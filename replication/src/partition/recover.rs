@@ -76,6 +76,7 @@ impl Partition {
             covered: AtomicI64::new(0),
             broken: AtomicBool::new(false),
             unreadable: Mutex::default(),
+            repeated_reads: Mutex::default(),
             changes,
             in_sync: AtomicU32::new(u32::MAX),
             restart: Default::default(),

@@ -514,6 +514,7 @@ impl Partition {
             let unreadable = Unreadable { reason: reason.clone(), is_lost };
             if lock(&self.unreadable).insert(path.clone(), unreadable).is_none() {
                 self.changes.fetch_add(1, Ordering::Relaxed);
+                self.files.corruption.notify_one();
                 tracing::error!(
                     partition = ?self,
                     reason,

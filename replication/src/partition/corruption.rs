@@ -1,0 +1,60 @@
+//! Finds corruption that readers have met. Records go to consumers without a check, and Kafka's protocol has no request to report a wrong CRC.
+//! But a consumer that is stuck at a corrupt batch fetches it again, so what is read repeatedly gets checked.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::Partition;
+use crate::{files::Check, lock};
+
+/// A read that is repeated after this time is checked. Consumers at the end of the log read the same offsets sooner.
+const REPEATED_AFTER: Duration = Duration::from_secs(1);
+/// For so long an offset is watched although higher ones are read.
+const WATCHED_FOR: Duration = Duration::from_secs(3);
+
+/// The lowest offset that was read lately, and since when it is watched.
+#[derive(Default)]
+pub(super) struct RepeatedReads(Option<(i64, Instant)>);
+
+impl RepeatedReads {
+    /// Notes a read, and returns whether to check it.
+    fn note(&mut self, offset: i64, now: Instant) -> bool {
+        match self.0 {
+            Some((watched, since)) if offset == watched && now - since < REPEATED_AFTER => false,
+            Some((watched, since)) if offset > watched && now - since < WATCHED_FOR => false,
+            _ => self.0.replace((offset, now)).is_some_and(|(watched, _)| watched == offset),
+        }
+    }
+}
+
+impl Partition {
+    /// Has the bytes of a read checked in the background, because its reader could not decode them. If they are corrupt, the replica gives
+    /// up its leadership and is replaced.
+    pub fn check_read(self: &Arc<Self>, offset: i64, bytes: usize) {
+        self.files.check(self, Check::Read { offset, bytes });
+    }
+
+    pub(super) fn check_if_repeated(self: &Arc<Self>, offset: i64, bytes: usize) {
+        if bytes > 0 && lock(&self.repeated_reads).note(offset, Instant::now()) {
+            self.check_read(offset, bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_reads_of_a_stuck_consumer_are_checked() {
+        let (mut reads, begun, mut checked) = (RepeatedReads::default(), Instant::now(), Vec::new());
+        for tenths in 0..60 {
+            // two consumers follow the log, and a third is stuck at offset 5
+            let now = begun + Duration::from_millis(100) * tenths;
+            let offsets = [tenths, tenths, tenths.min(5)].map(i64::from);
+            checked.extend(offsets.into_iter().filter(|offset| reads.note(*offset, now)));
+        }
+        assert_eq!(checked, [5, 5]);
+    }
+}

@@ -1,0 +1,62 @@
+//! A bit flips in the active segment of a running node, where no periodic check looks. Each kind of reader has to get it noticed.
+
+use std::{fs, os::unix::fs::FileExt};
+
+use super::Site;
+use crate::support::wait::{eventually, wait_for};
+
+impl Site {
+    /// Flips a bit of `text` in a node's replica of a topic, once it is there.
+    fn corrupt(&self, node: usize, topic: &str, text: &str) {
+        let find = |partition| {
+            let path = self.data(node).join(format!("{topic}-{partition}/00000000000000000000.log"));
+            let at = fs::read(&path).ok()?.windows(text.len()).position(|it| it == text.as_bytes())?;
+            Some((path, at as u64))
+        };
+        let (path, at) = wait_for(|| (0..5).find_map(find));
+        let file = fs::OpenOptions::new().write(true).open(path).expect("the segment");
+        file.write_all_at(&[text.as_bytes()[0] ^ 1], at).expect("writing");
+    }
+
+    fn prefer_coordinators(&self, nodes: &str) {
+        let moves = [0, 1, 2, 3, 4].map(|partition| format!("{partition}:{nodes}")).join(" ");
+        self.run(&format!("cluster reassign __consumer_offsets {moves}")).succeeds();
+    }
+
+    fn wait_for_leader(&self, topic: &str, partition: i32, node: usize) {
+        eventually("the preferred replica leads", || {
+            crate::support::peer::leader(&self.brokers(), topic, partition)
+                .is_ok_and(|it| it == self.hosts[&node].client)
+        });
+    }
+}
+
+/// Proves: fault D10.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn readers_get_past_a_corrupt_batch_of_a_running_leader() {
+    let site = Site::of(3);
+    for topic in ["orders", "jobs", "intact"] {
+        site.create_on(topic, &[1, 2, 3]);
+        site.run(&format!("produce {topic} first second")).succeeds();
+    }
+    site.run("consume intact -g billing -o start -n 1").succeeds();
+    site.run("group config set workers share.auto.offset.reset=earliest").succeeds();
+    site.prefer_coordinators("2,3,1");
+    for (topic, line) in
+        [("orders", "consume orders -o start"), ("jobs", "consume jobs --share-group=workers")]
+    {
+        site.wait_for_leader(topic, 0, 1);
+        site.corrupt(1, topic, "first");
+        eventually(line, || site.run(&format!("{line} -n 1 -f%v")).stdout == "first");
+    }
+
+    (0..5).for_each(|partition| site.wait_for_leader("__consumer_offsets", partition, 2));
+    site.corrupt(1, "__consumer_offsets", "billing");
+    site.prefer_coordinators("1,2,3");
+    eventually("each corrupt replica is reported", || {
+        site.nodes[&1].log().matches("records cannot be read").count() == 3
+    });
+    assert_eq!(site.run("consume intact -g billing -n 1 -f%v").succeeds().stdout, "second");
+    site.wait_until_healthy();
+}
