@@ -327,7 +327,7 @@ impl Wire {
                 return Err(io::Error::other("it only asked who listens here"));
             }
             let loss = self.book.loss(&other).filter(|_| other.is_suspect != Some(true));
-            let is_gone = self.book.is_gone(&other);
+            let is_gone = self.book.is_gone(&other) && !self.book.is_foreign(&other);
             let stranger = match self.book.check(&other) {
                 Ok(()) => self.rival_of(&other).await,
                 Err(refusal) => Some(refusal),

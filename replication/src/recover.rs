@@ -32,6 +32,10 @@ use crate::{
 
 /// How many replica IDs and producer IDs are skipped. The lost nodes may have given out some that the survivor never heard of.
 const SKIPPED_IDS: u32 = 1 << 24;
+/// The same for replicas of the metadata, of which each node that joins takes one.
+const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
+/// Stands for the lost nodes that the survivor never heard of. Its [`Gone`] fences every unregistered directory with a lower replica ID.
+pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
 /// What the operator asks for.
 #[derive(Clone, Debug, Default)]
@@ -195,7 +199,9 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         metadata_end: held.and_then(|it| it.state.end.last),
         known_loss: known_loss.transpose()?,
         cluster_id: recovery.new_cluster.as_ref().unwrap_or(old_id).clone(),
-        is_new_cluster: recovery.new_cluster.as_ref().is_some_and(|id| id != old_id || was_interrupted),
+        is_new_cluster: recovery.new_cluster.as_ref().is_some_and(|id| {
+            id != old_id || was_interrupted || is_superseded(&options) && *id != image.cluster_id
+        }),
         lost: image.brokers.keys().copied().filter(|it| !survivors.contains(it)).collect(),
         before: Arc::clone(&image),
         ..Report::default()
@@ -366,7 +372,10 @@ impl Node {
         survivors: &[i32],
         forgets_addresses: bool,
     ) -> Vec<MetadataRecord> {
-        let (mut records, mut next) = (Vec::new(), self.next_metadata_replica(image, ""));
+        let fence = ReplicaId(self.next_metadata_replica(image, "").0 + SKIPPED_METADATA_REPLICAS);
+        let gone = Gone { node: -1, replica: fence };
+        let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
+        let mut next = ReplicaId(fence.0 + 1);
         // The original may still run at this node's former address. With several survivors, a start shuns all such addresses.
         if let Some(own) =
             image.brokers.get(&self.options.broker.id).filter(|_| forgets_addresses && survivors.len() < 2)

@@ -495,6 +495,48 @@ fn one_nodes_copy_becomes_a_cluster_beside_its_original() {
     production.wait_until_healthy();
 }
 
+/// The others keep connecting to that address, and its metadata has fenced them.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_new_cluster_at_a_members_address_stops_no_other_member() {
+    let mut site = Site::of(3);
+    site.run("topic create orders -p 1 -r 3").succeeds();
+    site.end(&[3], Fall::Stopped);
+    // it is repeated, and the operator corrects the list
+    for survivors in ["1,3", "1,3", "3"] {
+        site.run(&format!(
+            "recover --data-dir {} --new-cluster=copy --survivors {survivors} --yes",
+            site.data(3).display()
+        ))
+        .succeeds();
+    }
+    let seeds = std::mem::replace(&mut site.seeds, site.hosts[&3].peer.clone());
+    site.start(&[3]);
+    let copy = site.nodes.remove(&3).expect("the copy");
+    copy.wait_for_log("belongs to cluster copy");
+    site.seeds = seeds;
+    site.run("produce orders before").succeeds();
+    site.end(&[1, 2], Fall::Killed);
+    site.start(&[1, 2]);
+    assert_eq!(site.committed("orders"), ["before"]);
+}
+
+/// Its replica of the metadata has an ID that the survivor would give out again.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_lost_node_that_the_survivor_never_knew_is_rejected() {
+    let mut site = Site::of(3);
+    site.end(&[1], Fall::Stopped);
+    site.start(&[4]);
+    site.end(&[4], Fall::Killed);
+    site.lose(&[2, 3]);
+    site.by_manual("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
+    site.start(&[1]);
+    site.start(&[2, 3]);
+    assert!(site.rejection(4, &[]).contains("cannot come back"));
+    site.wait_until_healthy();
+}
+
 #[test]
 #[ignore = ".ci/run cluster"]
 fn one_nodes_backup_rejoins_on_a_new_host() {

@@ -75,7 +75,9 @@ impl Unopened {
         let Opened { directory, pool, mut recovered } = Opened::recover(&options)?;
         let is_superseded = options.cluster.is_some() && recover::is_superseded(&options);
         let superseded = recovered.groups.extract_if(.., |it| is_superseded && is_metadata(&&*it)).last();
-        let known = Arc::new(known_metadata(&directory, &recovered.groups)?);
+        // `recover --new-cluster` changes the directory's cluster ID before the metadata's
+        let is_recovering = recover::is_interrupted(&options) || recover::is_superseded(&options);
+        let known = Arc::new(known_metadata(&directory, &recovered.groups, is_recovering)?);
         let is_unused = recovered.groups.is_empty() && directory.meta().cluster_id.is_empty();
         let own = match (recovered.groups.iter().find(is_metadata), &options.cluster) {
             (Some(held), _) => held.state.replica,
@@ -476,13 +478,14 @@ fn in_words(progress: &Progress) -> String {
 fn known_metadata(
     directory: &DataDirectory,
     groups: &[RecoveredGroup],
+    is_recovering: bool,
 ) -> Result<MetadataImage, ReplicationError> {
     let metadata = groups.iter().find(|group| METADATA_REPLICAS.contains(&group.state.replica.0));
     let Some(Ok(log)) = metadata.map(|group| &group.log) else { return Ok(MetadataImage::default()) };
     // an unreadable log is reported when the group is opened
     let Ok(image) = MetadataImage::of(log) else { return Ok(MetadataImage::default()) };
     let (held, named) = (&image.cluster_id, &directory.meta().cluster_id);
-    if held.is_empty() || named.is_empty() || held == named {
+    if is_recovering || held.is_empty() || named.is_empty() || held == named {
         return Ok(image);
     }
     let dir = directory.path().display();

@@ -26,7 +26,8 @@ use crate::{
     cluster::NO_REPLICA,
     features::Levels,
     lock,
-    metadata::{METADATA_TOPIC_ID, MetadataImage, PeerInfo},
+    metadata::{Gone, METADATA_TOPIC_ID, MetadataImage, PeerInfo},
+    recover::UNKNOWN_DIRECTORIES,
     transport::Target,
 };
 
@@ -134,7 +135,7 @@ impl Book {
     pub(super) fn check(&self, other: &Hello) -> Result<(), String> {
         let own = self.own();
         let place = format!("node {} at {}", own.node, own.address);
-        if !own.cluster.is_empty() && !other.cluster.is_empty() && own.cluster != other.cluster {
+        if self.is_foreign(other) {
             return Err(format!(
                 "{place} belongs to cluster {}, and the data directory of node {} to cluster {}. Keep that directory, and check the \
                  seeds. If the other nodes lost their data and founded a new cluster, stop them and see 'alluvium recover --help'",
@@ -177,9 +178,30 @@ impl Book {
         Ok(())
     }
 
+    /// Whether a node belongs to another cluster. Neither has a say about the other then, even if one is a copy of the other's cluster.
+    pub(super) fn is_foreign(&self, other: &Hello) -> bool {
+        let own = &lock(&self.own).cluster;
+        !own.is_empty() && !other.cluster.is_empty() && *own != other.cluster
+    }
+
+    /// Whether a node greets with the directory and the address of a member.
+    pub(super) fn is_registered(&self, other: &Hello) -> bool {
+        self.image
+            .load()
+            .peer(other.node)
+            .is_some_and(|it| it.directory == other.directory && it.address == other.address)
+    }
+
     /// Whether a node's data directory was decommissioned or fenced.
     pub(super) fn is_gone(&self, other: &Hello) -> bool {
-        self.image.load().gone.contains_key(&other.directory)
+        let image = self.image.load();
+        let predates_recovery = |fence: &Gone| {
+            !other.cluster.is_empty()
+                && (1..fence.replica.0).contains(&other.replica.0)
+                && image.peer(other.node).is_none_or(|it| it.directory != other.directory)
+        };
+        image.gone.contains_key(&other.directory)
+            || image.gone.get(&UNKNOWN_DIRECTORIES).is_some_and(predates_recovery)
     }
 
     /// Whether this node's metadata has dropped another node's directory, or the replicas that it greets with.

@@ -229,6 +229,13 @@ impl Dialer {
                     other.node, other.address
                 )));
             }
+            if self.book.is_foreign(&other) {
+                // a member that has become a cluster of its own does not show that this node's seeds are wrong
+                return Err(match self.book.is_registered(&other) {
+                    true => Failure::Unreachable(refusal),
+                    false => Failure::Refused(refusal),
+                });
+            }
             if (other.is_gone || other.lost > 0) && self.book.has_dropped(&other) {
                 // neither has a say about the other
                 return Err(Failure::Refused(self.book.note_split(&other)));
