@@ -570,3 +570,25 @@ fn a_start_sets_an_unknown_segment_aside() {
     Broker::on(&new, &[]).wait_for_log("an unknown segment was set aside");
     assert_eq!(fs::read(new.join("unclaimed/segments").join(segment)).ok(), fs::read(old.join(segment)).ok());
 }
+
+#[test]
+fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let [data, backup] = ["data", "backup"].map(|name| folder.path().join(name));
+    let serve = |line, input| {
+        let mut broker = Broker::on(&data, &[]);
+        run(&broker.bootstrap, line, input).succeeds();
+        broker.terminate();
+        assert!(broker.wait().success());
+    };
+    serve("topic create orders -p 1", "");
+    copy(&data, &backup);
+    serve("produce orders", "precious");
+    copy(&data.join("orders-0"), &backup.join("orders-0"));
+    Broker::on(&backup, &[]).wait_for_log("an unknown segment was set aside");
+    let segment = "orders-0/00000000000000000000.log";
+    assert_eq!(
+        fs::read(backup.join("unclaimed/segments").join(segment)).ok(),
+        fs::read(data.join(segment)).ok()
+    );
+}

@@ -356,11 +356,13 @@ impl Log {
         Ok(slot.stats.batches)
     }
 
-    /// Whether a segment that the log does not need may be another log's: it has records, and is neither purged nor marked as this replica's.
-    fn is_unknown(&self, base: i64) -> Result<bool, LogStoreError> {
+    /// Whether a segment that the log does not need may have records that no other file has: it is neither purged nor marked as this
+    /// replica's, or it was summarized although it is beyond the log's `end`, as when a backup was restored over newer files.
+    fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
         match segment.read_raft_file() {
+            Ok(raft) if base >= end && raft.summary.is_some() => {}
             Ok(raft) if is_purged || raft.head.is_some() => return Ok(false),
             Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Refused(_)) => {}
             Err(error) => return Err(error),
@@ -376,11 +378,12 @@ impl Log {
     fn clean(&self, names: &[String], kept: &[i64], opened: &[Opened]) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let purged = self.purged().map(|(_, offset)| offset);
+        let end = self.next_offset();
         // first, because this reads `.raft` files
         for name in names {
             if let Some((base, "log")) = parse_name(name)
                 && kept.binary_search(&base).is_err()
-                && self.is_unknown(base)?
+                && self.is_unknown(base, end)?
             {
                 set_segment_aside(disk, &self.dir, name)?;
             }
