@@ -146,3 +146,23 @@ fn certificates_that_java_accepts_work() {
         broker.wait_for_log(reason);
     }
 }
+
+#[test]
+fn a_listed_certificate_that_is_no_ca_vouches_for_nobody_else() {
+    let (_folder, certs) = certificates();
+    let write = |name: &str, pem: String| fs::write(format!("{certs}/{name}.pem"), pem).expect("writing");
+    let [(key, ann), (other_key, admin)] = ["ann", "admin"].map(|name| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.distinguished_name.push(DnType::CommonName, name);
+        (KeyPair::generate().expect("a key"), params)
+    });
+    write("ann", key.serialize_pem() + &ann.self_signed(&key).expect("signing").pem());
+    let issued = admin.signed_by(&other_key, &Issuer::new(ann, key)).expect("signing");
+    write("admin", other_key.serialize_pem() + &issued.pem());
+    let broker =
+        start(&certs, &["ssl.client.auth=required", &format!("ssl.truststore.location={certs}/ann.pem")]);
+    let line = |name: &str| format!("topic list -X ca={certs}/ca.pem -X certificate={certs}/{name}.pem");
+    well(&broker.bootstrap, &line("ann"));
+    fails(&broker.bootstrap, &line("admin"), 4, "error");
+}

@@ -16,8 +16,9 @@ use rustls::{
 };
 
 use x509_cert::{
-    Certificate,
+    Certificate, Version,
     der::{Decode, Encode},
+    ext::pkix::BasicConstraints,
 };
 
 use super::provider;
@@ -97,6 +98,12 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
             roots
                 .add(certificate.clone())
                 .map_err(|_| format!("{}: a certificate is malformed", path.display()))?;
+            if !may_issue(&certificate)
+                && let Some(anchor) = roots.roots.last_mut()
+            {
+                // Without a key it verifies no other certificate. Its name stays, because Java's clients choose their certificate by it.
+                anchor.subject_public_key_info = Vec::new().into();
+            }
             listed.push(certificate);
         }
     }
@@ -105,6 +112,14 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
     } else {
         Ok((roots, listed))
     }
+}
+
+/// Whether a certificate is a CA's. One of version 1 cannot say so, and has to be self-issued.
+fn may_issue(certificate: &[u8]) -> bool {
+    Certificate::from_der(certificate).is_ok_and(|Certificate { tbs_certificate: it, .. }| match it.version {
+        Version::V3 => matches!(it.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))),
+        _ => it.subject == it.issuer,
+    })
 }
 
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
