@@ -1,10 +1,32 @@
 //! Regular expressions as Kafka's users write them: in the syntax of RE2/J or Java, for whole names.
 
 use regex::{Regex, RegexBuilder};
+use tokio::sync::Semaphore;
 
 /// Most bytes of a pattern, and of its compiled form.
 const PATTERN_BYTES: usize = 256 << 10;
 const COMPILED_BYTES: usize = 1 << 20;
+/// Most classes that may span much of Unicode. The crate `regex` expands and case-folds them before it applies its size limit.
+const WIDE_CLASSES: usize = 64;
+
+/// Threads for the patterns of clients. Compiling and matching one can take a second, and megabytes.
+pub(crate) struct Workers(Semaphore);
+
+impl Workers {
+    pub(crate) const fn new(threads: usize) -> Self {
+        Self(Semaphore::const_new(threads))
+    }
+
+    /// `None` if the broker stops.
+    pub(crate) async fn run<T: Send + 'static>(
+        &'static self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let permit = self.0.acquire().await.ok()?;
+        // the work goes on if its client disconnects
+        tokio::task::spawn_blocking(move || (work(), permit).0).await.ok()
+    }
+}
 
 /// Compiles a pattern that has to match a whole text.
 ///
@@ -34,8 +56,13 @@ fn translate(pattern: &str) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), pattern);
     // inside brackets: whether a `-` here makes a range
     let mut class: Option<bool> = None;
+    let mut wide_classes = 0;
     let literal = |letter: char| format!(r"\x{{{:x}}}", u32::from(letter));
     while let Some(letter) = rest.chars().next() {
+        wide_classes += usize::from(begins_wide_class(rest, class.is_some()));
+        if wide_classes > WIDE_CLASSES {
+            return Err(format!("it has more than {WIDE_CLASSES} Unicode classes and ranges"));
+        }
         rest = &rest[letter.len_utf8()..];
         let mut begins_range = true;
         match (letter, class) {
@@ -54,7 +81,8 @@ fn translate(pattern: &str) -> Result<String, String> {
             }
             ('[', Some(_))
                 if rest.starts_with(':')
-                    && let Some((name, behind)) = rest.split_once(":]") =>
+                    && let Some((name, behind)) = rest.split_once(":]")
+                    && name.chars().all(|it| it.is_ascii_alphabetic() || ":^".contains(it)) =>
             {
                 out += &format!("[{name}:]");
                 (rest, begins_range) = (behind, false);
@@ -86,6 +114,17 @@ fn translate(pattern: &str) -> Result<String, String> {
         class = class.map(|_| begins_range);
     }
     Ok(out)
+}
+
+/// Whether a text begins with a class, or the end of a range, that may reach beyond ASCII.
+fn begins_wide_class(text: &str, is_in_brackets: bool) -> bool {
+    match text.as_bytes() {
+        [b'\\', b'p' | b'P', ..] => true,
+        [b'\\', b'D' | b'S' | b'W', ..] | [b'[', b':', b'^', ..] | [b'-', b'\\' | 0x80.., ..] => {
+            is_in_brackets
+        }
+        _ => false,
+    }
 }
 
 /// Translates what follows a backslash. Returns whether it is a single character.
@@ -166,6 +205,18 @@ mod tests {
         for wrong in ["(", "a)|(b", "[a", r"(a)\1", "(?=a)", "\\", "(a{1000}){1000}"] {
             assert!(whole(wrong).is_err_and(|why| !why.contains('\n')), "{wrong}");
         }
+    }
+
+    #[test]
+    fn classes_that_are_slow_to_compile_are_limited() {
+        for class in [r"\p{Any}", r"\PL", r"[a\W]", "[a[:^digit:]]", r"[a-\x{10ffff}]", "[a-\u{10ffff}]"] {
+            assert!(whole(class).is_ok(), "{class}");
+            assert!(
+                whole(&format!("(?i){}", class.repeat(2000))).is_err_and(|why| why.contains("more than 64")),
+                "{class}"
+            );
+        }
+        assert!(whole(&r"orders-[a-z]\d|".repeat(500)).is_ok());
     }
 
     proptest! {

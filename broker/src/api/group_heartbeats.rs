@@ -14,6 +14,7 @@ use super::Asker;
 use crate::{
     broker::{Broker, Context},
     features,
+    patterns::Workers,
     protocol::{
         ErrorCode, Refused, Str,
         messages::{
@@ -82,8 +83,9 @@ async fn beat(
     let matched = match to_match {
         Some(pattern) => {
             let (broker, context) = (Arc::clone(broker), context.clone());
-            let matched = tokio::task::spawn_blocking(move || matching(&broker, &context, &pattern)).await;
-            Some(matched.map_err(|_| ErrorCode::NotCoordinator)??)
+            static WORKERS: Workers = Workers::new(2);
+            let matched = WORKERS.run(move || matching(&broker, &context, &pattern)).await;
+            Some(matched.ok_or(ErrorCode::NotCoordinator)??)
         }
         None => None,
     };

@@ -12,6 +12,7 @@ use consumer_groups::transactions::{Request, Response, Transaction, TransactionS
 use super::group_heartbeats::whole_names;
 use crate::{
     broker::{Broker, Context},
+    patterns::Workers,
     protocol::{
         ErrorCode, Str,
         messages::list_transactions::{ListTransactionsRequest, ListTransactionsResponse, ListedTransaction},
@@ -27,13 +28,27 @@ pub(crate) async fn handle(
     _: &Context,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    let pattern = request.transactional_id_pattern.as_deref().filter(|it| !it.is_empty());
-    let pattern = match pattern.map(whole_names).transpose() {
-        Ok(pattern) => pattern,
-        Err(refused) => {
-            return ListTransactionsResponse { error_code: refused.error.number(), ..Default::default() };
-        }
+    /// Apart from those of consumer groups, because this request needs no permission.
+    static WORKERS: Workers = Workers::new(1);
+    /// Requests wait here, before each has a list of all transactions.
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let Some(pattern) = request.transactional_id_pattern.clone().filter(|it| !it.is_empty()) else {
+        return list(broker, request).await;
     };
+    let _turn = TURN.lock().await;
+    let mut response = list(broker, request).await;
+    let matched = WORKERS.run(move || {
+        let pattern = whole_names(&pattern).map_err(|refused| refused.error)?;
+        response.transaction_states.retain(|it| pattern.is_match(&it.transactional_id));
+        Ok(response)
+    });
+    let matched = matched.await.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable));
+    matched
+        .unwrap_or_else(|error| ListTransactionsResponse { error_code: error.number(), ..Default::default() })
+}
+
+/// Applies all filters but the pattern.
+async fn list(broker: &Broker, request: ListTransactionsRequest) -> ListTransactionsResponse {
     let is_known = |name: &Str| {
         UNUSED_STATES.contains(&&**name) || TransactionState::ALL.iter().any(|state| *state.name() == **name)
     };
@@ -52,9 +67,7 @@ pub(crate) async fn handle(
     for answer in broker.transactions.ask_all(broker, Request::List).await {
         match answer {
             Ok(Response::List(listed)) => {
-                let passing = listed.into_iter().filter(|(id, transaction)| {
-                    passes(transaction) && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id))
-                });
+                let passing = listed.into_iter().filter(|(_, transaction)| passes(transaction));
                 response.transaction_states.extend(passing.map(|(id, transaction)| ListedTransaction {
                     transactional_id: Str::from(&*id),
                     producer_id: transaction.producer_id,
