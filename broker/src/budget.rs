@@ -159,6 +159,11 @@ impl Budget {
         self.left(7, 5) > 0
     }
 
+    /// Whether one decompressed record may be kept. A small one is covered by what its request has reserved.
+    pub(crate) fn has_room_for_record(&self, bytes: usize) -> bool {
+        bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
+    }
+
     /// Whether clients are limited because memory is short.
     pub(crate) fn is_tight(&self) -> bool {
         self.left(4, 3) == 0

@@ -201,10 +201,7 @@ fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
 /// Each group's queue would otherwise keep the whole topic in memory.
 #[test]
 fn queues_of_many_groups_share_one_bound() {
-    let broker = Broker::ephemeral_with(&[
-        "--set=queued.max.request.bytes=16777216",
-        "--set=socket.request.max.bytes=4194304",
-    ]);
+    let broker = Broker::ephemeral_with(&SMALL_BUDGET);
     ok(&broker.http, "POST /v1/topics/t/records", json!(vec![json!({"value": ""}); 15_000]));
     let receive = |group: usize| {
         ask(
@@ -221,4 +218,38 @@ fn queues_of_many_groups_share_one_bound() {
         received[0] > 128 && (1..=128).contains(&received[7]),
         "later ones read less ahead: {received:?}"
     );
+}
+
+const SMALL_BUDGET: [&str; 2] =
+    ["--set=queued.max.request.bytes=16777216", "--set=socket.request.max.bytes=4194304"];
+
+#[test]
+fn a_response_with_configurations_is_bounded() {
+    use kafka_protocol::messages::{
+        DescribeConfigsRequest, describe_configs_request::DescribeConfigsResource,
+    };
+    let broker = Broker::ephemeral_with(&SMALL_BUDGET);
+    let group = |at| {
+        DescribeConfigsResource::default().with_resource_type(32).with_resource_name(format!("g{at}").into())
+    };
+    let request = DescribeConfigsRequest::default().with_resources((0..10_000).map(group).collect());
+    let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
+    let results = connection.call(&request, 4).expect("a response").results;
+    assert_eq!([0, 500, 9999].map(|at| results[at].error_code), [0, 0, 44]);
+}
+
+/// Each zero byte is six in JSON.
+#[test]
+fn a_stream_counts_its_records_as_they_are_encoded() {
+    let broker = Broker::ephemeral();
+    well(&broker, "topic create t", "");
+    let mut batch = log_store::batch::BatchBuilder::new(log_store::compression::Codec::Zstd);
+    batch.append(crate::support::peer::now_ms(), None, Some(&vec![0; 3 << 20]), &[]);
+    let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
+    crate::support::peer::produce(&mut connection, "t", 0, batch.build().to_bytes()).expect("a response");
+    let stalled =
+        open(&broker.http, b"GET /v1/topics/t/tail?offset=start HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    eventually("the event counts", || memory_in_use(&broker) > 18 << 20);
+    drop(stalled);
+    eventually("it is freed", || memory_in_use(&broker) < 1 << 20);
 }

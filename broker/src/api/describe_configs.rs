@@ -76,22 +76,39 @@ pub(crate) async fn handle(
     let mut seen = HashSet::new();
     let named = |resource: &DescribeConfigsResource| (resource.resource_type, resource.resource_name.clone());
     let resources = request.resources.iter().filter(|resource| seen.insert(named(resource)));
+    let mut memory_left = broker.budget.total() / 2;
     let results = resources.map(|resource| {
-        let (error, configs) = match describe(broker, resource) {
+        let described = match memory_left {
+            0 => Err((
+                ErrorCode::PolicyViolation,
+                "the response is too large: describe fewer resources".to_owned(),
+            )),
+            _ => describe(broker, resource),
+        };
+        let (error, configs) = match described {
             Ok(entries) => (None, entries),
             Err(refusal) => (Some(refusal), Vec::new()),
         };
         let (error, message) = error.unzip();
+        let configs: Vec<_> = configs.into_iter().map(|entry| on_the_wire(entry, &request)).collect();
+        memory_left = memory_left.saturating_sub(configs.iter().map(memory_of).sum());
         DescribeConfigsResult {
             error_code: error.unwrap_or(ErrorCode::None).number(),
             // Kafka's message is empty here, not null.
             error_message: Some(message.map(Str::from).unwrap_or_default()),
             resource_type: resource.resource_type,
             resource_name: resource.resource_name.clone(),
-            configs: configs.into_iter().map(|entry| on_the_wire(entry, &request)).collect(),
+            configs,
         }
     });
     DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
+}
+
+/// About how much memory an entry takes, with its encoding.
+fn memory_of(entry: &DescribeConfigsResourceResult) -> usize {
+    let len = |text: &Option<Str>| text.as_deref().map_or(0, str::len);
+    (size_of_val(entry) + entry.name.len() + len(&entry.value)) * (1 + entry.synonyms.len())
+        + len(&entry.documentation)
 }
 
 fn on_the_wire(entry: ConfigEntry, request: &DescribeConfigsRequest) -> DescribeConfigsResourceResult {

@@ -2,7 +2,7 @@
 //!
 //! Tools look here for the producer of a transaction that hangs.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use crate::{
     broker::{Broker, Context},
@@ -23,8 +23,10 @@ pub(crate) async fn handle(
     _: &Context,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
-    let topics = request.topics.into_iter().map(|topic| {
+    let mut seen = HashSet::new();
+    let topics = request.topics.into_iter().map(|mut topic| {
         let known = broker.partitions.topic(&topic.name);
+        topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
         let partitions = topic.partition_indexes.iter().map(|index| {
             let (error, active_producers) = match producers(broker, &topic.name, known.as_deref(), *index) {
                 Ok(producers) => (ErrorCode::None, producers),

@@ -1,6 +1,6 @@
 //! DescribeTransactions (65), version 0: how far transactions are (KIP-664).
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use consumer_groups::transactions::{Request, Response, Transaction};
 
@@ -19,8 +19,10 @@ use crate::{
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
-    request: DescribeTransactionsRequest,
+    mut request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
+    let mut seen = HashSet::new();
+    request.transactional_ids.retain(|id| seen.insert(id.clone()));
     let mut transaction_states = Vec::with_capacity(request.transactional_ids.len());
     for id in request.transactional_ids {
         let described = match broker.transactions.ask(broker, &id, Request::Describe(Arc::from(&*id))).await {

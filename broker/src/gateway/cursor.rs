@@ -27,7 +27,7 @@ use crate::{
     queues::reading::damaged,
     records::{
         self,
-        bounded::{self, MAX_RECORD_BYTES, memory_of},
+        bounded::{self, MAX_RECORD_BYTES, memory_as_json},
         json::ConsumedRecord,
     },
 };
@@ -153,6 +153,7 @@ impl Cursor {
             bytes_left: self.max_bytes,
             memory: budget.charge(0),
             budget,
+            lacks_memory: false,
         };
         self.memory = None;
         loop {
@@ -187,6 +188,10 @@ impl Cursor {
             let has_moved = self.positions != before;
             match taken {
                 Err(refused) if found.records.is_empty() && !has_moved => {
+                    if found.lacks_memory {
+                        // each retry would decompress the record again
+                        return Err(refused);
+                    }
                     patience.bear(refused).await?;
                     continue;
                 }
@@ -284,13 +289,19 @@ impl Cursor {
                     Ok(record) if record.offset >= *position => {
                         let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
                         let parts = headers.chain([record.key, record.value]).flatten();
-                        *position = record.offset + 1;
+                        let next = record.offset + 1;
                         if self.filter.is_empty() || parts.clone().any(has) {
+                            let memory = memory_as_json(&record);
+                            if !found.budget.has_room_for_record(memory) {
+                                (is_whole, found.lacks_memory) = (false, true);
+                                return ControlFlow::Break(());
+                            }
                             found.bytes_left =
                                 found.bytes_left.saturating_sub(parts.map(|part| part.len() + 1).sum());
-                            found.memory.charge(memory_of(&record));
+                            found.memory.charge(memory);
                             found.records.push(ConsumedRecord::new(&self.topic.info.name, index, record));
                         }
+                        *position = next;
                     }
                     _ => {}
                 }
@@ -304,6 +315,9 @@ impl Cursor {
             *position = batch.next_offset().max(*position);
         }
         charge(caller, Quota::Fetch, bytes);
+        if found.lacks_memory {
+            return Err(crate::budget::exhausted());
+        }
         too_large.map_or(Ok(()), |offset| {
             let reason = format!(
                 "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, and go on at offset {}",
@@ -321,6 +335,8 @@ struct Found {
     bytes_left: usize,
     budget: Budget,
     memory: Share,
+    /// Whether a record did not fit into the budget.
+    lacks_memory: bool,
 }
 
 impl Found {

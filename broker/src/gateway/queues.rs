@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     api::Asker,
-    budget::Share,
+    budget::{Share, exhausted},
     caller::{Patience, Site, by_leader},
     cli::time::parse_duration,
     features,
@@ -152,8 +152,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
             {
                 Ok(all) => {
                     for (index, taken) in all {
-                        bytes_left =
-                            bytes_left.min(budget.for_records().max(usize::from(records.is_empty())));
+                        bytes_left = bytes_left.min(budget.for_records());
                         records.extend(
                             deliveries(&user, &reader, (&topic, index), taken, (&mut bytes_left, &mut held))
                                 .await?,
@@ -179,6 +178,7 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
         report_consumer(&user, &reader.group).await;
         match failed {
             _ if !records.is_empty() => break,
+            _ if bytes_left == 0 => return Err(exhausted()),
             Some(refused) => patience.bear(refused).await?,
             None if Instant::now() >= end => break,
             None => tokio::select! {

@@ -235,6 +235,8 @@ async fn socket(
 
 async fn converse(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
     let mut last_words = None;
+    // the write buffer keeps the size of the largest message
+    let mut write_buffer = user.budget().charge(0);
     loop {
         let answer = tokio::select! {
             streamed = records.next() => match streamed {
@@ -264,8 +266,9 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
                 Err(_) => break,
             },
         };
-        let answer = answer.unwrap_or_else(|refused| json!(Failure::from(refused)));
-        if socket.send(Message::text(answer.to_string())).await.is_err() {
+        let answer = answer.unwrap_or_else(|refused| json!(Failure::from(refused))).to_string();
+        write_buffer.charge(answer.len().saturating_sub(write_buffer.bytes()));
+        if socket.send(Message::text(answer)).await.is_err() {
             return;
         }
     }

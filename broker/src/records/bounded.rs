@@ -23,6 +23,15 @@ pub(crate) fn memory_of(record: &Record<'_>) -> usize {
     OVERHEAD + len(record.key) + len(record.value) + headers
 }
 
+/// The same while it is sent as JSON. A control character takes six bytes there, in the text and in the connection's buffer.
+pub(crate) fn memory_as_json(record: &Record<'_>) -> usize {
+    let parts =
+        record.headers.flat_map(|(name, value)| [Some(name), value]).chain([record.key, record.value]);
+    // other bytes are sent as base64
+    let texts = parts.flatten().filter(|part| str::from_utf8(part).is_ok());
+    memory_of(record) + 10 * texts.map(|text| text.iter().filter(|byte| **byte < b' ').count()).sum::<usize>()
+}
+
 /// Calls `visit` with the records of a batch until it breaks.
 pub(crate) fn for_each(
     batch: &RecordBatch,
@@ -84,7 +93,7 @@ pub(crate) fn pick(
                 _ if !is_wanted(offset) => {}
                 _ if *room == 0 => picked.rest = Some(offset),
                 Ok(record) => {
-                    let memory = memory_of(&record);
+                    let memory = memory_as_json(&record);
                     (*room, picked.memory) = (room.saturating_sub(memory), picked.memory + memory);
                     picked.records.push(ConsumedRecord::new(topic, partition, record));
                 }
