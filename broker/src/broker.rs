@@ -12,6 +12,7 @@ use crate::{
     budget::Budget,
     clock::Clock,
     config::Config,
+    coordinators::memory::StateMemory,
     groups::Groups,
     limits::Limits,
     metrics::Metrics,
@@ -37,6 +38,8 @@ pub struct Broker {
     pub metrics: Metrics,
     /// Limits the bytes of requests in memory.
     pub budget: Budget,
+    /// Limits the state of the coordinators.
+    pub(crate) state_memory: StateMemory,
     /// Connections of each authenticated user.
     pub(crate) user_connections: crate::connection::place::ByUser,
     /// Locked from the check of the system's limits until the new topics exist, so that concurrent creations cannot exceed the limits
@@ -82,6 +85,7 @@ impl Broker {
             partitions: Partitions::new(Arc::clone(&node), config.node_id, config.log_defaults.clone()),
             metrics,
             budget: Budget::new(crate::limits::memory_budget(&config)),
+            state_memory: StateMemory::new(crate::limits::coordinator_memory(&config)),
             user_connections: Default::default(),
             creations: tokio::sync::Mutex::default(),
             groups: Groups::new(&config, &clock, &node),
@@ -155,6 +159,14 @@ pub struct Context {
 }
 
 impl Context {
+    /// Whose limits count. A client without authentication is known by its IP address.
+    pub(crate) fn user_or_address(&self) -> String {
+        match self.principal.is_anonymous() {
+            true => self.peer.ip().to_string(),
+            false => self.principal.as_str().to_owned(),
+        }
+    }
+
     /// Whether the client's user was deleted after the sign-in.
     pub(crate) fn is_deleted(&self, broker: &Broker) -> bool {
         self.stored_user.as_ref().is_some_and(|user| user.is_deleted(&broker.node.metadata().access))

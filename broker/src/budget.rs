@@ -73,10 +73,7 @@ impl Budget {
 
     /// The same budget, within the limits of a client's user.
     pub(crate) fn of(&self, context: &Context) -> Self {
-        match context.principal.is_anonymous() {
-            true => self.of_user(context.peer.ip().to_string()),
-            false => self.of_user(context.principal.as_str().to_owned()),
-        }
+        self.of_user(context.user_or_address())
     }
 
     fn of_user(&self, name: String) -> Self {

@@ -22,6 +22,8 @@
 //! Invariants: records are appended in the order of the operations (both under one lock); no answer shows state that is not
 //! committed; only one task at a time loads a partition.
 
+pub(crate) mod memory;
+
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     fmt,
@@ -48,7 +50,12 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, clock::Clock, partitions::Lookup, records::joined};
+use crate::{
+    broker::{Broker, Context},
+    clock::Clock,
+    partitions::Lookup,
+    records::joined,
+};
 
 /// Most bytes of records in one batch; one record may be larger.
 const BATCH_BYTES: usize = 512 << 10;
@@ -129,7 +136,7 @@ pub enum Refusal {
     Elsewhere,
     /// The coordinator is still reading its partition.
     Loading,
-    /// The coordinator's partition cannot be read.
+    /// The coordinator's partition cannot be read, or there is no memory for more state.
     Unavailable,
 }
 
@@ -188,6 +195,28 @@ impl<M: StateMachine> Coordinators<M> {
                 Lookup::Here(_) | Lookup::Elsewhere | Lookup::Unknown => None,
             })
             .collect()
+    }
+
+    /// Adds up a figure over the coordinators that are loaded.
+    pub(crate) fn sum(&self, figure: fn(&M) -> usize) -> usize {
+        let (hosts, mut sum) = (Vec::from_iter(lock(&self.hosts).values().cloned()), 0);
+        hosts.iter().for_each(|host| host.read(|machine| sum += figure(machine)));
+        sum
+    }
+
+    /// Decides whether a client may add to the state of an ID's coordinator as much as `growth` estimates.
+    pub(crate) fn admit(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        id: &str,
+        growth: impl FnOnce(&M) -> usize,
+    ) -> Result<(), Refusal> {
+        let mut bytes = 0;
+        if let Ok(host) = self.of(broker, id) {
+            host.read(|machine| bytes = growth(machine));
+        }
+        memory::admit(broker, context, bytes)
     }
 
     /// Ends the coordinators of the topic with this id, which was deleted.

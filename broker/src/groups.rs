@@ -27,7 +27,7 @@ use replication::{
 use uuid::Uuid;
 
 use crate::{
-    broker::Broker,
+    broker::{Broker, Context},
     clock::{Clock, entropy},
     config::Config,
     coordinators::{Coordinators, Refusal, StateMachine},
@@ -107,6 +107,37 @@ impl Groups {
         answer.await.map_err(|_| GroupError::NotCoordinator)
     }
 
+    /// [`Groups::ask`] for a request that may add members or offsets.
+    pub(crate) async fn ask_for(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        group_id: &str,
+        request: Request,
+    ) -> Result<Response, GroupError> {
+        self.coordinators.admit(broker, context, group_id, |it| it.coordinator.growth(&request))?;
+        self.ask(broker, group_id, request).await
+    }
+
+    /// Decides whether a client may position a group's queue in so many partitions.
+    pub(crate) fn admit_queue(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        group_id: &str,
+        partitions: usize,
+    ) -> Result<(), GroupError> {
+        let bytes = consumer_groups::MEMORY_PER_BYTE
+            * (consumer_groups::ENTRY_BYTES + group_id.len())
+            * partitions.max(1);
+        Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
+    }
+
+    /// About how much memory all groups take.
+    pub(crate) fn memory(&self) -> usize {
+        self.coordinators.sum(|it| it.coordinator.memory())
+    }
+
     /// Calls `act` with the coordinator of a group and the time. Returns its result once that is committed.
     pub(crate) async fn act<T>(
         &self,
@@ -127,6 +158,7 @@ impl Groups {
     pub(crate) async fn commit_in_transaction(
         &self,
         broker: &Broker,
+        context: &Context,
         commit: OffsetCommit,
         producer: (i64, i16),
         join: impl AsyncFnOnce(i32) -> Result<(), ErrorCode>,
@@ -139,6 +171,9 @@ impl Groups {
         }
         let host = self.coordinators.of(broker, &group_id).map_err(|refusal| code(refusal.into()))?;
         host.wait_until_loaded(self.patience).await;
+        let admitted =
+            self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
+        admitted.map_err(|refusal| code(refusal.into()))?;
         let asked = host.question(producer);
         if asked.is_some() {
             join(host.index()).await?;
@@ -262,6 +297,11 @@ impl Groups {
         }
         members
     }
+}
+
+/// A client's reason for a rebalance, which its group keeps. It is cut where Kafka's clients cut it (KIP-800).
+pub(crate) fn kept_reason(reason: &str) -> Arc<str> {
+    format!("{reason:.255}").into()
 }
 
 /// How soon coordinators follow what other brokers decide.

@@ -96,14 +96,23 @@ impl Limits {
 
 /// The memory budget for clients: `queued.max.request.bytes` if that is set, else at most a quarter of what the process may use.
 pub(crate) fn memory_budget(config: &Config) -> usize {
-    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits =
-        cgroup_memory(Path::new("/sys/fs/cgroup"), &own).into_iter().chain(getrlimit(Resource::Data).current);
-    let quarter = limits.min().and_then(|limit| usize::try_from(limit / 4).ok());
-    match quarter.filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
+    match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
         Some(quarter) => quarter.max(LEAST_BUDGET).min(config.queued_max_bytes),
         None => config.queued_max_bytes,
     }
+}
+
+/// The limit for the state of groups and transactional IDs: 16 times the budget, and at most a quarter of what the process may use.
+pub(crate) fn coordinator_memory(config: &Config) -> usize {
+    memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(LEAST_BUDGET)
+}
+
+/// `None` if the process has no memory limit.
+fn quarter_of_memory() -> Option<usize> {
+    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits =
+        cgroup_memory(Path::new("/sys/fs/cgroup"), &own).into_iter().chain(getrlimit(Resource::Data).current);
+    limits.min().and_then(|limit| usize::try_from(limit / 4).ok())
 }
 
 /// The lowest memory limit of this process's cgroups and their parents, in version 1 or 2. `own` is `/proc/self/cgroup`.

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 pub(crate) use joining::{Joins, add, join, join_here};
 
 use crate::{
-    broker::Broker,
+    broker::{Broker, Context},
     config::Config,
     coordinators::{Coordinators, Host, Refusal, StateMachine},
     features,
@@ -99,6 +99,16 @@ impl Transactions {
             )
         };
         Ok(host.ask_confirmed(request, is_retriable).await?)
+    }
+
+    /// Decides whether a client may initialize a producer with this ID.
+    pub(crate) fn admit(&self, broker: &Broker, context: &Context, id: &str) -> Result<(), TransactionError> {
+        Ok(self.coordinators.admit(broker, context, id, |it| it.growth(id))?)
+    }
+
+    /// About how much memory all transactional IDs take.
+    pub(crate) fn memory(&self) -> usize {
+        self.coordinators.sum(Machine::memory)
     }
 
     /// Asks all coordinators of this node. An error stands for a partition that is being loaded.

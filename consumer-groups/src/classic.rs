@@ -87,6 +87,12 @@ impl Member {
     }
 }
 
+/// About how many bytes the protocols of a member take.
+pub(crate) fn protocol_bytes(protocols: &[(Arc<str>, Bytes)]) -> usize {
+    size_of_val(protocols)
+        + protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
+}
+
 /// The first rebalance of an empty group waits for more members.
 #[derive(Debug)]
 struct InitialDelay {
@@ -147,6 +153,16 @@ impl ClassicGroup {
             rebalances: VecDeque::new(),
             stored: None,
         }
+    }
+
+    /// About how many bytes it keeps that its record may lack.
+    pub(crate) fn unstored_bytes(&self) -> usize {
+        let members = self.members.values().map(|it| {
+            it.client_id.len() + it.instance_id.as_deref().map_or(0, str::len) + protocol_bytes(&it.protocols)
+        });
+        members.sum::<usize>()
+            + self.pending_join.len() * crate::ENTRY_BYTES
+            + self.protocol_type.as_deref().map_or(0, str::len)
     }
 
     /// The group that a record describes. If it has members it is stable, whatever its state was when the coordinator stopped.

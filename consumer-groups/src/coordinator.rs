@@ -2,6 +2,7 @@
 
 mod assigned;
 mod group;
+pub(crate) mod memory;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -106,6 +107,13 @@ impl Request {
             }
             _ => None,
         }
+    }
+}
+
+impl OffsetCommit {
+    /// The bytes of its keys and metadata.
+    fn bytes(&self) -> usize {
+        self.offsets.iter().map(|it| offsets::key_bytes(&self.group_id, &it.topic) + it.metadata.len()).sum()
     }
 }
 
@@ -625,10 +633,7 @@ impl Coordinator {
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
-        let sizes = commit.offsets.iter().map(|partition| {
-            offsets::key_bytes(&commit.group_id, &partition.topic) + partition.metadata.len()
-        });
-        let bytes = sizes.sum();
+        let bytes = commit.bytes();
         if bytes > MAX_COMMIT_BYTES {
             return Err(GroupError::CommitTooLarge { bytes, max_bytes: MAX_COMMIT_BYTES });
         }

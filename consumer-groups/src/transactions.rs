@@ -249,6 +249,20 @@ impl Transactions {
         Self { config, ids, ending, deadlines: Deadlines::default(), live_bytes: 0 }
     }
 
+    /// About how much memory the IDs take.
+    pub fn memory(&self) -> usize {
+        crate::MEMORY_PER_BYTE * (self.live_bytes + self.ids.len() * size_of::<Transaction>())
+    }
+
+    /// About how much memory it adds to initialize a producer with this ID.
+    pub fn growth(&self, id: &str) -> usize {
+        if self.ids.contains_key(id) {
+            0
+        } else {
+            crate::MEMORY_PER_BYTE * (id.len() + 2 * size_of::<Transaction>())
+        }
+    }
+
     /// Applies one record of the partition; called in order of offset.
     ///
     /// # Errors

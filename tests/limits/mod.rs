@@ -1,5 +1,6 @@
 //! No client can exhaust the broker, and deleted records leave its disk.
 
+mod coordinators;
 mod erasure;
 
 use std::{

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::Asker;
 use crate::{
     broker::{Broker, Context},
+    coordinators::memory,
     features,
     patterns::Workers,
     protocol::{
@@ -106,6 +107,7 @@ async fn beat(
         assignor,
         owned: request.topic_partitions.map(|topics| topics.iter().flat_map(TopicPartitions::each).collect()),
     };
+    memory::admit(broker, context, heartbeat.growth()).map_err(consumer_groups::GroupError::from)?;
     let beat = broker
         .groups
         .act(broker, group, |groups, now_ms, outcome| groups.heartbeat(heartbeat, now_ms, outcome))

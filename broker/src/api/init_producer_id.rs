@@ -66,6 +66,7 @@ async fn begin(
     timeout_ms: i32,
     producer: Option<(i64, i16)>,
 ) -> Result<(i64, i16), ErrorCode> {
+    broker.transactions.admit(broker, context, id).map_err(|error| ErrorCode::from(&error))?;
     let new_id = new_id(broker).await?;
     let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer, new_id };
     let begun = match broker.transactions.ask(broker, id, begin).await {

@@ -68,11 +68,11 @@ async fn join(
             .collect(),
         requires_known_member_id: context.version >= 4,
         supports_skip_assignment: context.version >= 9,
-        reason: request.reason.as_deref().map(Arc::from),
+        reason: request.reason.as_deref().map(crate::groups::kept_reason),
     };
     drop(request);
     let group_id = Arc::clone(&join.group_id);
-    match broker.groups.ask(broker, &group_id, Request::JoinGroup(join)).await? {
+    match broker.groups.ask_for(broker, context, &group_id, Request::JoinGroup(join)).await? {
         Response::JoinGroup(result) => result,
         other => unreachable!("{other:?} to JoinGroup"),
     }

@@ -68,7 +68,7 @@ async fn leave(
             .map(|member| LeavingMember {
                 member_id: Arc::from(&*member.member_id),
                 instance_id: member.group_instance_id.as_deref().map(Arc::from),
-                reason: member.reason.as_deref().map(Arc::from),
+                reason: member.reason.as_deref().map(crate::groups::kept_reason),
             })
             .collect(),
     };

@@ -72,7 +72,8 @@ pub async fn handle(
             .then_some(request.retention_time_ms),
         offsets,
     };
-    let asked = broker.groups.ask(broker, &request.group_id, Request::OffsetCommit(commit)).await;
+    let asked =
+        broker.groups.ask_for(broker, context, &request.group_id, Request::OffsetCommit(commit)).await;
     let results = match asked {
         Ok(Response::OffsetCommit(results)) => results,
         Ok(other) => unreachable!("{other:?} to OffsetCommit"),

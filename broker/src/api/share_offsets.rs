@@ -133,7 +133,7 @@ fn described(
 
 pub(super) async fn alter(
     broker: &Arc<Broker>,
-    _: &Context,
+    context: &Context,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     let (group, image) = (Arc::from(&*request.group_id), broker.node.metadata());
@@ -157,6 +157,7 @@ pub(super) async fn alter(
     }
     let moved = async {
         features::raise(broker, (QUEUES, 1)).await?;
+        broker.groups.admit_queue(broker, context, &group, starts.values().map(BTreeMap::len).sum())?;
         let moved = broker.groups.act(broker, &group, |groups, now_ms, outcome| {
             groups.make(&group, Kind::Share, now_ms, outcome)?;
             let ledger = groups.ledger_for(&group, true)?;

@@ -19,8 +19,8 @@ use crate::{
 };
 
 /// Answers a request, once the leader has handed in the assignment.
-pub async fn handle(broker: &Arc<Broker>, _: &Context, request: SyncGroupRequest) -> SyncGroupResponse {
-    match sync(broker, request).await {
+pub async fn handle(broker: &Arc<Broker>, context: &Context, request: SyncGroupRequest) -> SyncGroupResponse {
+    match sync(broker, context, request).await {
         Ok(synced) => SyncGroupResponse {
             protocol_type: synced.protocol_type.as_deref().map(Str::from),
             protocol_name: synced.protocol.as_deref().map(Str::from),
@@ -33,7 +33,11 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: SyncGroupRequest
     }
 }
 
-async fn sync(broker: &Broker, request: SyncGroupRequest) -> Result<SyncedGroup, GroupError> {
+async fn sync(
+    broker: &Broker,
+    context: &Context,
+    request: SyncGroupRequest,
+) -> Result<SyncedGroup, GroupError> {
     let sync = SyncGroup {
         group_id: Arc::from(&*request.group_id),
         member_id: Arc::from(&*request.member_id),
@@ -50,7 +54,7 @@ async fn sync(broker: &Broker, request: SyncGroupRequest) -> Result<SyncedGroup,
     // Keep nothing of the frame while waiting for the leader.
     drop(request);
     let group_id = Arc::clone(&sync.group_id);
-    match broker.groups.ask(broker, &group_id, Request::SyncGroup(sync)).await? {
+    match broker.groups.ask_for(broker, context, &group_id, Request::SyncGroup(sync)).await? {
         Response::SyncGroup(result) => result,
         other => unreachable!("{other:?} to SyncGroup"),
     }

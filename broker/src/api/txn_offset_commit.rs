@@ -67,7 +67,7 @@ pub(crate) async fn handle(
     if places.is_empty() {
         return response;
     }
-    let results = commit(broker, context.version, &request, offsets).await;
+    let results = commit(broker, context, &request, offsets).await;
     for (number, (topic, partition)) in places.into_iter().enumerate() {
         let code = match &results {
             Ok(results) => results.get(number).copied().unwrap_or(ErrorCode::UnknownServerError),
@@ -80,11 +80,11 @@ pub(crate) async fn handle(
 
 async fn commit(
     broker: &Arc<Broker>,
-    version: i16,
+    context: &Context,
     request: &TxnOffsetCommitRequest,
     offsets: Vec<PartitionCommit>,
 ) -> Result<Vec<ErrorCode>, ErrorCode> {
-    let producer = (request.producer_id, request.producer_epoch);
+    let (producer, version) = ((request.producer_id, request.producer_epoch), context.version);
     let commit = OffsetCommit {
         group_id: Arc::from(&*request.group_id),
         member_id: Arc::from(&*request.member_id),
@@ -105,7 +105,7 @@ async fn commit(
             code => code,
         })
     };
-    let results = broker.groups.commit_in_transaction(broker, commit, producer, join).await;
+    let results = broker.groups.commit_in_transaction(broker, context, commit, producer, join).await;
     let results = results.map_err(|code| match code {
         // the group's coordinator is one, whatever goes wrong in its partition
         ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,

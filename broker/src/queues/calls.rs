@@ -26,7 +26,7 @@ use uuid::Uuid;
 use super::{Consumer, Reader, Verdicts, counts};
 use crate::{
     broker::Broker,
-    caller::{ANSWER, Patience, Site, among_handlers},
+    caller::{ANSWER, Caller, Patience, Site, among_handlers},
     groups::settings::Reset,
     protocol::{ErrorCode, Refused},
     security::Principal,
@@ -202,6 +202,7 @@ impl Call {
                 return Ok(done(opened.await?));
             }
             Self::Begin { group, topic, starts } => {
+                groups.admit_queue(broker, &Caller::of(broker).context, &group, starts.len())?;
                 let begun = groups.act(broker, &group, |groups, now_ms, outcome| {
                     groups.make(&group.as_str().into(), Kind::Share, now_ms, outcome)?;
                     groups.ledger_for(&group, false)?.begin(&group, topic, &starts, &mut outcome.records);
