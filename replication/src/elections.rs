@@ -46,6 +46,9 @@ const LEADERLESS: Duration = Duration::from_millis(600);
 /// Each term without a leader doubles [`NEXT_IN_LINE`], up to this factor, and from the third on also [`LEADERLESS`]. On slow disks or
 /// overloaded nodes, replicas would otherwise split the vote, or depose each new leader before it shows itself, for ever.
 const MOST_BACKOFF: u32 = 16;
+/// The place in line of a node that no other reaches, if the others can elect a leader without it. It hears of none of their elections, and
+/// would disrupt each. It still stands in the end, because one of their replicas may be offline.
+const UNREACHABLE_PLACE: usize = 40;
 /// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
 const ELECTIONS_AT_ONCE: usize = 256;
 /// How long a leader may take to hand over. After that the other replica takes over by itself.
@@ -127,7 +130,16 @@ impl Node {
         // those that are about to stop stand last
         living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
         let place = living.iter().position(|node| **node == self.options.broker.id)?;
-        let place = if progress.is_on_probation() || self.space.admit().is_err() || self.is_unreachable() {
+        let is_unreachable = self.is_unreachable();
+        let connected = || {
+            living
+                .iter()
+                .filter(|it| self.life_signs().contains(it) && !self.is_isolated(***it, nodes))
+                .count()
+        };
+        let place = if is_unreachable && 2 * connected() > nodes.len() {
+            UNREACHABLE_PLACE
+        } else if progress.is_on_probation() || self.space.admit().is_err() || is_unreachable {
             place + living.len()
         } else {
             place
@@ -246,7 +258,7 @@ impl Node {
             false => None,
         };
         let wire = self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.wire));
-        let runtime = partition.lane().runtime().clone();
+        let (runtime, is_unreachable) = (partition.lane().runtime().clone(), self.is_unreachable());
         let moves = async move {
             let _ = core.trigger().transfer_leader(replica.0).await;
             let led_here = async || {
@@ -270,7 +282,11 @@ impl Node {
             }
             if tokio::time::timeout(HAND_OVER, led_here()).await.is_err() {
                 // openraft takes no writes after it tried, until somebody is elected
-                partition.lead_anew().await;
+                match is_unreachable {
+                    // the target may have won, and cannot say so
+                    true => partition.step_down().await,
+                    false => partition.lead_anew().await,
+                }
             }
         };
         // to its end, even if the caller stops waiting; the node may be stopping

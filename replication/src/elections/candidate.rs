@@ -81,10 +81,15 @@ impl Partition {
 
     /// Gives up its lead and stands for election.
     pub(crate) async fn lead_anew(self: &Arc<Self>) {
-        let Some(vote) = self.vote() else { return };
         // openraft lets no leader stand
-        self.enter_term(vote.term + 1).await;
+        self.step_down().await;
         self.stand().await;
+    }
+
+    pub(super) async fn step_down(&self) {
+        if let Some(vote) = self.vote() {
+            self.enter_term(vote.term + 1).await;
+        }
     }
 
     /// Votes for nobody in a term, if that is later than this replica's.

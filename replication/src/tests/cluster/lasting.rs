@@ -130,6 +130,30 @@ fn a_busy_leader_that_no_node_reaches_hands_over() {
     });
 }
 
+/// Their disks are slow, so their election is still under way when its own turn would come.
+#[test]
+fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
+    on_virtual_time(async {
+        let (cluster, [leader, second, third]) = Cluster::led_by_controller(95).await;
+        let (partition, others) = (cluster.led(0).await, [second, third].map(|at| cluster.members[at].id));
+        let before = partition.vote();
+        cluster.network.corrupt_no_frames();
+        cluster.slow_down(&others, SECOND * 9 / 10);
+        others.iter().for_each(|other| cluster.network.block_calls(*other, cluster.members[leader].id));
+        for _ in 0..120 {
+            pass(50).await;
+            assert!(
+                partition.vote() == before || partition.vote().unwrap().node != partition.replica().0,
+                "it has stood"
+            );
+        }
+        cluster.slow_down(&[], Duration::ZERO);
+        cluster.assert_serves(leader).await;
+        drop(partition);
+        cluster.end().await;
+    });
+}
+
 #[test]
 fn a_leader_with_a_broken_disk_is_replaced() {
     leader_suffers(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
