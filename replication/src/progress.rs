@@ -8,7 +8,8 @@
 //! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
 //! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
-//! to be given leadership for a while. Times are counted in checks, so that a paused process does not blame its disk.
+//! to be given leadership for a while, and after the second it transfers its other leaders.
+//! Times are counted in checks, so that a paused process does not blame its disk.
 
 use std::{
     collections::HashMap,
@@ -47,6 +48,9 @@ pub(crate) struct NodeProgress {
     cut_off_checks: AtomicU32,
     /// Consecutive checks at which nobody reached it.
     unreachable_checks: AtomicU32,
+    has_stuck_leaders: AtomicBool,
+    /// Whether a stuck leader was replaced, and the other leaders were not transferred yet.
+    was_replaced: AtomicBool,
     probation_ends: Mutex<Option<Instant>>,
 }
 
@@ -70,7 +74,13 @@ impl NodeProgress {
     }
 
     pub(crate) fn is_on_probation(&self) -> bool {
-        lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)
+        self.has_stuck_leaders.load(Ordering::Relaxed)
+            || lock(&self.probation_ends).is_some_and(|end| Instant::now() < end)
+    }
+
+    /// Whether a stuck leader was replaced since the last call.
+    pub(crate) fn take_was_replaced(&self) -> bool {
+        self.was_replaced.swap(false, Ordering::Relaxed)
     }
 
     fn begin_probation(&self) {
@@ -135,9 +145,11 @@ impl Node {
 
     /// Returns the leaders that have uncommitted entries now.
     fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
+        let progress = self.replicas.progress();
         let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
         if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.is_led_elsewhere()) {
-            self.replicas.progress().begin_probation();
+            progress.begin_probation();
+            progress.was_replaced.store(true, Ordering::Relaxed);
         }
         let (mut now, mut stuck) = (HashMap::new(), Vec::new());
         for partition in self.replicas.partitions() {
@@ -161,6 +173,7 @@ impl Node {
                 Uncommitted { partition: Arc::downgrade(&partition), applied, checks },
             );
         }
+        progress.has_stuck_leaders.store(now.values().any(|it| it.checks >= STUCK_CHECKS), Ordering::Relaxed);
         if !stuck.is_empty() {
             self.note(
                 "leaders commit nothing although their followers' nodes respond: others may take over",

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How soon partitions are tried again, first and at most.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 /// How long a leader may take to write its markers.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The transaction's version in requests, where its markers have a later epoch than its batches.

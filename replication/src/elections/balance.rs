@@ -61,6 +61,22 @@ impl Node {
         });
         self.transfer_leaders(candidates.collect(), "no other node reaches this one").await;
     }
+
+    /// After a leader here was replaced because it committed nothing, transfers the others before each gets stuck in turn. One with
+    /// uncommitted entries stays, because its successor would wait for them. Returns how many were moved.
+    async fn leave_after_replacement(&self) -> usize {
+        let image = self.metadata();
+        let candidates = self.replicas.partitions().into_iter().filter_map(|partition| {
+            let topic = image.topics_by_id.get(&partition.topic_id())?;
+            partition
+                .offsets()
+                .ok()
+                .filter(|_| !self.may_be_replaced(&partition) && partition.awaits_commit_after().is_none())?;
+            let successors: Vec<_> = self.successors(&partition, topic).collect();
+            (!successors.is_empty()).then_some((partition, successors))
+        });
+        self.transfer_leaders(candidates.collect(), "another leader on this node could not commit").await
+    }
 }
 
 /// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full, it is
@@ -74,6 +90,10 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             node.leave_unreachable().await;
             is_urgent = false;
             continue;
+        }
+        let progress = node.replicas.progress();
+        if progress.take_was_replaced() {
+            while node.leave_after_replacement().await >= MOVED_AT_ONCE && progress.is_on_probation() {}
         }
         // each leader on a full disk rejects writes, a new one too
         let is_full = node.space.admit().is_err();

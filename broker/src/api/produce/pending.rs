@@ -30,9 +30,11 @@ use crate::{
     },
 };
 
-/// How often a produce that waits is looked at: the replicas that could confirm it may be gone. It takes a part of the node's memory as
+/// When a produce that waits is first looked at: the replicas that could confirm it may be gone. It takes a part of the node's memory as
 /// long as it waits.
 const LOOK: Duration = Duration::from_secs(2);
+/// How often it is looked at after that, so that its client soon learns of a new leader.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Bits of a token that name the place; the others name the produce.
 const PLACE_BITS: u32 = 24;
 
@@ -182,7 +184,7 @@ impl PendingProduce {
 
     /// Sets when it is looked at next.
     pub fn wait_on(&mut self, now: Instant) {
-        self.deadline = (now + LOOK).min(self.started + self.timeout);
+        self.deadline = (now + LOOK_AGAIN).max(self.started + LOOK).min(self.started + self.timeout);
     }
 
     /// Ends the wait where it is over or of no use: batches that were not committed in time get error 7, and those whose partitions have

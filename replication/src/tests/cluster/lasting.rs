@@ -154,6 +154,25 @@ fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     });
 }
 
+/// A transaction writes to one partition after the other, and would wait for the failover of each.
+#[test]
+fn idle_leaders_follow_one_that_could_not_commit() {
+    on_virtual_time(async {
+        let (cluster, [leader, other, _]) = Cluster::led_by_controller(96).await;
+        cluster.network.corrupt_no_frames();
+        cluster.network.drop_large_frames(cluster.members[leader].id);
+        let begun = Instant::now();
+        while cluster.write(other, cluster.topics[0].id).await.is_none() {
+            assert!(begun.elapsed() < RESUME_WITHIN);
+            pass(50).await;
+        }
+        pass(2000).await;
+        assert!(cluster.write(other, cluster.topics[1].id).await.is_some());
+        cluster.end_faults();
+        cluster.end().await;
+    });
+}
+
 #[test]
 fn a_leader_with_a_broken_disk_is_replaced() {
     leader_suffers(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
