@@ -49,7 +49,7 @@ pub const DAMAGED: &str = "damaged";
 
 /// Why a node of a cluster that cannot start is not repaired.
 pub const REPLACE_NODE: &str = "this node belongs to a cluster, and repairing it could lose acknowledged records there. Move its data \
-    directory aside, run `alluvium cluster decommission` for it, and start a new node on an empty directory";
+    directory aside, and start it with the same ID on a new directory";
 /// Why its replicas are not.
 pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged \
     records. Start the node: the cluster replaces a corrupt replica of three or more by itself";

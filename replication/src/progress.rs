@@ -5,7 +5,7 @@
 //! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
 //! | a leader commits nothing for 2.5 s, although it reaches a majority without congestion | leaves the partition out of its list of leaders | a partition without a leader |
 //! | no other node has reached this one for 1.5 s, although it reaches them | transfers its leaders, and stands last in elections | new leaders |
-//! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, or is no longer a voter | transfers the metadata group's leadership | a new controller |
+//! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, has a corrupt log, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
 //! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
 //! to be given leadership for a while, and after the second it transfers its other leaders.
@@ -24,7 +24,12 @@ use futures_util::FutureExt;
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
-use crate::{Node, Partition, cluster::NO_REPLICA, lock, partition::Commits};
+use crate::{
+    Node, NodeFault, Partition,
+    cluster::NO_REPLICA,
+    lock,
+    partition::{Commits, Health},
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A disk is stalled after so many checks without a round.
@@ -187,7 +192,15 @@ impl Node {
     /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if it names nobody.
     fn check_controller(&self, is_stalled: bool) {
         let (own, core) = (self.metadata.replica(), self.metadata.core());
-        let is_unfit = is_stalled || self.has_withdrawn();
+        let is_intact = |replica| {
+            let node =
+                self.place_of(&self.metadata, replica).filter(|it| replica != own && self.is_alive(*it));
+            node.is_some_and(|it| !self.faults_of(it).contains(&NodeFault::OfflineReplicas))
+        };
+        // it cannot give the metadata to a new node
+        let is_corrupt = self.metadata.health() == Health::Damaged
+            && self.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
+        let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
         if self.leads_metadata() && !is_unfit {
             return;
         }
@@ -198,7 +211,9 @@ impl Node {
         }
         let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
         let is_alive = |replica| self.place_of(&self.metadata, replica).is_some_and(|it| self.is_alive(it));
-        if let Some((best, index)) = candidates.max_by_key(|(replica, index)| (is_alive(*replica), *index)) {
+        if let Some((best, index)) = candidates
+            .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
+        {
             // A target that lacks entries would wait for them, and reject other candidates meanwhile.
             let is_caught_up = self.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };

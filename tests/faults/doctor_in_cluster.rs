@@ -79,6 +79,6 @@ fn only_sole_replicas_are_repaired() {
     }
     let before = contents(&data);
     let (code, said) = repair(&data);
-    assert!(code == Some(6) && said.contains("decommission"), "{code:?}: {said}");
+    assert!(code == Some(6) && said.contains("start it with the same ID"), "{code:?}: {said}");
     assert!(before == contents(&data), "it changed something");
 }

@@ -35,13 +35,13 @@ impl Site {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn readers_get_past_a_corrupt_batch_of_a_running_leader() {
-    let site = Site::of(3);
+    let site = Site { cuts_power: false, ..Site::new() }.started(3);
     for topic in ["orders", "jobs", "intact"] {
         site.create_on(topic, &[1, 2, 3]);
         site.run(&format!("produce {topic} first second")).succeeds();
     }
     site.run("consume intact -g billing -o start -n 1").succeeds();
-    site.run("group config set workers share.auto.offset.reset=earliest").succeeds();
+    site.run("group config workers share.auto.offset.reset=earliest").succeeds();
     site.prefer_coordinators("2,3,1");
     for (topic, line) in
         [("orders", "consume orders -o start"), ("jobs", "consume jobs --share-group=workers")]
@@ -58,5 +58,30 @@ fn readers_get_past_a_corrupt_batch_of_a_running_leader() {
         site.nodes[&1].log().matches("records cannot be read").count() == 3
     });
     assert_eq!(site.run("consume intact -g billing -n 1 -f%v").succeeds().stdout, "second");
+    site.wait_until_healthy();
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_new_node_gets_the_metadata_although_the_controllers_is_corrupt() {
+    let mut site = Site { cuts_power: false, ..Site::new() }.started(3);
+    site.run("topic create orders -p 1 -r 3").succeeds();
+    let metadata = kafka_protocol::messages::MetadataRequest::default();
+    let mut connection =
+        crate::support::peer::Connection::open(&site.hosts[&1].client).expect("a connection");
+    let controller = wait_for(|| usize::try_from(connection.call(&metadata, 12).ok()?.controller_id.0).ok());
+    site.corrupt(controller, "__cluster_metadata", "orders");
+    // then the node with the corrupt log is replaced, as the manual says
+    for node in [controller % 3 + 1, controller] {
+        site.lose(&[node]);
+        site.start(&[node]);
+        eventually("only broker_faults may fail", || {
+            site.run("cluster health -O json")
+                .rows()
+                .get(..5)
+                .is_some_and(|rows| rows.iter().all(|it| it["well"] == true))
+        });
+        eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
+    }
     site.wait_until_healthy();
 }
