@@ -185,14 +185,13 @@ impl Node {
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
     }
 
-    /// The levels that each node of the cluster knows; nothing for those that were not met or do not answer.
+    /// The levels that each node of the cluster knew at its last greeting, even if it is down now; nothing for those that were not met.
     fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
         let known_to = |node: i32| {
             if node == self.options.broker.id {
                 return Some(known());
             }
-            let cluster = self.cluster.as_ref().filter(|_| self.is_alive(node))?;
-            cluster.wire.book.levels_of(node)
+            self.cluster.as_ref()?.wire.book.levels_of(node)
         };
         image.brokers.keys().map(|node| (*node, known_to(*node))).collect()
     }

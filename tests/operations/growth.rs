@@ -128,3 +128,14 @@ fn a_partition_is_never_reported_offline_while_it_gets_replicas() {
         });
     }
 }
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_first_transaction_and_queue_need_only_a_majority() {
+    let mut site = Site::of(3);
+    site.run("topic create orders -p 1 -r 3").succeeds();
+    site.lose(&[1]);
+    site.run("produce orders first --tx=a --timeout 30s").succeeds();
+    site.run("group config workers share.auto.offset.reset=earliest").succeeds();
+    assert_eq!(site.run("consume orders --share-group=workers -n 1 -f%v").succeeds().stdout, "first");
+}
