@@ -297,11 +297,13 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> Value {
             count => check("partitions", false, &format!("{count} partitions of the cluster are offline")),
         };
     }
+    let (named, rest) = offline.split_at(offline.len().min(100));
+    let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     let remedy = match broker.node.metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config.data_dir),
         _ => "The cluster replaces a corrupt replica by itself if a majority of the others is in sync; `alluvium doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
     };
-    check("partitions", false, &format!("{}. {remedy}", offline.join("; ")))
+    check("partitions", false, &format!("{}{more}. {remedy}", named.join("; ")))
 }
 
 /// Lists the files that recovery set aside because no metadata names their partition.

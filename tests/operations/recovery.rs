@@ -174,6 +174,7 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.run("topic set-replication ledger -r 1").succeeds();
     assert!(site.rejection(2, &[]).contains("Keep it"), "a lost node does not come back");
 
+    site.run("cluster balance off").succeeds();
     site.lose(&[2, 3]);
     site.start(&[2, 3]);
     let topics = ["orders", "__consumer_offsets", "__transaction_state"];
@@ -395,7 +396,7 @@ fn a_queue_skips_no_job_after_its_partition_lost_records() {
         let line = format!("consume jobs --share-group=workers -n {} -f%v\\n", jobs.len());
         assert_eq!(site.run(&line).stdout, numbers(jobs));
     };
-    site.run("group config set workers share.auto.offset.reset=earliest").succeeds();
+    site.run("group config workers share.auto.offset.reset=earliest").succeeds();
     work(&site, 0..5);
     site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
     site.wait_until_replicated();

@@ -260,9 +260,8 @@ impl Plan {
         meter: &Meter,
     ) -> Option<&'static str> {
         let is_automatic = self.image.plans_moves();
-        if is_automatic {
-            self.grow(grows);
-        }
+        // topics grow back after a recovery in any case, because that is a repair
+        self.grow(|topic| is_automatic && grows(topic));
         let have_grown = !self.records.is_empty();
         self.empty(is_automatic);
         if have_grown {

@@ -36,10 +36,17 @@ pub(in crate::cli) struct HealthArgs {
 }
 
 pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<Exit, CommandError> {
+    let mut noted = tokio::time::Instant::now();
     loop {
         let checked = checks(context).await;
         let is_healthy = checked.as_ref().is_ok_and(|checks| checks.iter().all(|check| check.failures == 0));
         if arguments.wait && !is_healthy {
+            if noted.elapsed() >= 5 * AGAIN {
+                noted = tokio::time::Instant::now();
+                crate::cli::notice::note(
+                    "the cluster is not healthy yet; without --wait, this command shows why",
+                );
+            }
             tokio::time::sleep(AGAIN / 4).await;
             continue;
         }
