@@ -172,3 +172,17 @@ fn one_user_cannot_load_all_queues() {
         assert_eq!(received["records"][0]["value"], "job", "{user}: {received}");
     }
 }
+
+#[test]
+fn a_connection_that_does_not_authenticate_is_closed() {
+    use std::io::{Read, Write};
+    let (broker, _) = start(&["http.listen=127.0.0.1:0"]);
+    for method in ["GET", "OPTIONS"] {
+        let mut stream =
+            std::net::TcpStream::connect(broker.http.trim_start_matches("http://")).expect("a connection");
+        write!(stream, "{method} /v1/topics HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("a request");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        assert!(response.contains("connection: close"), "{response}");
+    }
+}

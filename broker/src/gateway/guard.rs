@@ -117,6 +117,7 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let (broker, path) = (Arc::clone(&user.broker), request.uri().path().to_owned());
+    let connection = Arc::clone(&user.connection);
     let origin = request
         .headers()
         .get(header::ORIGIN)
@@ -133,8 +134,10 @@ pub(super) async fn admit(
     for challenge in guard.challenges().filter(|_| status == StatusCode::UNAUTHORIZED) {
         response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
-    if status == StatusCode::TOO_MANY_REQUESTS {
-        // it may be one connection too many of its user
+    let is_stranger =
+        guard.challenges().next().is_some() && crate::queues::lock(&connection.of_user).is_none();
+    if status == StatusCode::TOO_MANY_REQUESTS || is_stranger && status != StatusCode::SWITCHING_PROTOCOLS {
+        // it may be one connection too many of its user, or counts for no user at all
         headers.push((header::CONNECTION, "close"));
     }
     if let Some(origin) = origin {
