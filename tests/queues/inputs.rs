@@ -59,6 +59,11 @@ fn the_command_line_reads_a_file_or_says_why_not() {
     let objects = "[\n  {\n    \"id\": 1\n  }\n]\n";
     for (line, input, succeeds, words) in [
         ("produce t", table, true, "warning: standard input: it looks like a table"),
+        ("produce t", "id,price (EUR)\n1,2\n", true, "it looks like a table"),
+        ("produce t", r#"[{"id":1},{"id":2}]"#, true, "one JSON document"),
+        ("produce t --csv", "Report,,\nid,name,at\n", true, "names only 'Report'"),
+        ("produce t --jsonl", r#"{"value":"x","timestamp":201301151000}"#, true, "12 or 14 digits"),
+        ("topic config set t retention-hours=2", "", false, "'retention.ms', which is in milliseconds"),
         ("produce t", objects, true, "one JSON document"),
         ("produce t --jsonl", objects, false, "jq -c '.[]'"),
         (

@@ -199,6 +199,14 @@ impl CsvReader {
         if let Some(number) = names.iter().find(|name| name.parse().is_ok_and(f64::is_finite)) {
             warn(format!("the first line is taken as the header, although '{number:.40}' is a number"));
         }
+        if let [title, rest @ ..] = &names[..]
+            && !rest.is_empty()
+            && rest.iter().all(String::is_empty)
+        {
+            warn(format!(
+                "the first line is taken as the header, although it names only '{title:.40}'; tail -n +2 FILE leaves a title out"
+            ));
+        }
         let mut seen = HashSet::new();
         if let Some(twice) = names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
             return Err(wrong(format!(

@@ -231,10 +231,12 @@ fn suspicion(name: &str, first: &[u8]) -> Option<&'static str> {
     let is_name = |cell: &[u8]| {
         let cell = cell.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\"")).unwrap_or(cell);
         cell.first().is_some_and(u8::is_ascii_alphabetic)
-            && cell.iter().all(|it| it.is_ascii_alphanumeric() || b"_- ".contains(it))
+            && cell.iter().all(|it| it.is_ascii_alphanumeric() || !it.is_ascii() || b"_- .()/%#".contains(it))
     };
     let is_header = |separator: &u8| {
-        first.split(|it| it == separator).count() >= 3 && first.split(|it| it == separator).all(is_name)
+        // a key and a value may have a tab between them
+        let least = if *separator == b'\t' { 3 } else { 2 };
+        first.split(|it| it == separator).count() >= least && first.split(|it| it == separator).all(is_name)
     };
     if [".csv", ".tsv"].iter().any(|end| name.to_ascii_lowercase().ends_with(end))
         || b",;\t".iter().any(is_header)
@@ -243,7 +245,7 @@ fn suspicion(name: &str, first: &[u8]) -> Option<&'static str> {
             "it looks like a table, but each line becomes a record, the header too; --csv reads rows and quotes",
         );
     }
-    (matches!(first.trim_ascii(), b"[" | b"{" | b"[{") || first.starts_with(b"[{\"") && name.ends_with(".json"))
+    (matches!(first.trim_ascii(), b"[" | b"{" | b"[{") || first.starts_with(b"[{\"") && !name.ends_with("jsonl"))
         .then_some("it looks like one JSON document, but each line becomes a record; --jsonl reads records, and jq -c '.[]' makes a line of each element")
 }
 

@@ -66,6 +66,9 @@ impl Instant {
         };
         let remark = match number.unsigned_abs() {
             ..10_000_000_000 => Some("a timestamp of 9 or 10 digits is taken as seconds"),
+            190_001_010_000..=210_012_312_359 | 19_000_101_000_000..=21_001_231_235_959 => Some(
+                "a timestamp of 12 or 14 digits is taken as milliseconds since 1970; a date and time is a text: \"2013-01-15T10:00Z\"",
+            ),
             10_000_000_000..100_000_000_000_000 => None,
             100_000_000_000_000..100_000_000_000_000_000 => {
                 Some("a timestamp of 15 to 17 digits is taken as microseconds")

@@ -155,6 +155,9 @@ async fn produce(
             if ["text/csv", "text/tab-separated-values"].contains(&other) {
                 warnings.push("the whole table is the value of one record; 'alluvium produce --csv' makes a record of each row".to_owned());
             }
+            if other == "text/plain" && from_json(&body).is_ok_and(|listed| !listed.is_empty()) {
+                warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
+            }
             // under another type the same bytes are other records
             reading =
                 body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");

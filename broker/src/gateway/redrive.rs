@@ -104,7 +104,7 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
             let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
             let mut chosen = cursor.next(&user, 1000, Duration::ZERO).await?;
             sent.choose(&selection, &mut chosen, cursor.positions[&index].min(unsent.end))
-                .map_err(Refused::invalid)?;
+                .map_err(|why| Refused::invalid(format!("after {} were sent back: {why}", done.sent)))?;
             for letter in chosen {
                 match way_back(&group, letter, |topic| read.contains(topic) && !is_compacted(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),

@@ -3,8 +3,8 @@
 /// The candidate most similar to `name`; `None` if none is similar enough: at most a third of the longer one may be
 /// mistyped. A setting that ends in a unit of time is answered with one of time, and one of size with one of size, in whatever unit.
 pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let lower = name.to_ascii_lowercase();
-    let (stem, quantity) = without_unit(&lower);
+    let (lower, dotted) = (name.to_ascii_lowercase(), dotted(name));
+    let (stem, quantity) = without_unit(&dotted);
     let distance_of = |candidate: &str| {
         let candidate = candidate.to_ascii_lowercase();
         let whole = distance(&lower, &candidate);
@@ -27,7 +27,7 @@ pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
 /// Suggests a setting for a name that does not exist, with its unit if the name has another one.
 pub fn did_you_mean(name: &str, meant: &str) -> String {
     let unit = match meant.rsplit('.').next() {
-        Some(unit) if without_unit(&name.to_ascii_lowercase()).1.is_none() || name.ends_with(unit) => "",
+        Some(unit) if without_unit(&dotted(name)).1.is_none() || name.ends_with(unit) => "",
         Some("ms") => ", which is in milliseconds",
         Some("seconds") => ", which is in seconds",
         Some("minutes") => ", which is in minutes",
@@ -36,6 +36,18 @@ pub fn did_you_mean(name: &str, meant: &str) -> String {
         _ => "",
     };
     format!("did you mean '{meant}'{unit}?")
+}
+
+/// A name in kebab, snake or camel case, written as a setting's.
+fn dotted(name: &str) -> String {
+    let (mut out, mut follows_lower) = (String::new(), false);
+    for letter in name.chars() {
+        if std::mem::replace(&mut follows_lower, letter.is_ascii_lowercase()) && letter.is_ascii_uppercase() {
+            out.push('.');
+        }
+        out.push(if "-_ ".contains(letter) { '.' } else { letter.to_ascii_lowercase() });
+    }
+    out
 }
 
 /// A setting's name before its unit, and what the unit measures.
@@ -104,6 +116,9 @@ mod tests {
         for (given, candidates, suggested) in [
             ("retention.sm", &["retention.ms", "segment.ms"][..], Some("retention.ms")),
             ("retention.days", &["retention.bytes", "retention.ms"], Some("retention.ms")),
+            ("retention-hours", &["retention.bytes", "retention.ms"], Some("retention.ms")),
+            ("RETENTION_DAYS", &["retention.bytes", "retention.ms"], Some("retention.ms")),
+            ("retentionDays", &["retention.bytes", "retention.ms"], Some("retention.ms")),
             ("retention.minutes", &["retention.bytes"], None),
             ("retention.mb", &["retention.bytes", "retention.ms"], Some("retention.bytes")),
             ("log.retenton.hours", &["log.retention.ms", "log.retention.hours"], Some("log.retention.hours")),
