@@ -121,6 +121,13 @@ fn inflict_faults(
     queue: &Queue,
 ) -> Vec<(Instant, Instant)> {
     let go_on = |during: &str| workloads.go_on(queue, during);
+    let print_pauses = |nodes: &Nodes, when: &str| {
+        let pauses = workloads.take_longest_pauses(queue);
+        println!("longest pauses {when} the fault {pauses:.1?}");
+        if pauses.values().any(|pause| *pause > LONG_PAUSE) {
+            println!("{}", nodes.recent_logs());
+        }
+    };
     let (begun, mut times, mut next) = (Instant::now(), Vec::new(), vec![Fault::Bridge]);
     go_on("before the first fault");
     while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
@@ -146,14 +153,11 @@ fn inflict_faults(
         }
         sleep(Duration::from_millis(random.below(4000)));
         go_on(&during);
-        let pauses = workloads.take_longest_pauses(queue);
-        println!("longest pauses {pauses:.1?}");
-        if pauses.values().any(|pause| *pause > LONG_PAUSE) {
-            println!("{}", nodes.recent_logs());
-        }
+        print_pauses(nodes, "during");
         nodes.heal(at);
         times.push((inflicted, Instant::now()));
         go_on("after the fault");
+        print_pauses(nodes, "after");
     }
     times
 }

@@ -94,8 +94,13 @@ impl<'a> Producer<'a> {
         (request, version): (&R, i16),
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Fenced> {
-        let begun = Instant::now();
-        let ended = poll(|| match self.router.call(to, request, version) {
+        let (begun, mut results) = (Instant::now(), BTreeMap::<_, u32>::new());
+        let mut call = |router: &mut Router| {
+            let response = router.call(to, request, version);
+            *results.entry(response.as_ref().map(&code).map_err(io::Error::to_string)).or_default() += 1;
+            response
+        };
+        let ended = poll(|| match call(&mut self.router) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => None,
             // without an epoch of its own, a late request would count for the next transaction
             Err(_) => (!self.bumps_epoch).then_some(Err(Fenced)),
@@ -119,7 +124,12 @@ impl<'a> Producer<'a> {
             },
         });
         if begun.elapsed() > SLOW_REQUEST {
-            println!("{}: API {} at {to:?} took {:.1?} with its retries", self.id, R::KEY, begun.elapsed());
+            println!(
+                "{}: API {} at {to:?} took {:.1?} with its retries: {results:?}",
+                self.id,
+                R::KEY,
+                begun.elapsed()
+            );
         }
         ended.unwrap_or_else(|| panic!("{}: API {} keeps failing at {to:?}", self.id, R::KEY))
     }

@@ -248,9 +248,15 @@ fn a_stream_counts_its_records_as_they_are_encoded() {
     batch.append(crate::support::peer::now_ms(), None, Some(&vec![0; 3 << 20]), &[]);
     let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
     crate::support::peer::produce(&mut connection, "t", 0, batch.build().to_bytes()).expect("a response");
-    let stalled =
+    let mut stalled =
         open(&broker.http, b"GET /v1/topics/t/tail?offset=start HTTP/1.1\r\nHost: localhost\r\n\r\n");
     eventually("the event counts", || memory_in_use(&broker) > 18 << 20);
+    let mut head = [0; 1000];
+    stalled.read_exact(&mut head).expect("the response");
+    assert!(
+        String::from_utf8_lossy(&head).contains("x-accel-buffering: no"),
+        "nginx would hold the events back"
+    );
     drop(stalled);
     eventually("it is freed", || memory_in_use(&broker) < 1 << 20);
 }

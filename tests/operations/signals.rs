@@ -234,6 +234,20 @@ fn all_signals_agree_about_nodes_and_links() {
             ..NODE_3_IS_DOWN
         },
         State {
+            name: "one link is cut, and the third node relays",
+            enter: |site| {
+                [(1, 3), (3, 1)]
+                    .into_iter()
+                    .for_each(|(from, to)| site.gate(to).block(site.nodes[&from].pid()));
+                [1, 3].iter().for_each(|id| site.nodes[id].wait_for_log("connecting through another"));
+            },
+            leave: Site::open_gates,
+            witnesses: &[1, 3],
+            failed: &[],
+            down: &[],
+            log: "",
+        },
+        State {
             name: "two of three are down",
             enter: |site| _ = site.end(&[2, 3], Fall::Killed),
             leave: |site| {
