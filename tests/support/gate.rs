@@ -113,7 +113,7 @@ impl Drop for Gate {
 struct Caller {
     /// Its port, and the gate's.
     ports: (u16, u16),
-    /// What a descriptor of its socket links to, unless it is closed. Looked up only when needed, because that is slow.
+    /// What a descriptor of its socket links to, unless it is closed.
     socket: OnceLock<Option<String>>,
     /// Which processes have it.
     owners: Mutex<HashMap<u32, bool>>,
@@ -127,20 +127,13 @@ impl Caller {
     }
 
     fn may_be(&self, pid: u32) -> bool {
-        // a row can be missed while the table changes
-        let socket = self.socket.get_or_init(|| self.find_socket().or_else(|| self.find_socket()));
+        let socket = self
+            .socket
+            .get_or_init(|| super::sockets::inode(self.ports).map(|inode| format!("socket:[{inode}]")));
         socket.as_deref().is_none_or(|socket| {
             let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|target| target.as_os_str() == socket))
         })
-    }
-
-    fn find_socket(&self) -> Option<String> {
-        let (from, to) = (format!("0100007F:{:04X}", self.ports.0), format!("0100007F:{:04X}", self.ports.1));
-        let (sockets, ends) =
-            (fs::read_to_string("/proc/net/tcp").expect("the table of sockets"), format!("{from} {to}"));
-        let inode = sockets.lines().find(|row| row.contains(&ends))?.split_whitespace().nth(9)?;
-        (inode != "0").then(|| format!("socket:[{inode}]"))
     }
 }
 
