@@ -185,7 +185,7 @@ impl Groups {
         }
     }
 
-    /// Ends the transaction of a producer in a partition of `__consumer_offsets`.
+    /// Ends the transaction of a producer in a partition of `__consumer_offsets`, if `check` passes right before the append.
     ///
     /// # Errors
     /// Why there is no marker yet, or none is needed.
@@ -194,9 +194,11 @@ impl Groups {
         broker: &Broker,
         index: i32,
         end: End,
+        check: impl FnOnce() -> Result<(), ErrorCode>,
     ) -> Result<(), ErrorCode> {
         let host = self.coordinators.at(broker, index).map_err(|_| ErrorCode::NotLeaderOrFollower)?;
         host.wait_until_loaded(self.patience).await;
+        check()?;
         let ended = host.end_transaction(end.producer, end.marker, end.bumped);
         ended.map_err(|error| ErrorCode::from(&error))?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }

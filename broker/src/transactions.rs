@@ -8,6 +8,7 @@
 //! The answer to EndTxn does not wait for the markers: the decision is committed, and whoever coordinates the id carries it out, again and
 //! again until every partition has its marker.
 
+mod fence;
 mod joining;
 pub(crate) mod markers;
 
@@ -54,6 +55,7 @@ pub struct Transactions {
     busy: Mutex<HashMap<Arc<str>, bool>>,
     /// Whether it was logged already that there can be no transactions.
     cannot_begin: AtomicBool,
+    fence: fence::Fence,
 }
 
 impl Transactions {
@@ -67,6 +69,7 @@ impl Transactions {
         Self {
             coordinators: Coordinators::new(TRANSACTION_STATE, move || Machine::new(config.clone())),
             busy: Mutex::default(),
+            fence: fence::Fence::default(),
             cannot_begin: AtomicBool::new(false),
         }
     }

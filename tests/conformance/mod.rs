@@ -23,5 +23,5 @@ mod operations;
 mod produce;
 mod requests;
 mod settings;
-mod transactions;
+pub(crate) mod transactions;
 mod versions;

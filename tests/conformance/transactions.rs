@@ -435,9 +435,13 @@ fn write_marker(
         producer_id: producer.producer_id,
         producer_epoch: producer.epoch,
         transaction_result: false,
-        topics: vec![WritableTxnMarkerTopic { name: topic.into(), partition_indexes: vec![0] }],
+        topics: vec![WritableTxnMarkerTopic {
+            name: topic.into(),
+            partition_indexes: vec![0],
+            ..Default::default()
+        }],
         coordinator_epoch,
-        transaction_version: 0,
+        ..Default::default()
     };
     let answer = wire.call(&WriteTxnMarkersRequest { markers: vec![marker] }, version);
     answer.markers[0].topics[0].partitions[0].error_code

@@ -23,7 +23,7 @@ impl Site {
         self.run(&format!("cluster reassign __consumer_offsets {moves}")).succeeds();
     }
 
-    fn wait_for_leader(&self, topic: &str, partition: i32, node: usize) {
+    pub(super) fn wait_for_leader(&self, topic: &str, partition: i32, node: usize) {
         eventually("the preferred replica leads", || {
             crate::support::peer::leader(&self.brokers(), topic, partition)
                 .is_ok_and(|it| it == self.hosts[&node].client)

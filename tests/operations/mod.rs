@@ -3,6 +3,7 @@
 mod corruption;
 mod growth;
 mod identity;
+mod markers;
 mod recovery;
 mod signals;
 

@@ -57,7 +57,7 @@ impl Site {
         self.wait_until_healthy();
     }
 
-    fn committed(&self, topic: &str) -> Vec<String> {
+    pub(super) fn committed(&self, topic: &str) -> Vec<String> {
         let line = format!("consume {topic} -o start -e -f%v\\n --isolation read_committed");
         let ran = poll(|| Some(self.run(&line)).filter(|it| it.code == 0))
             .unwrap_or_else(|| self.run(&line).succeeds());

@@ -114,7 +114,7 @@ struct State {
 }
 
 impl Site {
-    fn gate(&self, id: usize) -> &Gate {
+    pub(super) fn gate(&self, id: usize) -> &Gate {
         self.hosts[&id].gate.as_ref().expect("a gate")
     }
 

@@ -6,10 +6,7 @@
 //!
 //! The coordinators of transactions send it, and `kafka-transactions abort`, for one that nobody else ends.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use log_store::Marker;
 
@@ -22,7 +19,7 @@ use crate::{
             WritableTxnMarkerTopicResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
         },
     },
-    transactions::markers::{End, write_here},
+    transactions::markers::{End, Targets, write_here},
 };
 
 /// Answers a request.
@@ -43,11 +40,15 @@ async fn write(broker: &Arc<Broker>, marker: WritableTxnMarker) -> WritableTxnMa
         producer: (marker.producer_id, marker.producer_epoch),
         marker: Marker { commits: marker.transaction_result, coordinator_epoch: marker.coordinator_epoch },
         bumped: marker.transaction_version >= 2,
+        number: marker.decision_number,
     };
-    let mut partitions = BTreeMap::new();
+    let mut partitions = Targets::new();
     for topic in &marker.topics {
-        let indexes: &mut BTreeSet<i32> = partitions.entry(Arc::from(&*topic.name)).or_default();
-        indexes.extend(&topic.partition_indexes);
+        let epochs = topic.leader_epochs.iter().copied().chain(std::iter::repeat(-1));
+        partitions
+            .entry(Arc::from(&*topic.name))
+            .or_default()
+            .extend(topic.partition_indexes.iter().copied().zip(epochs));
     }
     let written = write_here(broker, end, partitions).await;
     let codes: BTreeMap<_, _> =

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use consumer_groups::transactions::{Decision, Partitions, Producer};
 use futures_util::future::join_all;
 use log_store::Marker;
-use replication::{Completion, metadata::MetadataImage};
+use replication::{Completion, Partition, metadata::MetadataImage};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -35,7 +35,12 @@ pub(crate) struct End {
     pub(crate) marker: Marker,
     /// Whether its epoch is later than that of the batches.
     pub(crate) bumped: bool,
+    /// See [`super::fence`]. It is 0 if the epoch tells the transactions apart, and from an operator or an older version.
+    pub(crate) number: i64,
 }
+
+/// The partitions that get a marker, by topic, each with the leader epoch that the coordinator knows.
+pub(crate) type Targets = BTreeMap<Arc<str>, BTreeMap<i32, i32>>;
 
 /// Writes the markers of a transaction into all its partitions, and tries again until each has one. `false`: this node coordinates it no
 /// longer.
@@ -46,7 +51,8 @@ pub(crate) async fn write_all(
     coordinates: impl Fn() -> bool,
 ) -> bool {
     let marker = Marker { commits: decision.commits, coordinator_epoch };
-    let end = End { producer: decision.producer, marker, bumped: decision.bumps };
+    let number = if decision.bumps { 0 } else { broker.transactions.fence.next_number() };
+    let end = End { producer: decision.producer, marker, bumped: decision.bumps, number };
     let mut left = decision.partitions.clone();
     let mut wait = AGAIN.0;
     loop {
@@ -55,7 +61,7 @@ pub(crate) async fn write_all(
         for (topic, index, code) in join_all(asked).await.into_iter().flatten() {
             let is_over = match code {
                 ErrorCode::None => true,
-                // another coordinator has ended it, or a later epoch of the producer wrote there
+                // an earlier request or another coordinator has ended it, or a later epoch of the producer wrote there
                 ErrorCode::TransactionCoordinatorFenced | ErrorCode::InvalidProducerEpoch => {
                     tracing::info!(id = &*decision.id, %topic, index, "a marker is not needed any more: {}", code.name());
                     true
@@ -98,14 +104,19 @@ async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
 }
 
 /// The partitions by the nodes that lead them.
-fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Partitions> {
+fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
     let image = broker.node.metadata();
-    let mut by_leader: BTreeMap<i32, Partitions> = BTreeMap::new();
+    let mut by_leader: BTreeMap<i32, Targets> = BTreeMap::new();
     for (name, indexes) in left {
         let Some(topic) = image.topics.get(name) else { continue };
         for index in indexes {
             if let Some(leader) = broker.node.leader(topic, *index) {
-                by_leader.entry(leader.node).or_default().entry(name.clone()).or_default().insert(*index);
+                by_leader
+                    .entry(leader.node)
+                    .or_default()
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(*index, leader.epoch);
             }
         }
     }
@@ -116,14 +127,15 @@ async fn write_at(
     broker: &Arc<Broker>,
     node: i32,
     end: End,
-    partitions: Partitions,
+    partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
     if node == broker.config.node_id {
         return write_here(broker, end, partitions).await;
     }
     let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
         name: Str::from(&**name),
-        partition_indexes: indexes.iter().copied().collect(),
+        partition_indexes: indexes.keys().copied().collect(),
+        leader_epochs: indexes.values().copied().collect(),
     });
     let marker = WritableTxnMarker {
         producer_id: end.producer.0,
@@ -132,6 +144,7 @@ async fn write_at(
         topics: topics.collect(),
         coordinator_epoch: end.marker.coordinator_epoch,
         transaction_version: if end.bumped { BUMPS } else { 0 },
+        decision_number: end.number,
     };
     let request = WriteTxnMarkersRequest { markers: vec![marker] };
     let Ok(answer) = ask_node(broker, node, &request, 2, PATIENCE).await else { return Vec::new() };
@@ -148,28 +161,44 @@ async fn write_at(
 pub(crate) async fn write_here(
     broker: &Arc<Broker>,
     end: End,
-    partitions: Partitions,
+    partitions: Targets,
 ) -> Vec<(Arc<str>, i32, ErrorCode)> {
     let all = partitions
         .into_iter()
         .flat_map(|(topic, indexes)| indexes.into_iter().map(move |index| (Arc::clone(&topic), index)));
-    let written = all.map(async |(topic, index)| {
-        let code = write(broker, end, &topic, index).await.err().unwrap_or(ErrorCode::None);
+    let written = all.map(async |(topic, (index, leader_epoch))| {
+        let code = write(broker, end, &topic, index, leader_epoch).await.err().unwrap_or(ErrorCode::None);
         (topic, index, code)
     });
     join_all(written).await
 }
 
-async fn write(broker: &Broker, end: End, name: &str, index: i32) -> Result<(), ErrorCode> {
+async fn write(
+    broker: &Broker,
+    end: End,
+    name: &str,
+    index: i32,
+    leader_epoch: i32,
+) -> Result<(), ErrorCode> {
     let topic = broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = match broker.partitions.partition(&topic, index) {
         Lookup::Here(partition) => partition,
         Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
+    let fence = &broker.transactions.fence;
+    let check = || fence.check(&partition, end, leader_epoch);
     if name == CONSUMER_OFFSETS {
-        return broker.groups.end_transaction(broker, index, end).await;
+        broker.groups.end_transaction(broker, index, end, check).await?;
+    } else {
+        check()?;
+        append(&partition, end).await?;
     }
+    fence.note_committed(&partition, end);
+    Ok(())
+}
+
+async fn append(partition: &Arc<Partition>, end: End) -> Result<(), ErrorCode> {
     let (sender, written) = oneshot::channel();
     let submitted = partition.end_transaction(end.producer, end.marker, end.bumped, Completion::Once(sender));
     submitted.map_err(|error| ErrorCode::from(&error))?;

@@ -151,6 +151,7 @@ async fn write_marker(client: &Client, open: &Open) -> Result<(), Failure> {
         topics: vec![WritableTxnMarkerTopic {
             name: Str::from(&*open.topic),
             partition_indexes: vec![open.partition],
+            ..Default::default()
         }],
         coordinator_epoch: open.coordinator_epoch.max(0),
         ..Default::default()

@@ -1,4 +1,5 @@
 //! WriteTxnMarkers (27) ends transactions in their partitions: KIP-98, KIP-1228 the transaction's version v2.
+//! The tagged fields are Alluvium's own, for `transactions::fence`.
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -27,6 +28,7 @@ message! {
         topics: Vec<WritableTxnMarkerTopic> = ..;
         coordinator_epoch: i32 = ..;
         transaction_version: i8 = 2..;
+        decision_number: i64 = 2.., tag 10000;
     }
 }
 
@@ -35,6 +37,7 @@ message! {
     WritableTxnMarkerTopic {
         name: Str = ..;
         partition_indexes: Vec<i32> = ..;
+        leader_epochs: Vec<i32> = 2.., tag 10000;
     }
 }
 
