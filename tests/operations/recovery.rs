@@ -576,20 +576,25 @@ fn a_start_sets_an_unknown_segment_aside() {
 fn a_start_sets_segments_aside_that_are_newer_than_its_backup() {
     let folder = tempfile::tempdir().expect("a folder");
     let [data, backup] = ["data", "backup"].map(|name| folder.path().join(name));
-    let serve = |line, input| {
+    let serve = |line: &str, input: &str| {
         let mut broker = Broker::on(&data, &[]);
         run(&broker.bootstrap, line, input).succeeds();
         broker.terminate();
         assert!(broker.wait().success());
     };
-    serve("topic create orders -p 1", "");
+    serve("topic create orders -p 1 -c segment.bytes=1048576", "");
     copy(&data, &backup);
-    serve("produce orders", "precious");
+    (0..2).for_each(|_| serve("produce orders -z none", &"x".repeat(600_000)));
     copy(&data.join("orders-0"), &backup.join("orders-0"));
+    // as after a kill, the last segment has no summary
+    let names = [0, 1].map(|offset| format!("orders-0/{offset:020}.log"));
+    let last = fs::OpenOptions::new().write(true).open(backup.join(&names[1]).with_extension("raft"));
+    last.and_then(|file| file.set_len(68)).expect("keeping only its head");
     Broker::on(&backup, &[]).wait_for_log("an unknown segment was set aside");
-    let segment = "orders-0/00000000000000000000.log";
-    assert_eq!(
-        fs::read(backup.join("unclaimed/segments").join(segment)).ok(),
-        fs::read(data.join(segment)).ok()
-    );
+    for name in names {
+        assert!(
+            fs::read(backup.join("unclaimed/segments").join(&name)).ok() == fs::read(data.join(&name)).ok(),
+            "{name}"
+        );
+    }
 }

@@ -357,12 +357,13 @@ impl Log {
     }
 
     /// Whether a segment that the log does not need may have records that no other file has: it is neither purged nor marked as this
-    /// replica's, or it was summarized although it is beyond the log's `end`, as when a backup was restored over newer files.
+    /// replica's, or it is beyond the log's `end`, as when a backup was restored over newer files. Only one that begins right at the end,
+    /// and has no summary, is taken for an unacknowledged roll.
     fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
         match segment.read_raft_file() {
-            Ok(raft) if base >= end && raft.summary.is_some() => {}
+            Ok(raft) if base > end || base == end && raft.summary.is_some() => {}
             Ok(raft) if is_purged || raft.head.is_some() => return Ok(false),
             Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Refused(_)) => {}
             Err(error) => return Err(error),
