@@ -416,6 +416,12 @@ impl State {
                 NameChange::Rename(from, to, ..) => *from == dir || *to == dir,
             };
             if touches {
+                if let NameChange::Rename(from, ..) = change
+                    && from != dir
+                {
+                    // only earlier changes are pending here; the one that gave the file its old name must not come after this one
+                    self.sync_dir(from)?;
+                }
                 self.make_durable(change)?;
             } else {
                 self.changes.push(change);
@@ -839,6 +845,18 @@ mod tests {
         }
         let seen = [lost, whole, torn, zeros, named, removed];
         assert!(seen.iter().all(|count| *count > 5), "{seen:?}");
+    }
+
+    #[test]
+    fn a_new_file_stays_where_it_was_moved() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+        [&from, &to].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        let overlay = OverlayDisk::new(OverlayFaults::default());
+        overlay.open(&from.join("file"), Access::Write).unwrap();
+        overlay.rename(&from.join("file"), &to.join("file")).unwrap();
+        [&to, &from].into_iter().for_each(|dir| overlay.sync_dir(dir).unwrap());
+        assert!(to.join("file").exists() && !from.join("file").exists());
     }
 
     #[test]
