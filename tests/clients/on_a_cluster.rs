@@ -201,8 +201,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     for compression in compressing {
         last.append_idempotently("end of a producer", compression);
     }
+    // The cleaner takes the dirtiest log first, so appending while it works could keep it from one that has many clean bytes.
+    (0..2).for_each(|_| last.append("end of a segment"));
     eventually("compaction removes the producers' records", || {
-        last.append("end of a segment");
         last.batches().iter().all(|batch| batch.records == 0)
     });
     assert!(last.batches().len() >= compressing.len() * last.leaders.len(), "emptied batches stay");
