@@ -276,6 +276,7 @@ impl ProducerState {
         self.producers.retain(|id, producer| {
             producer.last_write_ms >= before_ms || producer.transaction_start.is_some() || keep(*id)
         });
+        self.producers.shrink_to(self.producers.len() * 3 / 2);
         self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }
 

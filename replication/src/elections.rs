@@ -16,6 +16,7 @@
 
 mod balance;
 mod candidate;
+mod takeover;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,7 +29,7 @@ use futures_util::future::join_all;
 use log_store::{ReplicaId, Vote};
 use tokio::{sync::Semaphore, time::Instant};
 
-pub(crate) use self::{balance::balance_leaders, candidate::Candidacy};
+pub(crate) use self::{balance::balance_leaders, candidate::Candidacy, takeover::Takeover};
 use crate::{
     Node, Partition, lock,
     metadata::{MetadataImage, TopicInfo},
@@ -85,6 +86,8 @@ struct Wait {
     need: Need,
     /// The replica's vote at the last look.
     vote: Option<Vote>,
+    /// How far its leader had come then.
+    step: takeover::Step,
     /// How often its term has changed since the group last had a leader, or lacked a majority.
     terms: u32,
 }
@@ -389,18 +392,18 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             let members = node.members(&image, &partition);
             let nodes: Vec<i32> = members.iter().map(|(node, _)| *node).collect();
             let Some(need) = node.needs_election(&partition, &nodes) else { continue };
-            let vote = partition.vote();
+            let (vote, step) = (partition.vote(), partition.takeover().step());
             // another replica that stood, or won, gets the time to lead
             let is_same =
                 |last: Option<Vote>| vote == last || vote.is_some_and(|it| it.node == partition.replica().0);
             let last = before.get(&partition.replica());
             let since = last
-                .filter(|it| it.need == need && is_same(it.vote))
+                .filter(|it| it.need == need && is_same(it.vote) && (need == Need::Gone || it.step == step))
                 .map_or_else(Instant::now, |it| it.since);
             let term = |vote: Option<Vote>| vote.map(|it| it.term);
             let terms = last.map_or(0, |it| it.terms + u32::from(term(it.vote) != term(vote)));
             let Some(place) = node.place_in_line(&nodes) else {
-                needs.insert(partition.replica(), Wait { since: Instant::now(), need, vote, terms: 0 });
+                needs.insert(partition.replica(), Wait { since: Instant::now(), need, vote, step, terms: 0 });
                 continue;
             };
             let place =
@@ -415,7 +418,7 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             stand.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
             // after an election without a winner the next one comes later
             let since = if stands { Instant::now() + LEADERLESS } else { since };
-            needs.insert(partition.replica(), Wait { since, need, vote, terms });
+            needs.insert(partition.replica(), Wait { since, need, vote, step, terms });
         }
         if let Some(cluster) = &node.cluster {
             cluster.set_leaderless(needs.keys().copied());

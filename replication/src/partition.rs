@@ -275,6 +275,7 @@ pub struct Partition {
     /// On the leader: a [`Commits`].
     commits: AtomicU8,
     candidacy: crate::elections::Candidacy,
+    takeover: crate::elections::Takeover,
     /// Its log contradicts the leader's, so it may have acknowledged records that no other replica has.
     has_diverged: AtomicBool,
 }
@@ -721,6 +722,16 @@ impl Partition {
     /// The state of all known idempotent producers, sorted by their ids.
     pub fn producers(&self) -> Vec<(i64, Producer)> {
         lock(&self.producers).committed()
+    }
+
+    /// How many producers this replica keeps state for.
+    pub fn producer_count(&self) -> usize {
+        lock(&self.producers).count()
+    }
+
+    /// Whether it keeps state for this producer.
+    pub fn knows_producer(&self, producer: i64) -> bool {
+        lock(&self.producers).knows(producer)
     }
 
     /// Forgets producers that wrote nothing since `before_ms`.

@@ -387,6 +387,15 @@ impl Producers {
         }
     }
 
+    /// How many producers are committed or being verified.
+    pub(crate) fn count(&self) -> usize {
+        self.committed.len() + self.entries.questions.len()
+    }
+
+    pub(crate) fn knows(&self, producer: i64) -> bool {
+        self.committed.get(producer).is_some() || self.in_flight.contains_key(&producer)
+    }
+
     /// Starts with the committed state of a recovered log.
     pub(crate) fn from_committed(committed: ProducerState) -> Self {
         Self { committed, ..Self::default() }

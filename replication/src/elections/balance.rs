@@ -109,9 +109,10 @@ pub(crate) async fn balance_leaders(node: Weak<Node>) {
             let leaves = !serves || is_full && !partition.is_internal();
             let successors: Vec<_> = match leaves {
                 true => node.any_successors(&partition, topic).collect(),
-                false => {
-                    node.successors(&partition, topic).filter(|(_, replica)| *replica == first).collect()
-                }
+                false => node
+                    .successors(&partition, topic)
+                    .filter(|(_, replica)| *replica == first && partition.is_followed_by(first))
+                    .collect(),
             };
             (!successors.is_empty()).then_some((partition, successors))
         });

@@ -16,7 +16,7 @@ use super::{Commits, Health, Offsets, Partition, Role, epoch_of};
 use crate::{
     ReplicationError,
     completion::{Acks, AppendResult, Completion, Ticket},
-    entry::{Committed, Proposal, Responder},
+    entry::{Committed, Proposal, Responder, from_raft},
     invariants::Violation,
     lock,
     metadata::TopicInfo,
@@ -155,6 +155,10 @@ impl Partition {
         &self.candidacy
     }
 
+    pub(crate) fn takeover(&self) -> &crate::elections::Takeover {
+        &self.takeover
+    }
+
     /// See [`Commits::Stuck`].
     pub(crate) fn is_stuck(&self) -> bool {
         self.commits.load(Ordering::Relaxed) == Commits::Stuck as u8
@@ -273,6 +277,15 @@ impl Partition {
         let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.replica().0);
         let silent = answers.filter(|(_, at)| at.as_ref().is_none_or(|at| at.elapsed() > time));
         silent.map(|(id, _)| ReplicaId(*id)).collect()
+    }
+
+    /// For the leader: whether a follower has an entry of this epoch. At first, a new leader counts all followers as in sync.
+    pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
+        let Some(core) = self.core() else { return false };
+        let metrics = core.metrics();
+        let metrics = metrics.borrow_watched();
+        let last = metrics.replication.as_ref().and_then(|it| it.get(&follower.0)?.as_ref());
+        last.is_some_and(|last| from_raft(last).term == metrics.current_term)
     }
 
     /// For the leader: the last entry that each replica is known to have, by its id, and the last committed one.

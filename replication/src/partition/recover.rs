@@ -82,6 +82,7 @@ impl Partition {
             restart: Default::default(),
             commits: Default::default(),
             candidacy: Default::default(),
+            takeover: Default::default(),
             has_diverged: AtomicBool::new(false),
         })
     }

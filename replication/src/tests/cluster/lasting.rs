@@ -239,6 +239,29 @@ fn an_election_ends_although_all_disks_are_slow() {
     }
 }
 
+/// Its probes for the ends of the followers' logs take longer than the election timeout.
+#[test]
+fn a_new_leader_with_a_long_log_is_not_deposed() {
+    on_virtual_time(async {
+        let (cluster, [leader, other, _]) = Cluster::led_by_controller(97).await;
+        cluster.network.corrupt_no_frames();
+        let (old, record) = (cluster.led(0).await, batch(&["x"]));
+        for _ in 0..25 {
+            let appends = (0..200).map(|_| old.append_committed(record.clone()));
+            futures_util::future::try_join_all(appends).await.unwrap();
+        }
+        cluster.network.delay_transfers(Duration::from_millis(60));
+        let new = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
+        let (epoch, begun) = (old.offsets().unwrap().epoch, Instant::now());
+        cluster.node(leader).hand_over(old, (cluster.members[other].id, new.replica())).await;
+        assert_eq!(cluster.led(0).await.offsets().unwrap().epoch, epoch + 1);
+        assert!(begun.elapsed() > SECOND, "the probes took only {:?}", begun.elapsed());
+        drop(new);
+        cluster.network.delay_transfers(Duration::ZERO);
+        cluster.end().await;
+    });
+}
+
 /// No write arrives that would show the crash to a follower.
 #[test]
 fn crashed_raft_tasks_are_restarted() {

@@ -65,6 +65,8 @@ struct State {
     lost: u64,
     /// Bytes per second of each connection.
     bandwidth: Option<u32>,
+    /// Added to each transfer.
+    delay: Duration,
     /// Whether no frame gets corrupt.
     is_clean: bool,
     /// How many requests arrived.
@@ -192,8 +194,13 @@ impl Network {
         lock(&self.state).bandwidth = Some(bytes_per_second);
     }
 
+    pub(super) fn delay_transfers(&self, delay: Duration) {
+        lock(&self.state).delay = delay;
+    }
+
     pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
-        lock(&self.state).bandwidth.map_or(Duration::ZERO, |rate| Duration::from_secs(bytes as u64) / rate)
+        let state = lock(&self.state);
+        state.delay + state.bandwidth.map_or(Duration::ZERO, |rate| Duration::from_secs(bytes as u64) / rate)
     }
 
     pub(super) fn may_corrupt_frames(&self) -> bool {
