@@ -256,7 +256,8 @@ impl Unopened {
         let controller = Controller::new(Arc::clone(&metadata), options.settings.clone()).map_err(|error| {
             ReplicationError::Storage(format!(
                 "the cluster's metadata cannot be read, and without it nothing can be served ({error}). Nothing was removed: \
-                 restore the data directory from a backup. {}",
+                 if a majority of the cluster's nodes is healthy, keep the data directory elsewhere and start this node with a new one. \
+                 Otherwise restore the data directory from a backup. {}",
                 recovery::doctor(&options.data_dir)
             ))
         })?;
