@@ -40,6 +40,8 @@ pub struct Broker {
     pub budget: Budget,
     /// Limits the state of the coordinators.
     pub(crate) state_memory: StateMemory,
+    /// Limits the producer state of the replicas.
+    pub(crate) producer_memory: StateMemory,
     /// Connections of each authenticated user.
     pub(crate) user_connections: crate::connection::place::ByUser,
     /// Locked from the check of the system's limits until the new topics exist, so that concurrent creations cannot exceed the limits
@@ -86,6 +88,7 @@ impl Broker {
             metrics,
             budget: Budget::new(crate::limits::memory_budget(&config)),
             state_memory: StateMemory::new(crate::limits::coordinator_memory(&config)),
+            producer_memory: StateMemory::new(crate::limits::coordinator_memory(&config) / 2),
             user_connections: Default::default(),
             creations: tokio::sync::Mutex::default(),
             groups: Groups::new(&config, &clock, &node),

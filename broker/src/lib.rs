@@ -52,6 +52,7 @@ pub mod output;
 pub mod partitions;
 mod patterns;
 mod printable;
+mod producer_memory;
 pub mod protocol;
 mod queues;
 mod records;

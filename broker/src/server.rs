@@ -11,6 +11,7 @@
 //! the admin port, recover the node, accept clients, print the ready line. Order of a stop: leaders move to other
 //! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
 
+pub(crate) mod fault_switch;
 mod guards;
 mod log_lines;
 mod repeats;
@@ -287,6 +288,10 @@ async fn serve(
     broker.groups.load(&broker);
     broker.transactions.load(&broker);
     spawn_loop(&broker, "transaction markers", transactions::watch);
+    spawn_loop(&broker, "producer memory", crate::producer_memory::watch);
+    if fault_switch::FILE.get().is_some() {
+        spawn_loop(&broker, "fault switch", fault_switch::watch);
+    }
     if broker.config.peers.is_some() {
         node.answer_clients(api::passed_on(&broker));
         spawn_loop(&broker, "coordinator loading", groups::follow_cluster);

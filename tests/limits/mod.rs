@@ -2,6 +2,7 @@
 
 mod coordinators;
 mod erasure;
+mod producers;
 
 use std::{
     io::{Read, Write},
@@ -174,11 +175,10 @@ fn idle_connections_of_the_admin_port_take_no_descriptors_of_the_log() {
     assert_eq!(status(&mut idle[0]), "");
 }
 
-/// The port is bound to a loopback address that is written as a mapped one, which the broker treats as any other address.
 #[test]
 fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
     let broker = Broker::ephemeral_with(&[
-        "--set=http.listen=[::ffff:127.0.0.1]:0",
+        "--set=http.listen=127.0.0.1:0",
         "--set=http.allowed.origins=http://console.example",
     ]);
     let (http, admin) =

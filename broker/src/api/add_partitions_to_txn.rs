@@ -16,7 +16,9 @@ use consumer_groups::transactions::Partitions;
 use super::permissions::Asker;
 use crate::{
     broker::{Broker, Context},
+    coordinators::memory,
     partitions::Lookup,
+    producer_memory,
     protocol::{
         ErrorCode, Str,
         messages::add_partitions_to_txn::{
@@ -28,6 +30,10 @@ use crate::{
     topics,
     transactions::{Joins, add, join_here},
 };
+
+/// What a topic and a partition of an open transaction take at its coordinator.
+const TOPIC_BYTES: usize = 128;
+const PARTITION_BYTES: usize = 12;
 
 /// Answers a request.
 pub(crate) async fn handle(
@@ -57,6 +63,9 @@ pub(crate) async fn handle(
     let id = &request.v3_and_below_transactional_id;
     let code = match fits {
         false => ErrorCode::OperationNotAttempted,
+        true if !has_memory(broker, context, &topics, request.v3_and_below_producer_id) => {
+            ErrorCode::CoordinatorNotAvailable
+        }
         true => {
             let producer = (request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
             add(broker, id, producer, partitions(&topics), context.version >= 2).await
@@ -66,6 +75,24 @@ pub(crate) async fn handle(
         .iter()
         .map(|topic| results(topic, |index| if fits { code } else { unfit(topic, index).unwrap_or(code) }));
     AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results.collect(), ..Default::default() }
+}
+
+/// Whether there is memory for partitions that a client adds itself. Each gets a marker, and so keeps state of the producer, even without
+/// a batch.
+fn has_memory(broker: &Broker, context: &Context, topics: &[AddPartitionsToTxnTopic], producer: i64) -> bool {
+    let bytes = topics.iter().map(|it| TOPIC_BYTES + it.name.len() + PARTITION_BYTES * it.partitions.len());
+    memory::admit(broker, context, bytes.sum()).is_ok()
+        && topics.iter().all(|added| {
+            let topic = broker.partitions.topic(&added.name);
+            added.partitions.iter().all(|index| {
+                match topic.as_ref().map(|it| broker.partitions.partition(it, *index)) {
+                    Some(Lookup::Here(partition)) => {
+                        producer_memory::admits(broker, context, &partition, producer)
+                    }
+                    _ => true,
+                }
+            })
+        })
 }
 
 /// Answers a broker that leads partitions of a transaction.

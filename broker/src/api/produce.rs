@@ -30,6 +30,7 @@ use crate::{
     broker::{Broker, Context},
     connection::Close,
     partitions::{Lookup, Topic, TopicCounters},
+    producer_memory,
     protocol::{
         ErrorCode, Str,
         messages::produce::{
@@ -252,6 +253,14 @@ impl Submission<'_> {
                 return answer;
             }
         };
+        let header = validated.header();
+        if !partition.is_led_elsewhere()
+            && !producer_memory::admits(self.broker, self.context, &partition, header.producer_id)
+        {
+            partition.note_refusal(&header);
+            fail(ErrorCode::KafkaStorageError, Str::from_static(producer_memory::EXHAUSTED));
+            return answer;
+        }
         let place = produce.places.len();
         produce.places.push(Place {
             topic: topic_index,
@@ -265,7 +274,6 @@ impl Submission<'_> {
         produce.unfinished += 1;
         let token = PendingProduce::token(self.number, place);
         let completion = Completion::Queue(Arc::clone(self.completions), token);
-        let header = validated.header();
         let producer = (header.producer_id, header.producer_epoch);
         if header.is_transactional()
             && let Some(asked) = partition.question(producer.0, producer.1)

@@ -141,6 +141,9 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
     let sockets = sockets.map_err(|error| {
         Failure::usage("--sockets-from-stdin", format!("no sockets on standard input: {error}"))
     })?;
+    if let Some(file) = arguments.simulate_power_cuts.as_ref().and_then(|it| it.switch.clone()) {
+        server::fault_switch::FILE.get_or_init(|| file);
+    }
     let options = ServerOptions {
         config,
         ephemeral: arguments.ephemeral,

@@ -47,7 +47,12 @@ impl StateMemory {
         Self { limit, usage: Mutex::default() }
     }
 
-    fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Admits more state if it fits. `count` measures all that there is.
+    pub(crate) fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
         if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT) {
             usage.recount(count());
@@ -78,7 +83,7 @@ pub(crate) fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<
             user = ?context.user_or_address(),
             limit = broker.state_memory.limit,
             suppressed,
-            "a new group, member, offset or transactional ID is rejected: the coordinators' memory, or this user's part of it, is in use. \
+            "a new group, member, offset or transaction is rejected: the coordinators' memory, or this user's part of it, is in use. \
              Delete unused groups, or raise queued.max.request.bytes and the memory limit"
         );
     }

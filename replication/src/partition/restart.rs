@@ -60,6 +60,14 @@ impl Partition {
         }
     }
 
+    /// For fault tests: makes the Raft task panic.
+    #[doc(hidden)]
+    pub async fn crash_raft_task(self: &Arc<Self>) {
+        if let Some(core) = self.awake().await {
+            let _ = core.with_raft_state(|_| -> bool { panic!("a fault test crashes this Raft task") }).await;
+        }
+    }
+
     /// Why an append is rejected. Requests a restart at once if the partition waits for one.
     pub(crate) fn refuse(&self) -> ReplicationError {
         if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {

@@ -1,0 +1,48 @@
+//! The state that producers leave in partitions is bounded.
+
+use log_store::batch::BatchBuilder;
+
+use super::{SMALL_BUDGET, well};
+use crate::{
+    conformance::transactions::Transactional,
+    support::{
+        broker::Broker,
+        peer::{self, Connection},
+        wire::Wire,
+    },
+};
+
+/// The budget allows 262,144 producers.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn new_producers_are_rejected_when_memory_is_used_up_and_known_ones_go_on() {
+    let broker = Broker::ephemeral_with(&SMALL_BUDGET);
+    well(&broker, "topic create t", "");
+    let mut wire = Wire::open(&broker.bootstrap);
+    let transactional = Transactional::begin(&mut wire, "writer");
+    let mut connection = Connection::open(&broker.bootstrap).expect("a connection");
+    let mut produce = |producers: std::ops::Range<i64>, sequence| {
+        let mut requests = producers.map(|producer| {
+            let mut batch = BatchBuilder::default().producer(producer, 0, sequence);
+            batch.append(peer::now_ms(), None, Some(b"x"), &[]);
+            peer::produce_request("t", 0, batch.build().to_bytes(), 30_000)
+        });
+        let mut request = requests.next().expect("a producer");
+        request.topic_data.extend(requests.flat_map(|it| it.topic_data));
+        let responses = connection.call(&request, 9).expect("a response").responses;
+        let last = &responses.last().expect("a topic").partition_responses[0];
+        (last.error_code, last.base_offset)
+    };
+    let rejected =
+        (1..=263).map(|at| (at, produce(at * 1000..(at + 1) * 1000, 0).0)).find(|(_, code)| *code != 0);
+    assert!(matches!(rejected, Some((197.., 56))), "{rejected:?}");
+    broker.wait_for_log("memory for producer state");
+    let mut add = transactional.add_request("t", 0);
+    add.v3_and_below_topics[0].partitions = vec![0; 9000];
+    assert_eq!(
+        wire.call(&add, 3).results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code,
+        15
+    );
+    assert_eq!(produce(1000..1001, 0), (0, 0), "a retry is still recognized");
+    assert_eq!(produce(1000..1001, 1).0, 0);
+}
