@@ -106,7 +106,6 @@ impl<S: Sync> FromRequestParts<S> for User {
 pub(super) struct Guard {
     pub(super) scheme: &'static str,
     pub(super) entrance: Option<Arc<Entrance>>,
-    is_loopback: bool,
     pages: Pages,
 }
 
@@ -159,16 +158,11 @@ pub(super) async fn admit(
 
 impl Guard {
     pub(super) fn new(config: &Config, port: &Port) -> Self {
-        Self {
-            scheme: port.scheme(),
-            is_loopback: port.address.ip().is_loopback(),
-            entrance: port.entrance.clone(),
-            pages: Pages::new(config),
-        }
+        Self { scheme: port.scheme(), entrance: port.entrance.clone(), pages: Pages::new(config) }
     }
 
     fn check_page(&self, headers: &HeaderMap) -> Result<(), String> {
-        if self.entrance.is_none() && (self.is_loopback || is_of_a_browser(headers)) {
+        if self.entrance.is_none() && is_of_a_browser(headers) {
             self.pages.check_host(headers)?;
         }
         self.pages.check_origin(headers)
