@@ -40,6 +40,9 @@ pub(crate) async fn assess(broker: &Broker) -> Assessment {
     tokio::task::spawn_blocking(move || node.assess()).await.unwrap_or_default()
 }
 
+/// The name of the check for a controller.
+pub(crate) const CONTROLLER_CHECK: &str = "active controller";
+
 /// All checks. They count every partition, and name those of the topics that are `visible`.
 pub(crate) fn checks(found: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
     let partitions = |lists: &[&Vec<PartitionName>]| {
@@ -70,7 +73,7 @@ pub(crate) fn checks(found: &Assessment, visible: impl Fn(&str) -> bool) -> [Che
             partitions(&[&found.offline, &found.under_replicated]),
         ),
         (
-            "active controller",
+            CONTROLLER_CHECK,
             "no_controller",
             "no active controller",
             (found.controller.is_none().into(), Vec::new()),

@@ -398,7 +398,8 @@ fn a_node_on_an_old_copy_rejoins() {
     }
 }
 
-/// The node with the old copy is the first one up, so it has opened its replicas when it hears of the loss. It starts again by itself.
+/// The node with the old copy is the first one up, so it has opened its replicas when it hears of the loss. It restarts in its
+/// process, on its own peer port.
 ///
 /// Proves: fault D19.
 #[test]

@@ -1,11 +1,15 @@
-//! Transaction markers that the network delays.
+//! Transaction markers that are delayed, or whose coordinator has stale metadata.
 
 use alluvium::protocol::messages::metadata::MetadataRequest;
 
 use super::Site;
 use crate::{
     conformance::transactions::Transactional,
-    support::{wait::eventually, wire::Wire},
+    support::{
+        peer::{self, Connection},
+        wait::eventually,
+        wire::Wire,
+    },
 };
 
 /// The coordinator's link to the leader holds an abort marker back, and the retry goes through the third node. The link recovers during the
@@ -40,4 +44,34 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     eventually("it commits", || producer.end(&mut coordinator, 3, true) == 0);
     producer.ended(&mut coordinator);
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
+}
+
+/// The coordinator is cut off before the topic is created. A partition's leader adds it in version 4, which needs no metadata.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
+    let mut site = Site::new().behind_gates().started(3);
+    site.create_on("other", &[1]);
+    site.run("produce other first --tx=other").succeeds();
+    site.run("cluster reassign __transaction_state 0:3 1:3 2:3 3:3 4:3").succeeds();
+    eventually("node 3 alone coordinates", || site.assignment("__transaction_state") == [[3]; 5]);
+    let open = || Wire::open(&site.hosts[&3].client);
+    let mut producer = Transactional::begin(&mut open(), "writer");
+    site.gate(3).shut(true);
+    site.block_calls_of(3);
+    [1, 2].iter().for_each(|id| site.nodes[id].wait_for_log("node 3 is down"));
+    let first = site.hosts[&1].client.clone();
+    let leader = || peer::leader(&first, "ledger", 0).and_then(|it| Connection::open(&it));
+    eventually("the topic is created", || {
+        super::run(&first, "topic create ledger -p 1 -r 2", "");
+        leader().is_ok()
+    });
+    assert_eq!(producer.add(&mut open(), 4, "ledger", 0), 0);
+    assert_eq!(producer.end(&mut open(), 3, true), 0);
+    // longer than any timeout of the coordinator's requests
+    std::thread::sleep(std::time::Duration::from_secs(12));
+    site.open_gates();
+    eventually("the marker is written", || {
+        leader().and_then(|mut it| peer::end_offset(&mut it, "ledger")).is_ok_and(|(_, end)| end > 0)
+    });
 }

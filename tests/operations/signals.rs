@@ -17,7 +17,7 @@ use crate::support::{
     cluster::Fall,
     gate::Gate,
     http,
-    peer::Connection,
+    peer::{self, Connection},
     wait::{eventually, poll},
 };
 
@@ -124,14 +124,30 @@ impl Site {
         self.run("produce orders -p 0 x");
     }
 
-    fn open_gates(&mut self) {
+    /// Crashes a replica's Raft task until its node gives it up.
+    fn crash_raft_task(&self, id: usize, topic: &str) {
+        fs::write(self.switch(id), format!("panic {topic}")).expect("the switch");
+        let produce = || {
+            let request = peer::produce_request(topic, 0, peer::batch(&["x".to_owned()]), 100).with_acks(1);
+            self.nodes
+                .values()
+                .for_each(|it| _ = Connection::open(&it.bootstrap).and_then(|mut it| it.call(&request, 9)));
+        };
+        eventually("the replica is offline", || {
+            produce();
+            self.nodes[&id].log().contains("its Raft task crashes repeatedly")
+        });
+        produce();
+    }
+
+    pub(super) fn open_gates(&mut self) {
         for id in 1..=3 {
             self.gate(id).shut(false);
             self.gate(id).unblock();
         }
     }
 
-    fn block_calls_of(&self, id: usize) {
+    pub(super) fn block_calls_of(&self, id: usize) {
         (1..=3).filter(|it| *it != id).for_each(|it| self.gate(it).block(self.nodes[&id].pid()));
     }
 
@@ -257,6 +273,9 @@ fn all_signals_agree_about_nodes_and_links() {
                     .fails(4, "no active controller");
                 site.run("cluster recover --all --yes --timeout 1s").fails(4, "no active controller");
                 assert_ne!(site.run("cluster quorum --timeout 1s").code, 0);
+                for limit in ["--timeout", "--max-wait"] {
+                    assert_ne!(site.run(&format!("cluster health --wait {limit} 1s")).code, 0);
+                }
                 assert!(begun.elapsed() < Duration::from_secs(25), "the broker's own limit is 30 s");
                 site.start(&[2, 3]);
             },
@@ -346,6 +365,40 @@ fn all_signals_agree_about_disks_and_partitions() {
     let stops =
         logs.split("stopping: finishing requests").skip(1).filter_map(|it| it.split("stopped").next());
     assert!(stops.into_iter().all(|it| !it.contains("ERROR")) && !logs.contains("openraft"), "{logs}");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn all_signals_agree_about_crashed_raft_tasks_and_stuck_leaders() {
+    let mut site = Site::of(3);
+    site.create_on("one", &[3]);
+    site.create_on("two", &[1, 3]);
+    site.wait_for_leader("two", 0, 1);
+    let crashed = State {
+        name: "the Raft task of the only replica keeps crashing",
+        enter: |site| site.crash_raft_task(3, "one"),
+        leave: |site| {
+            fs::write(site.switch(3), "").expect("the switch");
+            site.end(&[3], Fall::Killed);
+            site.start(&[3]);
+        },
+        witnesses: &[1, 2, 3],
+        failed: &[OFFLINE, BEHIND, FAULTS],
+        down: &[],
+        log: "",
+    };
+    let stuck = State {
+        name: "a leader commits nothing, although its follower's node responds",
+        enter: |site| {
+            site.crash_raft_task(3, "two");
+            site.nodes[&1].wait_for_log("leaders commit nothing");
+        },
+        ..crashed
+    };
+    site.walk(&[crashed, stuck]);
+    for topic in ["one", "two"] {
+        site.run(&format!("produce {topic} again")).succeeds();
+    }
 }
 
 #[test]

@@ -64,6 +64,8 @@ pub(crate) struct Settings {
     pub(crate) color: ColorChoice,
     /// How long a broker may take to answer, milliseconds.
     pub(crate) timeout_ms: u64,
+    /// Whether `--timeout` gave it.
+    pub(crate) has_timeout_flag: bool,
     /// The client id that brokers see.
     pub(crate) client_id: String,
     /// What TLS needs; none: plain text.
@@ -81,6 +83,7 @@ impl Default for Settings {
             output: OutputMode::Table,
             color: ColorChoice::Auto,
             timeout_ms: 4_000,
+            has_timeout_flag: false,
             client_id: "alluvium-cli".to_owned(),
             tls: None,
             credentials: None,
@@ -128,7 +131,7 @@ impl Settings {
                     })
                 })
         };
-        let mut settings = Self::default();
+        let mut settings = Self { has_timeout_flag: flags.timeout.is_some(), ..Self::default() };
         if let Some((origin, value)) = find(&BROKERS, flags.brokers.clone()) {
             settings.brokers =
                 parse_brokers(&value).map_err(|why| Failure::usage(&origin, format!("{origin}: {why}")))?;

@@ -58,6 +58,8 @@ pub struct Leader {
 pub(super) struct Heard {
     /// When it last answered; `None` if it does not run.
     at: Option<Instant>,
+    /// When it last answered before it refused connections.
+    ended: Option<Instant>,
     address: Arc<str>,
     /// The nodes that it hears.
     hears: Vec<i32>,
@@ -153,7 +155,10 @@ impl Node {
             cluster.wire.ask(address, Question::Pulse, cluster.wire.promise(&self.replicas), GONE).await;
         if answer == Err(Failure::Down) {
             let mut heard = cluster.heard();
-            heard.values_mut().filter(|heard| heard.address == *address).for_each(|heard| heard.at = None);
+            heard
+                .values_mut()
+                .filter(|heard| heard.address == *address)
+                .for_each(|heard| heard.ended = heard.at.take().or(heard.ended));
         }
         let mut pulse = answer?;
         if asked.elapsed() > GONE {
@@ -172,6 +177,7 @@ impl Node {
             let mut heard = cluster.heard();
             let last = heard.entry(node).or_insert_with(|| Heard {
                 at,
+                ended: None,
                 address: Arc::clone(address),
                 hears: Vec::new(),
                 ahead_ms,
@@ -215,6 +221,11 @@ impl Node {
     /// Whether a node answers. This one always does.
     pub fn is_alive(&self, node: i32) -> bool {
         node == self.options.broker.id || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
+    }
+
+    /// How long ago a node's process ended. `None` if it runs, or its host is silent.
+    pub fn ended_ago(&self, node: i32) -> Option<Duration> {
+        Some(self.cluster.as_ref()?.heard().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
     }
 
     /// Whether this node hears neither most nodes nor most voters of the metadata: the others may go on without it.
@@ -444,7 +455,8 @@ impl Node {
         let told = told.max_by_key(|leader| leader.epoch);
         drop(heard);
         // the replica here may have heard of a new leader sooner than the other node said so
-        let seen = here.and_then(|here| Some((here.replica(), here.leader()?)));
+        let seen =
+            here.filter(|here| here.is_online()).and_then(|here| Some((here.replica(), here.leader()?)));
         match seen {
             Some((own, (replica, epoch))) if told.as_ref().is_none_or(|told| told.epoch < epoch) => {
                 if cluster.liveness.is_leaderless(own) {

@@ -1,6 +1,6 @@
 //! `alluvium cluster health` and `info`. They show a broker's own assessment; of Kafka and of older versions, what Metadata tells.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use serde_json::json;
@@ -11,11 +11,12 @@ use super::{
         client::{Client, bracketed},
         failure::{CommandError, Exit, Failure},
         output::{Column, Report},
+        time::parse_duration,
     },
     AGAIN, partitions,
 };
 use crate::{
-    health::NAMED,
+    health::{CONTROLLER_CHECK, NAMED},
     protocol::{
         Str,
         messages::{
@@ -30,17 +31,36 @@ pub(in crate::cli) struct HealthArgs {
     /// Show it again every two seconds until interrupted
     #[arg(short, long)]
     watch: bool,
-    /// Wait until all checks pass
+    /// Wait until all checks pass; with --timeout, give up after that long without a controller
     #[arg(long, conflicts_with = "watch")]
     wait: bool,
+    /// Give up waiting after this time, such as 90s or 10m
+    #[arg(long, requires = "wait", value_name = "DURATION", value_parser = duration)]
+    max_wait: Option<Duration>,
+}
+
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    parse_duration(text)
+        .map(|ms| Duration::from_millis(ms.unsigned_abs()))
+        .ok_or("write a number with a unit: 90s, 10m")
 }
 
 pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<Exit, CommandError> {
-    let mut noted = tokio::time::Instant::now();
+    let [begun, mut noted, mut had_controller] = [tokio::time::Instant::now(); 3];
+    let timeout =
+        context.settings.has_timeout_flag.then(|| Duration::from_millis(context.settings.timeout_ms));
     loop {
         let checked = checks(context).await;
         let is_healthy = checked.as_ref().is_ok_and(|checks| checks.iter().all(|check| check.failures == 0));
-        if arguments.wait && !is_healthy {
+        if checked
+            .as_ref()
+            .is_ok_and(|checks| checks.iter().all(|it| &*it.name != CONTROLLER_CHECK || it.failures == 0))
+        {
+            had_controller = tokio::time::Instant::now();
+        }
+        let gives_up = timeout.is_some_and(|it| had_controller.elapsed() >= it)
+            || arguments.max_wait.is_some_and(|it| begun.elapsed() >= it);
+        if arguments.wait && !is_healthy && !gives_up {
             if noted.elapsed() >= 5 * AGAIN {
                 noted = tokio::time::Instant::now();
                 crate::cli::notice::note(
