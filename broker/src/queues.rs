@@ -98,6 +98,8 @@ enum Absent<'a> {
 pub(crate) struct Queues {
     by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<Hosted>>>>,
     memory: Memory,
+    /// Held while a backlog is read for its counts, so that consumers keep the other threads.
+    counting: Arc<tokio::sync::Mutex<()>>,
     pub(crate) sessions: Sessions,
     /// The groups whose dead letters this node is sending back.
     pub(crate) redrives: Mutex<HashSet<String>>,

@@ -116,6 +116,20 @@ fn records_are_counted_by_state_everywhere() {
     assert!(!http_get(&broker.admin, "/metrics").contains("alluvium_queue_records"));
 }
 
+/// The backlog is longer than the lookahead and one read.
+#[test]
+fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
+    let broker = with_jobs(vec![json!({"value": "x".repeat(200)}); 5000].into());
+    let (base, at) = (&broker.http, &broker.bootstrap);
+    receive(base, 1);
+    let later = json!({"value": "later", "headers": {"alluvium-delay": "1h"}});
+    ok(base, "POST /v1/topics/jobs/records", vec![later; 30].into());
+    well(at, "produce jobs last --tx=writer", "");
+    eventually("the backlog is counted", || counts(base) == json!([5000, 1, 30, 0]));
+    configure(at, "g", "share.delivery.delay.ms=3600000");
+    eventually("it is counted anew", || counts(base) == json!([0, 1, 5030, 0]));
+}
+
 #[test]
 fn a_receipt_whose_lock_has_ended_fails_alone() {
     let broker = with_jobs(json!([{"value": "rejected"}, {"value": "accepted"}]));

@@ -9,6 +9,7 @@ use std::{
 };
 
 use consumer_groups::{assigned::Kind, share::ledger::Standing};
+use futures_util::{StreamExt, stream};
 use replication::features::QUEUES;
 
 use super::alter_configs::outcome;
@@ -85,8 +86,8 @@ pub(crate) async fn standings(
     let asked = asked.unwrap_or_else(|| {
         TopicPartitions::group(standings.keys().copied()).into_iter().filter_map(named).collect()
     });
-    let mut topics = Vec::new();
-    for RequestTopic { topic_name, partitions } in asked {
+    let (image, caller, begun, standings) = (&image, &caller, &begun, &standings);
+    let topics = stream::iter(asked).map(|RequestTopic { topic_name, partitions }| async move {
         let (mut topic_id, mut ends, mut counted) = Default::default();
         if let Some(topic) = image.topics.get(&*topic_name) {
             (topic_id, ends) = (topic.id, caller.offsets(topic, partitions.clone(), END, false).await);
@@ -98,10 +99,13 @@ pub(crate) async fn standings(
             Some(standing) => described(index, standing, &ends, &counted),
             None => ResponsePartition { partition_index: index, start_offset: -1, ..Default::default() },
         });
-        topics.push(ResponseTopic { topic_name, topic_id, partitions: partitions.collect() });
-    }
-    Ok(topics)
+        ResponseTopic { topic_name, topic_id, partitions: partitions.collect() }
+    });
+    Ok(topics.buffered(CONCURRENT_TOPICS).collect().await)
 }
+
+/// A topic's count may wait for its leaders.
+const CONCURRENT_TOPICS: usize = 32;
 
 fn described(
     partition_index: i32,

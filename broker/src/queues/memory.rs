@@ -45,6 +45,11 @@ impl Memory {
         self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
     }
 
+    /// Whether backlogs may be counted by state. They leave room for the lookahead.
+    pub(super) fn is_plentiful(&self, broker: &Broker) -> bool {
+        self.is_below(broker, 1)
+    }
+
     /// Counts a queue as a user's until the result is dropped.
     pub(super) fn ticket(&self, user: &Principal) -> Arc<()> {
         let mut tickets = lock(&self.tickets);

@@ -11,6 +11,7 @@
 //! Invariant: each unfinished record below the end is ready, locked, dead, among the next of its page, or due no earlier than its page
 //! is read again.
 
+mod backlog;
 mod pages;
 pub mod receipts;
 
@@ -23,7 +24,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::pages::Pages;
+use self::{backlog::Backlog, pages::Pages};
 use super::{Cause, PAGE, Progress, Tried};
 use crate::GroupError;
 
@@ -129,6 +130,7 @@ pub struct Queue {
     /// The first offset that was never looked at.
     end: i64,
     pages: Pages,
+    backlog: Backlog,
     ready: BTreeMap<(Reverse<u8>, i64), Sighting>,
     locked: BTreeMap<i64, Lock>,
     /// No lock runs out before this time.
@@ -158,6 +160,7 @@ impl Queue {
             policy: Policy { delay_ms, ..policy },
             end,
             pages: Pages::load(pages),
+            backlog: Backlog::default(),
             ready: BTreeMap::new(),
             locked: BTreeMap::new(),
             expiry_ms: i64::MAX,
@@ -193,6 +196,7 @@ impl Queue {
         if is_other_isolation || before.delay_ms != policy.delay_ms {
             self.pages.forget_times();
             self.ready.clear();
+            self.backlog = Backlog::default();
         }
     }
 
@@ -236,7 +240,7 @@ impl Queue {
     /// An estimate of its bytes in memory.
     pub fn memory(&self) -> usize {
         let records = self.ready.len() + self.locked.len() + self.tried.len() + self.accepted.len();
-        records * RECORD_BYTES + self.pages.len() * PAGE_BYTES
+        records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
     /// The unfinished offsets in a wanted range; `None` if it was never read.
@@ -254,6 +258,7 @@ impl Queue {
     pub fn seen(&mut self, range: Range<i64>, records: &[Sighting], now_ms: i64) {
         if range.start >= self.end {
             self.end = range.end;
+            self.backlog.forget_below(range.end);
             self.pages.touch(range.start);
             for record in records {
                 self.pages.open(record.offset);
@@ -306,10 +311,15 @@ impl Queue {
     /// Counts the records in a log with these offsets.
     pub fn counts(&self, log: Range<i64>, now_ms: i64) -> Counts {
         let (open, delayed) = self.pages.count(now_ms);
-        let unread = u64::try_from(log.end - log.start.max(self.end)).unwrap_or(0);
+        let (unread, unread_delayed) = self.backlog.count(log.start.max(self.end)..log.end, now_ms);
         let (in_flight, dead) = (self.locked.len() as u64, self.dead.len() as u64);
         let ready = open.saturating_sub(in_flight + delayed + dead) + unread;
-        Counts { ready, in_flight, delayed, dead_lettered: self.dead_lettered + dead }
+        Counts {
+            ready,
+            in_flight,
+            delayed: delayed + unread_delayed,
+            dead_lettered: self.dead_lettered + dead,
+        }
     }
 
     /// The first unfinished offset.
