@@ -355,9 +355,26 @@ fn files_come_in_every_encoding_that_editors_write() {
         let error = in_file("a.toml", &bytes).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
     }
-    // A mistake in TOML stays one.
-    let error = in_file("a.toml", b"\"log.dir\" = \"x").unwrap_err().to_string();
-    assert!(error.contains("TOML") || error.contains("string"), "{error}");
+}
+
+#[test]
+fn a_mistake_in_toml_is_explained_with_its_place() {
+    for (line, cause) in [
+        ("log.dir = \"x", "not closed"),
+        ("log.dir = /var/lib", "needs quotes"),
+        ("admin.listen = 127.0.0.1:9644", "needs quotes"),
+        ("log.dir = \"C:\\data\"", "backslash"),
+        ("log.dir = \"C:\\Users\"", "backslash"),
+        ("broker.rack = \"b\"", "set twice"),
+        ("broker.rack.name = \"b\"", "both names"),
+        ("[client", "table's name"),
+        ("listeners = [\"a\" \"b\"]", "commas"),
+        ("log.dir \"x\"", "the form"),
+    ] {
+        let error =
+            in_file("a.toml", format!("broker.rack = \"ä\"\n{line}").as_bytes()).unwrap_err().to_string();
+        assert!(["line 2, column", cause, line].iter().all(|it| error.contains(it)), "{cause}: {error}");
+    }
 }
 
 #[test]

@@ -168,6 +168,11 @@ fn explain(error: &io::Error) -> String {
         )) => "the certificate's signature cannot be verified safely (SHA-1, or PSS with an unusual salt): issue it again with \
                openssl x509 -req -sha256"
             .to_owned(),
+        Some(InvalidCertificate(CertificateError::BadSignature)) => {
+            "invalid peer certificate: it is from another CA of the same name as the trusted one, or it or its CA has an RSA key below \
+             2048 bits. Replace such a key with openssl req -newkey rsa:2048"
+                .to_owned()
+        }
         Some(InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. })) if presented.is_empty() => {
             format!("{error}; its CN does not count: issue it again with openssl x509 -req -extfile <(echo subjectAltName=DNS:NAME)")
         }

@@ -67,7 +67,7 @@ fn certified(
     let key = provider()
         .key_provider
         .load_private_key(key)
-        .map_err(|_| "the private key is none of RSA (2048 to 8192 bits), ECDSA and Ed25519")?;
+        .map_err(|_| "the private key is none of RSA (2048 to 8192 bits), ECDSA and Ed25519: issue another with openssl req -newkey rsa:2048")?;
     let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
     let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
     let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
