@@ -269,8 +269,11 @@ impl Families {
     }
 }
 
+/// The format has no escapes for control characters but the line feed, so a label has them as the text `\u{1b}`. A name that has that text
+/// itself gets its backslash written alike, which keeps the two series apart.
 fn escape(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    let value = value.replace("\\u{", "\\u{5c}u{").replace('\r', "\\u{d}");
+    crate::printable::lines(&value).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 /// How many more series of partitions may be written. A topic or a group gets all of its series or none: sums over half of them
@@ -650,6 +653,12 @@ fn of_partition(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn labels_are_printable_and_stay_distinct() {
+        assert_eq!(escape("a\"ä\\\n\u{1b}[2J\r"), r#"a\"ä\\\n\\u{1b}[2J\\u{d}"#);
+        assert_ne!(escape("\u{1b}"), escape(r"\u{1b}"));
+    }
 
     #[test]
     fn a_delay_by_a_quota_is_a_phase_of_its_request() {
