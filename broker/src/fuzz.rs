@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use crate::{
     api,
     protocol::ErrorCode,
-    records::{has_text, json::JsonReader, json_text::canonical},
+    records::{has_text, json::JsonReader, json_text::canonical_with_numbers},
     security::sasl::scram,
     text_input::TextInput,
 };
@@ -48,7 +48,11 @@ fn json_records(input: &[u8]) {
     if let (Ok(json), Ok(value)) =
         (serde_json::from_slice::<&RawValue>(input), serde_json::from_slice::<serde_json::Value>(input))
     {
-        assert_eq!(serde_json::from_str(&canonical(json)).ok(), Some(value), "a key keeps its meaning");
+        assert_eq!(
+            serde_json::from_str(&canonical_with_numbers(json)).ok(),
+            Some(value),
+            "a key keeps its meaning"
+        );
     }
 }
 

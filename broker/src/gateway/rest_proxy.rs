@@ -31,7 +31,7 @@ use crate::{
     protocol::{ErrorCode, Refused},
     records::{
         json::{ProducedRecord, decode_base64, encode_base64},
-        json_text::canonical,
+        json_text::canonical_with_numbers,
     },
 };
 
@@ -250,7 +250,7 @@ async fn produce(
                 format.read(value, as_text).map_err(|it| it.of(format_args!("records[{at}]")))
             };
             Ok(ProducedRecord {
-                key: read(key, canonical)?,
+                key: read(key, canonical_with_numbers)?,
                 value: read(value, RawValue::to_string)?,
                 partition: partition.map(|it| it.0).or(target.partition),
                 ..Default::default()
