@@ -9,6 +9,7 @@ use crate::support::{broker::Broker, toolchain, wait::eventually, wire::Wire};
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
 
 /// Value, source, type, synonyms with their values and sources.
 type Described = (Option<String>, i8, i8, Vec<(String, Option<String>, i8)>);
@@ -91,7 +92,7 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("ssl.truststore.type", "only PEM is read"),
 ];
 
-/// Every setting that both have, of a broker and of a topic: value, source, type and synonyms.
+/// Every setting that both have, of a broker, a topic and a group: value, source, type and synonyms.
 ///
 /// Proves: A7.
 #[test]
@@ -112,7 +113,7 @@ fn a_real_kafka_describes_its_settings_the_same() {
     let topic = fresh(&format!("described{}", std::process::id()));
     let mut compared = 0;
     let mut differences = Vec::new();
-    for (kind, name) in [(BROKER, "1"), (TOPIC, topic.as_str())] {
+    for (kind, name) in [(BROKER, "1"), (TOPIC, topic.as_str()), (GROUP, topic.as_str())] {
         if kind == TOPIC {
             for bootstrap in [&kafka.bootstrap, &broker.bootstrap] {
                 create(&mut Wire::open(bootstrap), &topic, 1, &[("segment.ms", "5000")]);

@@ -259,6 +259,8 @@ fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> 
                     .then(|| (name.clone(), Str::from(value.as_str()), Source::StaticBroker)),
             );
             synonyms.push((name, Str::from_static(of_broker.default), Source::Default));
+        } else {
+            synonyms.push((name.clone(), Str::from_static(setting.default), Source::Default));
         }
         let source = synonyms.first().map_or(Source::Default, |(.., source)| *source);
         ConfigEntry {
