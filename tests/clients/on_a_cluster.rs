@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::java;
 use crate::support::{
     broker::{program, without_test_variables},
-    cluster::Cluster,
+    cluster::{Cluster, Fall},
     peer::{self, Connection},
     toolchain::{self, run_well},
     wait::{eventually, poll, wait_for},
@@ -240,6 +240,18 @@ fn java_client() {
 #[ignore = ".ci/run interop"]
 fn confluent_kafka() {
     case_of_program(20, || script(Command::new(toolchain::python()), "python/on_a_cluster.py"));
+}
+
+#[test]
+#[ignore = ".ci/run interop"]
+fn confluent_kafka_commits_offsets_after_its_group_coordinator_is_killed() {
+    let mut cluster = Cluster::start(&mut Vec::new);
+    Topic::create(&cluster, "all", &[]);
+    let pid = cluster.nodes[2].as_ref().expect("a node").pid().to_string();
+    let mut client = script(Command::new(toolchain::python()), "python/on_a_cluster.py");
+    let ran = toolchain::run(client.args([&cluster.bootstrap[0], "failover", &pid]), "");
+    assert!(ran.success, "{}", ran.stderr);
+    cluster.end(2, Fall::Killed);
 }
 
 #[test]

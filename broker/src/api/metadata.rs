@@ -60,7 +60,35 @@ pub(crate) async fn handle(
     if all && plain && !asker.is_checked() && context.delay.is_zero() {
         return Reply::Encoded(all_topics(broker, context).await);
     }
-    Reply::Typed(respond(broker, context, &asker, request).await)
+    let names_topics = request.topics.as_ref().is_some_and(|named| !named.is_empty());
+    let mut response = respond(broker, context, &asker, request).await;
+    if names_topics && ["rdkafka", "confluent-kafka"].iter().any(|name| context.software.contains(name)) {
+        add_ended(broker, context, &mut response.brokers);
+    }
+    Reply::Typed(response)
+}
+
+/// Adds the brokers whose processes have just ended, in a cluster with transactions. librdkafka stops connecting to a broker that
+/// is not listed, but only failed connections make its TxnOffsetCommit look for the group's new coordinator.
+///
+/// Source: <https://github.com/confluentinc/librdkafka/issues/5511>.
+fn add_ended(broker: &Broker, context: &Context, listed: &mut Vec<MetadataBroker>) {
+    /// Three times the longest pause between its attempts to connect.
+    const LISTED_FOR: Duration = Duration::from_secs(30);
+    let image = broker.node.metadata();
+    if !image.topics.contains_key(crate::topics::TRANSACTION_STATE) {
+        return;
+    }
+    let ended =
+        image.brokers.values().filter(|it| broker.node.ended_ago(it.id).is_some_and(|ago| ago < LISTED_FOR));
+    listed.extend(ended.filter_map(|other| entry(broker, context, other)));
+    listed.sort_by_key(|it| it.node_id);
+    listed.dedup_by_key(|it| it.node_id);
+}
+
+fn entry(broker: &Broker, context: &Context, other: &BrokerInfo) -> Option<MetadataBroker> {
+    let (host, port) = broker.reached(other, context.listener)?;
+    Some(MetadataBroker { node_id: other.id, host, port, rack: other.rack.as_deref().map(Str::from) })
 }
 
 /// The encoded answer about all topics. If several clients ask at the same time, one request makes it and the others wait for that.
@@ -195,10 +223,7 @@ fn living<'a>(broker: &'a Broker, image: &'a MetadataImage) -> impl Iterator<Ite
 /// The living brokers, with their addresses for clients of this listener; a broker without an endpoint there is left out.
 pub(crate) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context) -> Vec<MetadataBroker> {
     let others = living(broker, image).filter(|other| other.id != broker.config.node_id);
-    let others = others.filter_map(|other| {
-        let (host, port) = broker.reached(other, context.listener)?;
-        Some(MetadataBroker { node_id: other.id, host, port, rack: other.rack.as_deref().map(Str::from) })
-    });
+    let others = others.filter_map(|other| entry(broker, context, other));
     let own = &broker.endpoints[context.listener];
     let own = MetadataBroker {
         node_id: broker.config.node_id,

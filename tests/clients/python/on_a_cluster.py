@@ -1,6 +1,13 @@
-"""on_a_cluster.py BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs, with confluent-kafka."""
+"""on_a_cluster.py BOOTSTRAP (write TRANSACTIONS | read TOPIC END): the two steps of a case in on_a_cluster.rs, with confluent-kafka.
 
+on_a_cluster.py BOOTSTRAP failover PID: commits offsets of nine groups in transactions, before and after it kills the node with this PID.
+"""
+
+import faulthandler
+import os
+import signal
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
@@ -38,8 +45,33 @@ def read(topic, end):
     consumer.close()
 
 
+def commit_offset(producer, group):
+    producer.begin_transaction()
+    for partition in range(PARTITIONS):
+        producer.produce("all", "value", partition=partition)
+    producer.send_offsets_to_transaction([TopicPartition("all", 0, 1)], group)
+    producer.commit_transaction()
+
+
+def failover(pid):
+    producers = [Producer({"bootstrap.servers": bootstrap, "transactional.id": f"writer-{it * 7}"}) for it in range(9)]
+    groups = [Consumer({"group.id": f"group-{it}"}).consumer_group_metadata() for it in range(9)]
+    with ThreadPoolExecutor(len(producers)) as threads:
+        list(threads.map(Producer.init_transactions, producers))
+        # any new connection would end the hang, so all are opened before
+        for _ in range(4):
+            list(threads.map(commit_offset, producers, groups))
+            time.sleep(1)
+        os.kill(int(pid), signal.SIGKILL)
+        # the call that hangs ignores its timeout
+        faulthandler.dump_traceback_later(40, exit=True)
+        list(threads.map(commit_offset, producers, groups))
+
+
 if step == "read":
     read(*arguments)
+elif step == "failover":
+    failover(*arguments)
 else:
     with ThreadPoolExecutor(len(CODECS)) as threads:
         list(threads.map(write, CODECS))
