@@ -347,6 +347,14 @@ fn storage(broker: &Broker, families: &mut Families) {
         &[],
         bytes,
     );
+    let help = "How much of its limit producer state takes; from 0.75 new producers can be rejected";
+    families.add(
+        "alluvium_producer_state_usage_ratio",
+        "gauge",
+        help,
+        &[],
+        crate::producer_memory::usage(broker),
+    );
     let compacted = broker.node.compaction_stats();
     for (name, help, value) in [
         ("alluvium_compaction_runs_total", "Compactions of a log", compacted.runs),

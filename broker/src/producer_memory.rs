@@ -1,10 +1,14 @@
-//! Bounds the state that this node's replicas keep of idempotent and transactional producers: one entry for each producer and partition.
+//! Bounds the state that replicas keep of idempotent and transactional producers: one entry for each producer and partition.
 //!
-//! When memory is short, idle producers expire early, first in the partitions that have the most. One that may still retry a batch never
-//! does, because the retry would be a duplicate. If that frees too little, new producers are rejected, by the rules of `coordinators::memory`.
+//! Only a leader can reject a producer, but its followers keep the entry too. So each preferred leader has a quota on each node: a third of
+//! the limit on its own, and an equal part of the rest on every other. A failover changes no quota.
+//!
+//! When memory is short, idle producers expire early, first in the partitions that have the most. If that frees too little, new producers
+//! are rejected by the rules of `coordinators::memory`.
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -24,22 +28,69 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's part of it, is in use: reuse producers, or try again later";
 
-fn replicas(broker: &Broker) -> Vec<Arc<Partition>> {
-    broker.node.partitions().into_iter().map(|(.., partition)| partition).collect()
+/// Replicas of this node that share a limit.
+struct Pool {
+    replicas: Vec<Arc<Partition>>,
+    /// Most entries.
+    limit: usize,
+}
+
+/// The entries that the partitions of one preferred leader may have on one node.
+fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
+    let own = limit / nodes.clamp(1, 3);
+    if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
+}
+
+/// The quotas that this node enforces as a leader, and the pool of all its replicas.
+fn pools(broker: &Broker) -> Vec<Pool> {
+    let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
+    let mut partitions = broker.node.partitions();
+    partitions.retain(|(.., it)| it.producer_count() > 0);
+    let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
+    for (topic, index, partition) in partitions.iter().filter(|_| nodes > 1) {
+        let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
+        assigned
+            .iter()
+            .for_each(|node| placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition)));
+    }
+    placed.retain(|_, replicas| replicas.iter().any(|it| !it.is_led_elsewhere()));
+    let quotas = placed
+        .into_iter()
+        .map(|((leader, node), replicas)| Pool { replicas, limit: quota(limit, nodes, leader == node) });
+    quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
+}
+
+/// How full the fullest pool is; 1 at its limit.
+pub(crate) fn usage(broker: &Broker) -> f64 {
+    let entries = |pool: &Pool| pool.replicas.iter().map(|it| it.producer_count()).sum::<usize>();
+    pools(broker).iter().map(|pool| entries(pool) as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
 
 /// Decides whether a client's producer may write to a partition. One that is known there always may.
 pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
     static LINES: LineLimit = LineLimit::new(5);
-    let count = || replicas(broker).iter().map(|it| it.producer_count() * ENTRY_BYTES).sum();
-    if producer < 0
-        || partition.knows_producer(producer)
-        || broker.producer_memory.try_add(&context.user_or_address(), ENTRY_BYTES, count)
+    if producer < 0 || partition.knows_producer(producer) {
+        return true;
+    }
+    let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
+    // until the next count, the entry is taken to be in the smallest pool
+    let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
+    if broker
+        .producer_memory
+        .try_add(&context.user_or_address(), weight, || (usage(broker) * limit as f64) as usize)
     {
         return true;
     }
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
-        tracing::warn!(user = ?context.user_or_address(), ?partition, suppressed, "a new producer is rejected: {EXHAUSTED}");
+        let fullest =
+            broker.node.partitions().into_iter().map(|(.., it)| it).max_by_key(|it| it.producer_count());
+        tracing::warn!(
+            user = ?context.user_or_address(),
+            ?partition,
+            fullest = ?fullest.as_deref().unwrap_or(partition),
+            suppressed,
+            "a new producer is rejected: {EXHAUSTED}. To allow more, raise queued.max.request.bytes and the memory limit"
+        );
     }
     false
 }
@@ -70,18 +121,17 @@ fn shed<P>(
     expired
 }
 
-/// Expires idle producers early while they take more than half of the limit.
+/// Expires idle producers early while they take more than half of a pool.
 pub(crate) async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         let now_ms = broker.clock.now_ms() - broker.clock.doubt_ms();
-        let expired = shed(
-            replicas(&broker),
-            broker.producer_memory.limit() / ENTRY_BYTES / 2,
-            |it| it.producer_count(),
-            |it, minutes| it.expire_producers(now_ms - minutes * 60_000),
-        );
+        let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
+        let expired: usize = pools(&broker)
+            .into_iter()
+            .map(|pool| shed(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
+            .sum();
         if expired > 0 {
             tracing::warn!(
                 expired,
@@ -96,6 +146,13 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
+
+    #[test]
+    fn the_quotas_on_a_node_add_up_to_its_limit() {
+        for nodes in 1..=7 {
+            assert_eq!(quota(900, nodes, true) + (nodes - 1) * quota(900, nodes, false), 900);
+        }
+    }
 
     /// Each producer is the minutes for which it has been idle.
     #[test]

@@ -7,10 +7,31 @@ use crate::{
     conformance::transactions::Transactional,
     support::{
         broker::Broker,
+        cluster::Cluster,
         peer::{self, Connection},
+        wait::eventually,
         wire::Wire,
     },
 };
+
+/// Sends one batch of each producer. Returns the last one's error and offset.
+fn produce(
+    connection: &mut Connection,
+    partition: i32,
+    producers: std::ops::Range<i64>,
+    sequence: i32,
+) -> (i16, i64) {
+    let mut requests = producers.map(|producer| {
+        let mut batch = BatchBuilder::default().producer(producer, 0, sequence);
+        batch.append(peer::now_ms(), None, Some(b"x"), &[]);
+        peer::produce_request("t", partition, batch.build().to_bytes(), 30_000)
+    });
+    let mut request = requests.next().expect("a producer");
+    request.topic_data.extend(requests.flat_map(|it| it.topic_data));
+    let responses = connection.call(&request, 9).expect("a response").responses;
+    let last = &responses.last().expect("a topic").partition_responses[0];
+    (last.error_code, last.base_offset)
+}
 
 /// The budget allows 262,144 producers.
 #[test]
@@ -21,18 +42,7 @@ fn new_producers_are_rejected_when_memory_is_used_up_and_known_ones_go_on() {
     let mut wire = Wire::open(&broker.bootstrap);
     let transactional = Transactional::begin(&mut wire, "writer");
     let mut connection = Connection::open(&broker.bootstrap).expect("a connection");
-    let mut produce = |producers: std::ops::Range<i64>, sequence| {
-        let mut requests = producers.map(|producer| {
-            let mut batch = BatchBuilder::default().producer(producer, 0, sequence);
-            batch.append(peer::now_ms(), None, Some(b"x"), &[]);
-            peer::produce_request("t", 0, batch.build().to_bytes(), 30_000)
-        });
-        let mut request = requests.next().expect("a producer");
-        request.topic_data.extend(requests.flat_map(|it| it.topic_data));
-        let responses = connection.call(&request, 9).expect("a response").responses;
-        let last = &responses.last().expect("a topic").partition_responses[0];
-        (last.error_code, last.base_offset)
-    };
+    let mut produce = |producers, sequence| produce(&mut connection, 0, producers, sequence);
     let rejected =
         (1..=263).map(|at| (at, produce(at * 1000..(at + 1) * 1000, 0).0)).find(|(_, code)| *code != 0);
     assert!(matches!(rejected, Some((197.., 56))), "{rejected:?}");
@@ -45,4 +55,28 @@ fn new_producers_are_rejected_when_memory_is_used_up_and_known_ones_go_on() {
     );
     assert_eq!(produce(1000..1001, 0), (0, 0), "a retry is still recognized");
     assert_eq!(produce(1000..1001, 1).0, 0);
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
+    let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
+    let first = cluster.nodes[0].as_ref().expect("a node");
+    well(first, "topic create t -p 2 -r 2", "");
+    well(first, "cluster reassign t 0:1,3 1:3,2", "");
+    let [mut leader, mut follower] = [(0, 0), (1, 2)].map(|(partition, node)| {
+        let mut connection = Connection::open(&cluster.bootstrap[node]).expect("a connection");
+        eventually("the preferred replica leads", || produce(&mut connection, partition, 0..1, 0).0 == 0);
+        connection
+    });
+    let rejected = (1..=88).find(|at| {
+        let mut code = 0;
+        eventually("the leader decides", || {
+            code = produce(&mut leader, 0, at * 1000..(at + 1) * 1000, 0).0;
+            matches!(code, 0 | 56)
+        });
+        code == 56
+    });
+    assert!(matches!(rejected, Some(60..)), "{rejected:?}");
+    eventually("the follower admits producers", || produce(&mut follower, 1, 1..5000, 0).0 == 0);
 }
