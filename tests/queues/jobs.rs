@@ -130,6 +130,29 @@ fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     eventually("it is counted anew", || counts(base) == json!([0, 1, 5030, 0]));
 }
 
+/// One read takes all records, so the next leader finds the delayed ones in pages behind its lookahead.
+#[test]
+fn delayed_records_are_counted_after_a_leader_change() {
+    let (data, http) =
+        (tempfile::tempdir().expect("a directory"), format!("--set=http.listen={}", free_addresses(1)[0]));
+    let start = || Broker::on(data.path(), &[&http, "--set=offsets.topic.num.partitions=1"]);
+    let mut broker = start();
+    let later = json!({"value": "", "headers": {"alluvium-delay": "1h"}});
+    ok(
+        &broker.http,
+        "POST /v1/topics/jobs/records",
+        [vec![json!({"value": ""}); 6000], vec![later; 500]].concat().into(),
+    );
+    assert_eq!(
+        settle(&broker.http, "ack", json!({"receipts": each(&receive(&broker.http, 1), "receipt")})).0,
+        200
+    );
+    broker.kill();
+    let broker = start();
+    receive(&broker.http, 1);
+    eventually("all are counted", || counts(&broker.http) == json!([5998, 1, 500, 0]));
+}
+
 #[test]
 fn a_receipt_whose_lock_has_ended_fails_alone() {
     let broker = with_jobs(json!([{"value": "rejected"}, {"value": "accepted"}]));

@@ -71,8 +71,8 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<Hosted>) -> Option<()> 
     let next = || {
         let offsets =
             hosted.partition.offsets().ok().filter(|_| broker.queues.memory.is_plentiful(broker))?;
-        let scan = hosted.change(broker, |queue, settings, _| {
-            let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation))?;
+        let scan = hosted.change(broker, |queue, settings, now_ms| {
+            let range = queue.uncounted(offsets.log_start..offsets.visible_to(settings.isolation), now_ms)?;
             Some(reading::Scan {
                 range,
                 unfinished: None,

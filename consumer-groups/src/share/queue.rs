@@ -311,6 +311,7 @@ impl Queue {
     /// Counts the records in a log with these offsets.
     pub fn counts(&self, log: Range<i64>, now_ms: i64) -> Counts {
         let (open, delayed) = self.pages.count(now_ms);
+        let delayed = delayed + self.delayed_in_unread_pages(now_ms);
         let (unread, unread_delayed) = self.backlog.count(log.start.max(self.end)..log.end, now_ms);
         let (in_flight, dead) = (self.locked.len() as u64, self.dead.len() as u64);
         let ready = open.saturating_sub(in_flight + delayed + dead) + unread;

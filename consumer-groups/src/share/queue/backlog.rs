@@ -58,10 +58,23 @@ impl Backlog {
 
 impl Queue {
     /// The offsets to scan next for [`Queue::counts`], in a log with these offsets.
-    pub fn uncounted(&self, log: Range<i64>) -> Option<Range<i64>> {
-        let unread = self.end.max(log.start);
+    pub fn uncounted(&self, log: Range<i64>, now_ms: i64) -> Option<Range<i64>> {
+        let unread = self.pages.unknown(self.end, now_ms).next().unwrap_or(self.end).max(log.start);
         let range = self.backlog.end.max(unread)..log.end.min(unread + MAX_OFFSETS);
         (!range.is_empty() && self.backlog.runs.len() < MAX_RUNS).then_some(range)
+    }
+
+    /// How many records are delayed in pages that wait to be read again, as after a leader change.
+    pub(super) fn delayed_in_unread_pages(&self, now_ms: i64) -> u64 {
+        let Backlog { end, runs } = &self.backlog;
+        let scanned = |offset: &i64| {
+            runs.get(runs.partition_point(|(run, _)| run.end <= *offset))
+                .filter(|(run, _)| run.contains(offset))?
+                .1
+        };
+        let due_ms = |offset: &i64| self.tried.get(offset).map(|it| it.due_ms).or_else(|| scanned(offset));
+        let unknown = self.pages.unknown(*end, now_ms).take(MAX_OFFSETS as usize);
+        unknown.filter(|it| due_ms(it) > Some(now_ms) && !self.dead.contains(it)).count() as u64
     }
 
     /// Takes the records at the start of [`Queue::uncounted`], in order. It changes nothing but the counts.

@@ -78,6 +78,16 @@ impl Pages {
         counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
     }
 
+    /// The waiting records below `end` that [`Pages::count`] takes for due, because their page has to be read again.
+    pub(super) fn unknown(&self, end: i64, now_ms: i64) -> impl Iterator<Item = i64> {
+        let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.rest_ms <= now_ms);
+        overdue.flat_map(|(base, entry)| {
+            let mut rest = entry.waiting;
+            entry.next.iter().for_each(|record| rest.set(record.offset, false));
+            rest.offsets(*base)
+        })
+    }
+
     pub(super) fn open_in(&self, range: Range<i64>) -> impl Iterator<Item = i64> + use<> {
         let pages: Vec<_> = self
             .entries
