@@ -5,6 +5,9 @@
 //!
 //! When memory is short, idle producers expire early, first in the partitions that have the most. If that frees too little, new producers
 //! are rejected by the rules of `coordinators::memory`.
+//!
+//! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition. Such entries are
+//! removed, whatever their age, once they fill a quarter of a pool that is half full.
 
 use std::{
     cmp::Reverse,
@@ -24,7 +27,7 @@ use crate::{
 const ENTRY_BYTES: usize = 512;
 /// Producers expire after the longest of these idle times that frees enough. The last is twice the longest default delivery timeout.
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) const EXHAUSTED: &str = "the broker's memory for producer state, or this user's part of it, is in use: reuse producers, or try again later";
 
@@ -33,6 +36,24 @@ struct Pool {
     replicas: Vec<Arc<Partition>>,
     /// Most entries.
     limit: usize,
+}
+
+impl Pool {
+    fn entries(&self) -> usize {
+        self.replicas.iter().map(|it| it.producer_count()).sum()
+    }
+
+    fn shed_marker_only(&self) {
+        if self.entries() > self.limit / 2 {
+            let replicas = self.replicas.iter().collect();
+            shed(
+                replicas,
+                self.limit / 4,
+                |it| it.marker_only_producers(),
+                |it, _| it.expire_marker_only_producers(),
+            );
+        }
+    }
 }
 
 /// The entries that the partitions of one preferred leader may have on one node.
@@ -62,8 +83,7 @@ fn pools(broker: &Broker) -> Vec<Pool> {
 
 /// How full the fullest pool is; 1 at its limit.
 pub(crate) fn usage(broker: &Broker) -> f64 {
-    let entries = |pool: &Pool| pool.replicas.iter().map(|it| it.producer_count()).sum::<usize>();
-    pools(broker).iter().map(|pool| entries(pool) as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
+    pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
 
 /// Decides whether a client's producer may write to a partition. One that is known there always may.
@@ -75,10 +95,11 @@ pub(crate) fn admits(broker: &Broker, context: &Context, partition: &Partition, 
     let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
     // until the next count, the entry is taken to be in the smallest pool
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
-    if broker
-        .producer_memory
-        .try_add(&context.user_or_address(), weight, || (usage(broker) * limit as f64) as usize)
-    {
+    let count = || {
+        pools(broker).iter().for_each(Pool::shed_marker_only);
+        (usage(broker) * limit as f64) as usize
+    };
+    if broker.producer_memory.try_add(&context.user_or_address(), weight, count) {
         return true;
     }
     if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
@@ -130,6 +151,7 @@ pub(crate) async fn watch(broker: Weak<Broker>) {
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let expired: usize = pools(&broker)
             .into_iter()
+            .inspect(Pool::shed_marker_only)
             .map(|pool| shed(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
             .sum();
         if expired > 0 {

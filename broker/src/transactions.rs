@@ -230,9 +230,11 @@ impl Transactions {
 async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision) {
     let Some(epoch) = host.epoch() else { return };
     // it may have been carried out before
-    let mut is_decided = false;
-    host.read(|machine| is_decided = machine.is_decided(&decision));
-    if !is_decided || !markers::write_all(broker, &decision, epoch, || host.epoch() == Some(epoch)).await {
+    let (mut is_decided, mut is_inherited) = (false, true);
+    host.read(|it| (is_decided, is_inherited) = (it.is_decided(&decision), it.is_inherited(&decision.id)));
+    if !is_decided
+        || !markers::write_all(broker, &decision, epoch, is_inherited, || host.epoch() == Some(epoch)).await
+    {
         return;
     }
     if let Ok(noted) = host.ask(Request::Complete(decision)) {

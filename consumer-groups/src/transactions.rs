@@ -238,6 +238,8 @@ pub struct Transactions {
     ids: BTreeMap<Arc<str>, Transaction>,
     /// The ids whose transactions are being ended.
     ending: BTreeSet<Arc<str>>,
+    /// The IDs whose transactions were being ended when the coordinator was loaded.
+    inherited: BTreeSet<Arc<str>>,
     deadlines: Deadlines<Arc<str>>,
     live_bytes: usize,
 }
@@ -246,7 +248,14 @@ impl Transactions {
     /// Without any id, to be filled by [`Transactions::replay`].
     pub fn new(config: TransactionConfig) -> Self {
         let (ids, ending) = (BTreeMap::new(), BTreeSet::new());
-        Self { config, ids, ending, deadlines: Deadlines::default(), live_bytes: 0 }
+        Self {
+            config,
+            ids,
+            ending,
+            inherited: BTreeSet::new(),
+            deadlines: Deadlines::default(),
+            live_bytes: 0,
+        }
     }
 
     /// About how much memory the IDs take.
@@ -277,6 +286,12 @@ impl Transactions {
     pub fn loaded(&mut self) {
         let ids: Vec<_> = self.ids.keys().cloned().collect();
         ids.iter().for_each(|id| self.schedule(id));
+        self.inherited = self.ending.clone();
+    }
+
+    /// Whether a previous coordinator may have sent markers for this ID that are still in flight.
+    pub fn is_inherited(&self, id: &str) -> bool {
+        self.inherited.contains(id)
     }
 
     /// When [`Transactions::tick`] is due next; may change with every call of the other methods.

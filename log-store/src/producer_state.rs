@@ -113,6 +113,11 @@ impl Producer {
         self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
     }
 
+    /// Whether the entry holds only what a transaction marker left: no batch to deduplicate, and no open transaction.
+    pub fn is_marker_only(&self) -> bool {
+        self.count == 0 && self.transaction_start.is_none()
+    }
+
     fn remember(&mut self, batch: RememberedBatch) {
         if usize::from(self.count) == REMEMBERED_BATCHES {
             self.batches.rotate_left(1);
@@ -273,9 +278,12 @@ impl ProducerState {
     /// Removes producers that wrote nothing since `before_ms`, except those with an open transaction and those for which
     /// `keep` returns `true`.
     pub fn expire(&mut self, before_ms: i64, mut keep: impl FnMut(i64) -> bool) {
-        self.producers.retain(|id, producer| {
-            producer.last_write_ms >= before_ms || producer.transaction_start.is_some() || keep(*id)
-        });
+        self.retain(|id, producer| producer.last_write_ms >= before_ms || keep(id));
+    }
+
+    /// Keeps the producers that have an open transaction, and those for which `keep` returns `true`.
+    pub fn retain(&mut self, mut keep: impl FnMut(i64, &Producer) -> bool) {
+        self.producers.retain(|id, producer| producer.transaction_start.is_some() || keep(*id, producer));
         self.producers.shrink_to(self.producers.len() * 3 / 2);
         self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }

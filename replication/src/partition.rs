@@ -729,6 +729,16 @@ impl Partition {
         lock(&self.producers).count()
     }
 
+    /// The number of producer entries that hold only what a transaction marker left.
+    pub fn marker_only_producers(&self) -> usize {
+        lock(&self.producers).marker_only_count()
+    }
+
+    /// Removes the marker-only entries. A fenced producer stays fenced: its coordinator verifies the first batch of each transaction.
+    pub fn expire_marker_only_producers(&self) {
+        lock(&self.producers).expire_marker_only();
+    }
+
     /// Whether it keeps state for this producer.
     pub fn knows_producer(&self, producer: i64) -> bool {
         lock(&self.producers).knows(producer)

@@ -392,6 +392,14 @@ impl Producers {
         self.committed.len() + self.entries.questions.len()
     }
 
+    pub(crate) fn marker_only_count(&self) -> usize {
+        self.committed.iter().filter(|(_, it)| it.is_marker_only()).count()
+    }
+
+    pub(crate) fn expire_marker_only(&mut self) {
+        self.committed.retain(|id, it| !it.is_marker_only() || self.in_flight.contains_key(&id));
+    }
+
     pub(crate) fn knows(&self, producer: i64) -> bool {
         self.committed.get(producer).is_some() || self.in_flight.contains_key(&producer)
     }

@@ -1,10 +1,14 @@
 //! The state that producers leave in partitions is bounded.
 
+use alluvium::protocol::messages::{
+    create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
+    find_coordinator::FindCoordinatorRequest,
+};
 use log_store::batch::BatchBuilder;
 
 use super::{SMALL_BUDGET, well};
 use crate::{
-    conformance::transactions::Transactional,
+    conformance::transactions::{Transactional, patiently},
     support::{
         broker::Broker,
         cluster::Cluster,
@@ -79,4 +83,50 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
     });
     assert!(matches!(rejected, Some(60..)), "{rejected:?}");
     eventually("the follower admits producers", || produce(&mut follower, 1, 1..5000, 0).0 == 0);
+}
+
+/// Node 1 coordinates the transactions and has no replica of the topic. Their 90,000 markers exceed node 3's quota of 87,381 entries.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
+    let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
+    let leader = cluster.nodes[2].as_ref().expect("a node");
+    well(leader, "cluster balance off", "");
+    let mut wire = Wire::open(&cluster.bootstrap[0]);
+    let on_leader = |partition_index| CreatableReplicaAssignment { partition_index, broker_ids: vec![3] };
+    let topic = CreatableTopic {
+        name: "t".into(),
+        num_partitions: -1,
+        replication_factor: -1,
+        assignments: (0..100).map(on_leader).collect(),
+        ..Default::default()
+    };
+    let create = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
+    assert_eq!(wire.call(&create, 7).topics[0].error_code, 0);
+    let mut ended = 0;
+    for id in (0..).map(|number| format!("id-{number}")) {
+        let find = FindCoordinatorRequest { key: id.as_str().into(), key_type: 1, ..Default::default() };
+        let (_, coordinator) = patiently(|| {
+            let found = wire.call(&find, 3);
+            (found.error_code, found.node_id)
+        });
+        if coordinator != 1 {
+            continue;
+        }
+        let producer = Transactional::begin(&mut wire, &id);
+        let mut add = producer.add_request("t", 0);
+        add.v3_and_below_topics[0].partitions = (0..100).collect();
+        let added = wire.call(&add, 3).results_by_topic_v3_and_below;
+        assert_eq!(added[0].results_by_partition[0].partition_error_code, 0);
+        assert_eq!(producer.clone().end(&mut wire, 3, false), 0);
+        ended += 1;
+        if ended % 20 == 0 {
+            producer.ended(&mut wire);
+        }
+        if ended == 900 {
+            break;
+        }
+    }
+    let mut connection = Connection::open(&cluster.bootstrap[2]).expect("a connection");
+    eventually("new producers are admitted", || produce(&mut connection, 0, 900_000..905_000, 0).0 == 0);
 }

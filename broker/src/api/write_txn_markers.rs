@@ -41,6 +41,7 @@ async fn write(broker: &Arc<Broker>, marker: WritableTxnMarker) -> WritableTxnMa
         marker: Marker { commits: marker.transaction_result, coordinator_epoch: marker.coordinator_epoch },
         bumped: marker.transaction_version >= 2,
         number: marker.decision_number,
+        is_first_attempt: marker.is_first_attempt,
     };
     let mut partitions = Targets::new();
     for topic in &marker.topics {

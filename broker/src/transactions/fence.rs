@@ -4,6 +4,9 @@
 //! transaction protocol, all transactions of a producer have one epoch, so that request would commit or abort whichever is open then. Therefore
 //! a coordinator numbers its decisions, and names the leader epoch that a marker is for. A leader writes only markers for its own epoch, and
 //! remembers the last number that it has committed for each producer.
+//!
+//! A marker's first attempt is not remembered: if the coordinator gets its response, there is no duplicate, and otherwise the transaction
+//! ends only after a retry has been committed. So the fence grows with retries, not with the transactions of clients.
 
 use std::{
     collections::HashMap,
@@ -61,7 +64,7 @@ impl Fence {
 
     /// Notes a committed marker, before its coordinator gets the response.
     pub(super) fn note_committed(&self, partition: &Partition, end: End) {
-        let Some((key, order)) = entry(partition, end) else { return };
+        let Some((key, order)) = entry(partition, end).filter(|_| !end.is_first_attempt) else { return };
         let (mut committed, now) = (lock(&self.committed), (order, Instant::now()));
         if committed.len() == committed.capacity() {
             committed.retain(|_, (_, at)| at.elapsed() < KEPT);

@@ -37,6 +37,8 @@ pub(crate) struct End {
     pub(crate) bumped: bool,
     /// See [`super::fence`]. It is 0 if the epoch tells the transactions apart, and from an operator or an older version.
     pub(crate) number: i64,
+    /// No coordinator has sent this marker before, so no duplicate of it is in flight.
+    pub(crate) is_first_attempt: bool,
 }
 
 /// The partitions that get a marker, by topic, each with the leader epoch that the coordinator knows.
@@ -48,11 +50,18 @@ pub(crate) async fn write_all(
     broker: &Arc<Broker>,
     decision: &Decision,
     coordinator_epoch: i32,
+    is_inherited: bool,
     coordinates: impl Fn() -> bool,
 ) -> bool {
     let marker = Marker { commits: decision.commits, coordinator_epoch };
     let number = if decision.bumps { 0 } else { broker.transactions.fence.next_number() };
-    let end = End { producer: decision.producer, marker, bumped: decision.bumps, number };
+    let mut end = End {
+        producer: decision.producer,
+        marker,
+        bumped: decision.bumps,
+        number,
+        is_first_attempt: !is_inherited,
+    };
     let mut left = decision.partitions.clone();
     let mut wait = AGAIN.0;
     loop {
@@ -72,6 +81,7 @@ pub(crate) async fn write_all(
                 indexes.remove(&index);
             }
         }
+        end.is_first_attempt = false;
         forget_deleted(broker, &mut left).await;
         left.retain(|_, indexes| !indexes.is_empty());
         if left.is_empty() {
@@ -145,6 +155,7 @@ async fn write_at(
         coordinator_epoch: end.marker.coordinator_epoch,
         transaction_version: if end.bumped { BUMPS } else { 0 },
         decision_number: end.number,
+        is_first_attempt: end.is_first_attempt,
     };
     let request = WriteTxnMarkersRequest { markers: vec![marker] };
     let Ok(answer) = ask_node(broker, node, &request, 2, PATIENCE).await else { return Vec::new() };

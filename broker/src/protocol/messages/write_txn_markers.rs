@@ -29,6 +29,7 @@ message! {
         coordinator_epoch: i32 = ..;
         transaction_version: i8 = 2..;
         decision_number: i64 = 2.., tag 10000;
+        is_first_attempt: bool = 2.., tag 10001;
     }
 }
 
