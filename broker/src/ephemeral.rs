@@ -12,9 +12,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_service::clock::entropy;
 use rustix::fs::{FlockOperation, flock};
-
-use crate::clock::entropy;
 
 const PREFIX: &str = "alluvium-ephemeral-";
 

@@ -2,16 +2,15 @@
 
 use std::io::Cursor;
 
-use bytes::Bytes;
-use serde_json::value::RawValue;
-
-use crate::{
-    api,
-    protocol::ErrorCode,
+use alluvium_formats::{
     records::{has_text, json::JsonReader, json_text::canonical_with_numbers},
-    security::sasl::scram,
     text_input::TextInput,
 };
+use alluvium_kafka::api;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::sasl::scram;
+use bytes::Bytes;
+use serde_json::value::RawValue;
 
 /// A parser, and inputs that it accepts.
 pub struct Target {

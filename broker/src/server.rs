@@ -25,6 +25,27 @@ use std::{
     time::Duration,
 };
 
+use alluvium_http::{
+    Port, admin,
+    admin::{Admin, pages::Pages},
+};
+use alluvium_kafka::{KafkaBroker, api, connection};
+use alluvium_security::{log_limit::Seldom, socket::listen, tls::Tls};
+use alluvium_service::{
+    access::{
+        connections::{Admission, ByAddress},
+        listener::Entrance,
+    },
+    broker::{Broker, Endpoint},
+    clock::{CORRECTION_INTERVAL, Clock, entropy},
+    config::{Config, Origin, Peers, log_filter},
+    groups,
+    limits::Limits,
+    metrics,
+    metrics::Metrics,
+    stopping::Stopping,
+    topics, transactions,
+};
 use anyhow::Context as _;
 use log_store::{disk::Disk, sys};
 use prometheus::Histogram;
@@ -40,24 +61,8 @@ use tokio::{
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 use self::guards::{Guards, say_who_gets_in};
-pub(crate) use self::sockets::{Sockets, listen};
-use crate::{
-    api,
-    broker::{Broker, Endpoint},
-    clock::{CORRECTION_INTERVAL, Clock, entropy},
-    config::{Config, Origin, Peers, log_filter},
-    connection::place::{Admission, ByAddress},
-    connection::{self, Entrance},
-    ephemeral::Ephemeral,
-    gateway::Port,
-    groups,
-    http::{self, Admin, pages::Pages},
-    limits::{Limits, Seldom},
-    metrics::{self, Metrics},
-    security::tls::Tls,
-    stopping::Stopping,
-    topics, transactions,
-};
+pub(crate) use self::sockets::Sockets;
+use crate::ephemeral::Ephemeral;
 
 /// How long a stop waits for connections to finish.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -285,15 +290,16 @@ async fn serve(
     let broker =
         Broker::new(config, clock.clone(), Arc::clone(&node), endpoints, limits, Arc::default(), metrics);
     let broker = Arc::new(broker);
+    let kafka = KafkaBroker::new(&broker);
     broker.groups.load(&broker);
     broker.transactions.load(&broker);
     spawn_loop(&broker, "transaction markers", transactions::watch);
-    spawn_loop(&broker, "producer memory", crate::producer_memory::watch);
+    spawn_loop(&broker, "producer memory", alluvium_service::producer_memory::watch);
     if fault_switch::FILE.get().is_some() {
         spawn_loop(&broker, "fault switch", fault_switch::watch);
     }
     if broker.config.peers.is_some() {
-        node.answer_clients(api::passed_on(&broker));
+        node.answer_clients(api::passed_on(&kafka));
         spawn_loop(&broker, "coordinator loading", groups::follow_cluster);
         spawn_loop(&broker, "offsets of deleted topics", groups::forget_deleted_topics);
     }
@@ -309,7 +315,7 @@ async fn serve(
     for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
         let by_address = Arc::clone(&by_address);
-        accepting.push(tokio::spawn(accept(Arc::clone(&broker), listener, index, entrance, by_address)));
+        accepting.push(tokio::spawn(accept(Arc::clone(&kafka), listener, index, entrance, by_address)));
     }
     admin_thread.runtime.spawn(async move {
         loop {
@@ -539,7 +545,7 @@ fn endpoints(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> anyhow::Re
 
 /// Accepts the clients of one listener, within the limits that [`Admission`] checks.
 async fn accept(
-    broker: Arc<Broker>,
+    broker: Arc<KafkaBroker>,
     listener: TcpListener,
     index: usize,
     entrance: Option<Arc<Entrance>>,
@@ -653,9 +659,9 @@ impl SideThread {
         let bound = listener.local_addr()?;
         let _guard = self.runtime.enter();
         let listener = TcpListener::from_std(listener).with_context(|| what)?;
-        self.runtime.spawn(http::port::serve(
+        self.runtime.spawn(admin::port::serve(
             listener,
-            http::router(admin),
+            admin::router(admin),
             tls,
             Pages::new(config),
             limits.admin_connections(),

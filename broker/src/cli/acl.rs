@@ -2,6 +2,18 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use alluvium_client::{
+    Client,
+    connection::succeeded,
+    failure::{Exit, Failure},
+};
+use alluvium_kafka::api::acls::{ANY, from_wire, to_wire};
+use alluvium_protocol::messages::{
+    create_acls::{AclCreation, CreateAclsRequest},
+    delete_acls::DeleteAclsRequest,
+    describe_acls::DescribeAclsRequest,
+};
+use alluvium_security::authorizer::{Authorizer, CLUSTER, Who};
 use clap::{Args, Subcommand};
 use replication::access::acl::{Acl, Acls, EVERY, Operation, Pattern, Permission, ResourceType};
 use serde_json::{Value, json};
@@ -9,20 +21,9 @@ use serde_json::{Value, json};
 use super::{
     Context,
     ask::Consent,
-    client::Client,
-    connection::succeeded,
-    failure::{CommandError, Exit, Failure},
     output::{Column, Report},
 };
-use crate::{
-    api::acls::{ANY, from_wire, to_wire},
-    protocol::messages::{
-        create_acls::{AclCreation, CreateAclsRequest},
-        delete_acls::DeleteAclsRequest,
-        describe_acls::DescribeAclsRequest,
-    },
-    security::authorizer::{Authorizer, CLUSTER, Who},
-};
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 #[command(after_help = "\

@@ -2,17 +2,20 @@
 
 use std::time::Duration;
 
+use alluvium_client::{
+    Client,
+    connection::{Connection, ConnectionError},
+    failure::{Exit, Failure},
+};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{
     Context,
-    client::Client,
-    connection::{Connection, ConnectionError},
-    failure::{CommandError, Exit, Failure},
     output::{Column, Report},
     settings::parse_brokers,
 };
+use crate::cli::error::CommandError;
 
 /// Names of Kafka's APIs by number, as of 4.3.
 const NAMES: [&str; 93] = [
@@ -142,7 +145,7 @@ pub(super) async fn run(context: &Context, command: ApiCommand) -> Result<Exit, 
                 _ => return Err(Failure::usage(broker, format!("'{broker}' is not HOST:PORT")).into()),
             };
             let timeout = Duration::from_millis(context.settings.timeout_ms);
-            Connection::open(&address, &context.settings, timeout)
+            Connection::open(&address, &(&context.settings).into(), timeout)
                 .await
                 .map_err(ConnectionError::into_failure)?
                 .offered()

@@ -2,12 +2,10 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 
-use super::{
-    failure::{Exit, Failure},
-    output::count_of,
-};
+use super::output::count_of;
 
 // The flags of a command that deletes.
 #[derive(Args)]

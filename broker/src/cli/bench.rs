@@ -6,6 +6,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use alluvium_client::{
+    Client,
+    consumer::{FetchOptions, Fetcher},
+    failure::{Exit, Failure},
+    producer::{Producer, ProducerOptions, acks_parser, codec_parser},
+};
+use alluvium_formats::records::json::ProducedRecord;
 use bytes::{BufMut, Bytes, BytesMut};
 use clap::{Args, Subcommand};
 use hdrhistogram::Histogram;
@@ -14,16 +21,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    Context,
-    client::Client,
-    consumer::{FetchOptions, Fetcher},
-    failure::{CommandError, Exit, Failure},
-    interrupted,
+    Context, interrupted,
     output::{Column, OutputMode, Progress, Report},
-    producer::{Producer, ProducerOptions, acks_parser, codec_parser},
     settings::Settings,
 };
-use crate::records::json::ProducedRecord;
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum BenchCommand {
@@ -147,7 +149,7 @@ async fn measure_on_topic(
     command: &BenchCommand,
     arguments: &BenchArgs,
 ) -> Result<Option<(Value, Option<Failure>)>, Failure> {
-    let duration = super::time::parse_duration(&arguments.duration)
+    let duration = alluvium_formats::time::parse_duration(&arguments.duration)
         .and_then(|millis| u64::try_from(millis).ok())
         .filter(|millis| *millis > 0)
         .map(Duration::from_millis)
@@ -156,7 +158,7 @@ async fn measure_on_topic(
                 .hint("10s, 2m")
         })?;
     let client = Client::connect(&context.settings).await?;
-    let own = format!("bench-{:08x}", crate::clock::entropy() & 0xffff_ffff);
+    let own = format!("bench-{:08x}", alluvium_service::clock::entropy() & 0xffff_ffff);
     let topic = arguments.topic.as_deref().unwrap_or(&own);
     match arguments.topic {
         Some(_) => drop(client.partitions(&[topic.into()]).await?),
@@ -231,7 +233,7 @@ fn micros(duration: Duration) -> u64 {
 #[expect(clippy::too_many_arguments, reason = "the parts of one run, each used once")]
 async fn produce_with(
     settings: Settings,
-    clock: crate::clock::Clock,
+    clock: alluvium_service::clock::Clock,
     topic: String,
     options: ProducerOptions,
     size: u32,
@@ -240,7 +242,7 @@ async fn produce_with(
     began: Instant,
 ) -> Result<Tally, Failure> {
     let client = Client::connect(&settings).await?;
-    let (producer, mut deliveries) = Producer::new(client, &topic, options, clock).await?;
+    let (producer, mut deliveries) = Producer::new(client, &topic, options, clock.timestamps()).await?;
     let mut producer = Some(producer);
     let mut tally = Tally::new()?;
     let mut sent = 0_u64;
@@ -296,7 +298,7 @@ async fn produce_with(
     Ok(tally)
 }
 
-fn settle(tally: &mut Tally, delivery: super::producer::Delivery, began: Instant) {
+fn settle(tally: &mut Tally, delivery: alluvium_client::producer::Delivery, began: Instant) {
     match delivery.result {
         Ok(_) => {
             tally.records += 1;

@@ -13,6 +13,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_security::tls;
 use clap::Args;
 use replication::Stream;
 use serde_json::json;
@@ -23,12 +28,10 @@ use tokio::{
 
 use super::{
     Context,
-    client::Client,
-    failure::{CommandError, Exit, Failure},
     output::{Column, Report},
     settings::Settings,
 };
-use crate::security::tls;
+use crate::cli::error::CommandError;
 
 /// The commands whose output is collected, each with its file's name.
 const COMMANDS: [(&str, &str); 11] = [

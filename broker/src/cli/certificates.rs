@@ -7,6 +7,7 @@ use std::{
     path::PathBuf,
 };
 
+use alluvium_client::failure::{Exit, Failure};
 use clap::Args;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType,
@@ -17,9 +18,9 @@ use serde_json::json;
 
 use super::{
     Context,
-    failure::{CommandError, Exit, Failure},
     output::{Column, Report},
 };
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(after_help = "\

@@ -12,17 +12,18 @@ use std::{
     time::Duration,
 };
 
-use clap::Subcommand;
-
-use super::{
-    Context,
+use alluvium_client::{
     connection::answered,
-    failure::{CommandError, Exit, Failure},
+    failure::{Exit, Failure},
 };
-use crate::protocol::{
+use alluvium_protocol::{
     ErrorCode,
     messages::metadata::{MetadataPartition, MetadataResponse},
 };
+use clap::Subcommand;
+
+use super::Context;
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {

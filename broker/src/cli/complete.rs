@@ -2,15 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use alluvium_client::{Client, failure::Failure};
+use alluvium_service::config::config_files;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 
 use super::{
-    client::Client,
-    failure::Failure,
     output::process_env,
     settings::{GlobalArgs, Settings},
 };
-use crate::config::config_files;
 
 /// How long completion waits for a broker, because the user waits meanwhile.
 const PATIENCE: Duration = Duration::from_secs(1);

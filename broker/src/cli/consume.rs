@@ -9,26 +9,30 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    BACKOFF, Client, TopicPartition,
+    connection::answered,
+    consumer::{FetchOptions, Fetched, Fetcher, PATIENCE},
+    failure::{Exit, Failure, exit_of},
+    group_member::GroupMember,
+};
+use alluvium_formats::{
+    offset_spec::{Bound, OffsetSpec, meant_as_time},
+    records::json::{ConsumedRecord, to_json},
+    time::{Rfc3339, UTC_ASSUMED},
+};
 use clap::Args;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{
-    Context,
-    client::{BACKOFF, Client, TopicPartition},
-    connection::answered,
-    consumer::{FetchOptions, Fetched, Fetcher, PATIENCE},
-    failure::{CommandError, Exit, Failure, exit_of},
-    group_member::GroupMember,
-    interrupted,
+    Context, interrupted,
     notice::{note, waiting_for, warn},
-    offset_spec::{Bound, OffsetSpec, meant_as_time},
     output::{Column, OutputMode, RowStream, Terminal, count_of},
     record_format::RecordFormat,
-    time::{Rfc3339, UTC_ASSUMED},
     topic::topics_named,
 };
-use crate::records::json::{ConsumedRecord, to_json};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(
@@ -140,8 +144,11 @@ impl Sink<'_> {
     }
 
     fn flush(&mut self) -> Result<(), CommandError> {
-        let shown =
-            if matches!(self, Sink::Jsonl(_)) { crate::printable::json } else { crate::printable::lines };
+        let shown = if matches!(self, Sink::Jsonl(_)) {
+            alluvium_formats::printable::json
+        } else {
+            alluvium_formats::printable::lines
+        };
         match self {
             Sink::Rows(rows, _) => rows.flush(),
             Sink::Format(_, out) | Sink::Jsonl(out) => {

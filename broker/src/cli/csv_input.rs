@@ -5,19 +5,17 @@ use std::{
     io::{self, Cursor, Read},
 };
 
+use alluvium_formats::{
+    records::json::ProducedRecord,
+    text_input::{TextInput, Wrong},
+    time::{Instant, TIME_FORMS},
+};
 use bytes::Bytes;
 use clap::Args;
 use log_store::config::closest;
 use serde_json::Value;
 
-use super::{
-    notice::warn,
-    time::{Instant, TIME_FORMS},
-};
-use crate::{
-    records::json::ProducedRecord,
-    text_input::{TextInput, Wrong},
-};
+use super::notice::warn;
 
 /// Of those that a header has equally often, the first is taken: names have commas more often than tabs.
 const SEPARATORS: [u8; 4] = *b"\t;,|";

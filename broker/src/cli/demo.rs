@@ -28,22 +28,22 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client, TopicPartition,
+    failure::{Exit, Failure},
+    lock,
+};
+use alluvium_protocol::ErrorCode;
+use brokers::Brokers;
 use clap::Args;
 use futures_util::future::try_join_all;
 use serde_json::json;
-use tokio::sync::Notify;
-
-use super::{
-    Context,
-    client::{Client, TopicPartition, lock},
-    failure::{CommandError, Exit, Failure},
-    interrupted,
-    settings::Settings,
-};
-use crate::{protocol::ErrorCode, server::Addresses};
-use brokers::Brokers;
 use tally::Tally;
+use tokio::sync::Notify;
 use traffic::{dashboard, produce, replay};
+
+use super::{Context, interrupted, settings::Settings};
+use crate::{cli::error::CommandError, server::Addresses};
 
 const TOPIC: &str = "orders";
 const PARTITIONS: i32 = 6;

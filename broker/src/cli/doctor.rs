@@ -9,6 +9,11 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_service::{
+    clock::entropy,
+    config::{Config, Sources},
+};
 use clap::Args;
 use log_store::{
     GroupState, LogStoreError,
@@ -22,14 +27,10 @@ use serde_json::{Value, json};
 use super::{
     Context,
     ask::ask,
-    failure::{CommandError, Exit, Failure},
     notice::note,
     output::{Column, OutputMode, Report, count_of},
 };
-use crate::{
-    clock::entropy,
-    config::{Config, Sources},
-};
+use crate::cli::error::CommandError;
 
 /// Flags of `alluvium doctor`.
 #[derive(Args)]
@@ -167,7 +168,8 @@ pub(super) fn hand_over(folder: &Path) -> io::Result<()> {
 
 /// The configuration that the server would have.
 pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
-    let refuse = |error: crate::config::ConfigError| Failure::usage("configuration", error.to_string());
+    let refuse =
+        |error: alluvium_service::config::ConfigError| Failure::usage("configuration", error.to_string());
     let mut sources = Sources::from_environment().map_err(refuse)?;
     sources.file.clone_from(&arguments.config);
     if let Some(dir) = &arguments.data_dir {

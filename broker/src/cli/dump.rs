@@ -10,6 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::records::json::{bytes_to_json, headers_to_json};
 use clap::{Args, Subcommand};
 use log_store::{
     inspect::{BatchReader, StoredBatch, offset_entries, time_entries},
@@ -19,10 +21,9 @@ use serde_json::{Value, json};
 
 use super::{
     Context,
-    failure::{CommandError, Exit, Failure},
     output::{Column, RowStream},
 };
-use crate::records::json::{bytes_to_json, headers_to_json};
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum DumpCommand {

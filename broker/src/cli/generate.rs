@@ -5,18 +5,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use alluvium_client::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use clap_complete::{Shell, env::Shells};
 use clap_mangen::Man;
 use serde_json::json;
 
 use super::{
-    Context,
-    certificates::{self, CertsArgs},
+    Context, certificates,
+    certificates::CertsArgs,
     command_line,
-    failure::{CommandError, Exit, Failure},
     output::{Column, OutputMode, Report},
 };
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum GenerateCommand {

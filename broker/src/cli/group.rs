@@ -8,25 +8,29 @@ mod lag;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+    group_member::{decode_assignment, encode_assignment},
+};
+use alluvium_protocol::{
+    Str,
+    messages::{
+        consumer_group_describe::ConsumerGroupDescribeRequest,
+        describe_groups::{DescribeGroupsRequest, DescribedGroup, DescribedGroupMember},
+    },
+};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 pub(super) use self::config::settings_of;
 use super::{
-    Context,
-    client::{Client, TopicPartition},
-    connection::answered,
-    failure::{CommandError, Exit, Failure},
-    group_member::{decode_assignment, encode_assignment},
-    interruptible,
+    Context, interruptible,
     output::{Column, Report},
     seek,
 };
-use crate::protocol::{
-    Str,
-    messages::consumer_group_describe::ConsumerGroupDescribeRequest,
-    messages::describe_groups::{DescribeGroupsRequest, DescribedGroup, DescribedGroupMember},
-};
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum GroupCommand {

@@ -15,25 +15,19 @@ mod ask;
 mod bench;
 mod bundle;
 mod certificates;
-mod client;
 mod cluster;
 mod complete;
-mod connection;
 mod consume;
-mod consumer;
 mod csv_input;
 mod demo;
 mod doctor;
 mod dump;
-mod failure;
+mod error;
 mod generate;
 mod group;
-mod group_member;
 mod notice;
-pub(crate) mod offset_spec;
 mod output;
 mod produce;
-mod producer;
 mod queue;
 mod quota;
 mod record_format;
@@ -41,27 +35,24 @@ mod recover;
 mod seek;
 mod server;
 mod settings;
-mod sign_in;
-pub(crate) mod time;
 mod topic;
-mod transaction;
 mod transactions;
 mod user;
 
 use std::{ffi::OsString, future::Future, process::ExitCode};
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-
-use crate::{
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_service::{
     clock::Clock,
     config::{Sources, config_files, unknown_variables},
 };
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use self::{
-    failure::{CommandError, Exit, Failure},
     output::{OutputMode, Terminal, process_env},
     settings::{GlobalArgs, Settings},
 };
+use crate::cli::error::CommandError;
 
 /// A Kafka-compatible commit log: broker, client and tools in one program.
 #[derive(Parser)]
@@ -394,7 +385,8 @@ mod tests {
         let globals = command_line();
         for arg in globals.get_arguments().filter(|arg| arg.is_global_set()) {
             if let Some(long) = arg.get_long() {
-                let known = crate::config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
+                let known =
+                    alluvium_service::config::CLIENT_SETTINGS.iter().find(|setting| setting.name == long);
                 let own = arg.get_env().and_then(|name| name.to_str());
                 assert_eq!(known.map(|setting| setting.variable).or(own), Some(&*variable(long)));
             }
@@ -404,17 +396,21 @@ mod tests {
     #[test]
     fn options_of_different_meaning_share_no_variable() {
         let setting_of = || Some("a setting".to_owned());
-        let mut taken: std::collections::BTreeMap<String, (String, Option<String>)> = crate::config::SETTINGS
-            .iter()
-            .map(|setting| {
-                (crate::config::environment_name(setting.name), (setting.name.to_owned(), setting_of()))
-            })
-            .chain(
-                crate::config::CLIENT_SETTINGS
-                    .iter()
-                    .map(|setting| (setting.variable.to_owned(), (setting.name.to_owned(), setting_of()))),
-            )
-            .collect();
+        let mut taken: std::collections::BTreeMap<String, (String, Option<String>)> =
+            alluvium_service::config::SETTINGS
+                .iter()
+                .map(|setting| {
+                    (
+                        alluvium_service::config::environment_name(setting.name),
+                        (setting.name.to_owned(), setting_of()),
+                    )
+                })
+                .chain(
+                    alluvium_service::config::CLIENT_SETTINGS.iter().map(|setting| {
+                        (setting.variable.to_owned(), (setting.name.to_owned(), setting_of()))
+                    }),
+                )
+                .collect();
         for (command, arg) in options() {
             let Some(variable) = arg.get_env().and_then(|name| name.to_str()) else { continue };
             let names = value_name(&arg);

@@ -18,7 +18,7 @@ pub(super) fn warn(words: impl Display) {
 
 fn say(kind: &str, words: impl Display) {
     // if stderr is closed, the message is lost
-    let _ = writeln!(io::stderr(), "{kind}: {}", crate::printable::message(&words.to_string()));
+    let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&words.to_string()));
 }
 
 /// Waits for something, and tells the user what it is if that takes longer than expected.

@@ -11,13 +11,14 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::failure::{Exit, Failure, exit_of};
+use alluvium_formats::printable;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
-use super::failure::{CommandError, Exit, Failure, exit_of};
-use crate::printable;
+use crate::cli::error::CommandError;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

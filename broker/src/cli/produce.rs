@@ -8,6 +8,16 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+    producer::{Delivery, NOT_CONFIRMED, Producer, ProducerOptions, acks_parser, codec_parser},
+    transaction::Transaction,
+};
+use alluvium_formats::{
+    records::json::{JsonReader, NO_VALUE, ProducedRecord},
+    text_input::{TextInput, Wrong},
+};
 use bytes::Bytes;
 use clap::Args;
 use log_store::{compression::Codec, config::closest};
@@ -16,18 +26,13 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     Context,
-    client::Client,
     csv_input::{CsvArgs, CsvReader},
-    failure::{CommandError, Exit, Failure},
     interrupted,
     notice::{note, warn},
     output::{Column, Progress, Report},
-    producer::{Delivery, NOT_CONFIRMED, Producer, ProducerOptions, acks_parser, codec_parser},
     record_format::{RecordFormat, RecordReader},
-    transaction::Transaction,
 };
-use crate::records::json::{JsonReader, NO_VALUE, ProducedRecord};
-use crate::text_input::{TextInput, Wrong};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(
@@ -95,7 +100,7 @@ pub(super) struct ProduceArgs {
 }
 
 fn positive_duration(text: &str) -> Result<Duration, &'static str> {
-    let ms = super::time::parse_duration(text).filter(|ms| (1..=i64::from(i32::MAX)).contains(ms));
+    let ms = alluvium_formats::time::parse_duration(text).filter(|ms| (1..=i64::from(i32::MAX)).contains(ms));
     ms.map(|ms| Duration::from_millis(ms.unsigned_abs()))
         .ok_or("write a duration up to 24 days, such as 5s or 2m")
 }
@@ -150,7 +155,8 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         None => None,
     };
     let options = ProducerOptions { transaction: transaction.clone(), ..options };
-    let made = Producer::new(Arc::clone(&client), &arguments.topic, options, context.clock.clone()).await;
+    let made =
+        Producer::new(Arc::clone(&client), &arguments.topic, options, context.clock.timestamps()).await;
     let (producer, deliveries) = match made {
         Err(failure) if failure.code == Some(3) => {
             return Err(missing(&client, &arguments.topic, failure).await.into());

@@ -2,24 +2,25 @@
 
 mod redrive;
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::offset_spec::OffsetSpec;
+use alluvium_protocol::messages::{
+    alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
+    describe_share_group_offsets::ResponsePartition,
+};
+use alluvium_service::queues::redrive::Selection;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::{
     Context,
-    client::{Client, TopicPartition},
-    connection::answered,
-    failure::{CommandError, Exit, Failure},
-    offset_spec::OffsetSpec,
     output::{Column, OutputMode, Report},
 };
-use crate::{
-    protocol::messages::{
-        alter_share_group_offsets::{AlterShareGroupOffsetsRequest, RequestPartition, RequestTopic},
-        describe_share_group_offsets::ResponsePartition,
-    },
-    queues::redrive::Selection,
-};
+use crate::cli::error::CommandError;
 
 const COUNTS: [Column; 5] = [
     Column::right("READY", "ready"),

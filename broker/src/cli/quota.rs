@@ -1,22 +1,21 @@
 //! `alluvium quota`: how much of each broker a user, a client id or an address may use.
 
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-
-use super::{
-    Context,
-    client::Client,
-    connection::succeeded,
-    failure::{CommandError, Exit},
-    output::{Column, Report},
-};
-use crate::protocol::{
+use alluvium_client::{Client, connection::succeeded, failure::Exit};
+use alluvium_protocol::{
     Str,
     messages::{
         alter_client_quotas::{AlterClientQuotasRequest, OpData, QuotaAlteration},
         describe_client_quotas::{DescribeClientQuotasRequest, EntityData},
     },
 };
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::{
+    Context,
+    output::{Column, Report},
+};
+use crate::cli::error::CommandError;
 
 /// Stands for each name that has no quota of its own.
 const DEFAULT: &str = "*";

@@ -19,11 +19,12 @@
 
 use std::io::{self, BufRead, Read};
 
+use alluvium_formats::{
+    records::json::{ConsumedRecord, ProducedRecord, encode_base64},
+    text_input::{TextInput, Wrong},
+    time::{Instant, Rfc3339, TIME_FORMS},
+};
 use bytes::Bytes;
-
-use super::time::{Instant, Rfc3339, TIME_FORMS};
-use crate::records::json::{ConsumedRecord, ProducedRecord, encode_base64};
-use crate::text_input::{TextInput, Wrong};
 
 /// A field of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_security::tls::{Tls, nodes::NodeTls};
+use alluvium_service::{
+    clock::entropy,
+    config::{Config, check_cluster_id},
+};
 use clap::Args;
 use log_store::{
     data_directory::identity,
@@ -18,16 +24,10 @@ use super::{
     Context,
     ask::Consent,
     doctor::{DirectoryArgs, hand_over, load},
-    failure::{CommandError, Exit, Failure},
     notice::{note, warn},
     output::{Column, Report, count_of},
 };
-use crate::{
-    clock::entropy,
-    config::{Config, check_cluster_id},
-    security::tls::{Tls, nodes::NodeTls},
-    server::offline_options,
-};
+use crate::{cli::error::CommandError, server::offline_options};
 
 #[derive(Args)]
 #[command(

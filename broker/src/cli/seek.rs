@@ -11,29 +11,32 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::{answered, is_retriable},
+    failure::{Exit, Failure},
+    group_member::commit_topics,
+};
+use alluvium_formats::{
+    offset_spec::{Bound, SeekTarget, meant_as_time},
+    text_input::TextInput,
+    time::UTC_ASSUMED,
+};
+use alluvium_protocol::{
+    Str,
+    messages::{describe_groups::DescribedGroupMember, offset_commit::OffsetCommitRequest},
+};
 use clap::Args;
 use serde_json::json;
 
 use super::{
     Context,
-    client::{Client, TopicPartition},
-    connection::{answered, is_retriable},
-    failure::{CommandError, Exit, Failure},
     group::known,
-    group_member::commit_topics,
     notice::{note, warn},
-    offset_spec::{Bound, SeekTarget, meant_as_time},
     output::{Column, Report, count_of},
-    time::UTC_ASSUMED,
     topic::{means, topics_named},
 };
-use crate::{
-    protocol::{
-        Str,
-        messages::{describe_groups::DescribedGroupMember, offset_commit::OffsetCommitRequest},
-    },
-    text_input::TextInput,
-};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(group(clap::ArgGroup::new("target").required(true).args(["to", "to_group", "to_file"])))]

@@ -6,22 +6,23 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_service::config::{Config, ConfigError, Sources, environment_name};
 use log_store::disk::{
     RealDisk,
     overlay::{OverlayDisk, OverlayFaults},
 };
-
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
 
 use super::{
-    failure::{CommandError, Exit, Failure},
     output::{Column, OutputMode, Report, Terminal},
     variable,
 };
 use crate::{
-    config::{Config, ConfigError, Sources, environment_name},
-    server::{self, ServerOptions, Sockets},
+    cli::error::CommandError,
+    server,
+    server::{ServerOptions, Sockets},
 };
 
 /// Flags of `alluvium server`. Each stands for a setting; what has no flag is set by `--set` or in the file.

@@ -7,22 +7,19 @@
 
 use std::path::{Path, PathBuf};
 
+use alluvium_client::{failure::Failure, sasl::Credentials};
+use alluvium_formats::time::parse_duration;
+use alluvium_security::{sasl::Mechanism, tls::ClientTls};
+use alluvium_service::config::{
+    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
+    SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
+};
 use log_store::config::closest;
 use replication::access::{Scram, Secret};
 
 use super::{
-    failure::Failure,
     notice::warn,
     output::{ColorChoice, OutputMode},
-    sign_in::Credentials,
-    time::parse_duration,
-};
-use crate::{
-    config::{
-        BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT,
-        PASSWORD, SECURITY, TIMEOUT, TOKEN, USER, client_text, toml_error,
-    },
-    security::{sasl::Mechanism, tls::ClientTls},
 };
 
 /// Global flags, as given.
@@ -298,6 +295,13 @@ fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure
         .collect()
 }
 
+impl From<&Settings> for alluvium_client::Options {
+    fn from(settings: &Settings) -> Self {
+        let Settings { brokers, timeout_ms, client_id, tls, credentials, .. } = settings.clone();
+        Self { brokers, timeout_ms, client_id, tls, credentials, warn: super::notice::warn }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::{super::output::fixed_env, *};
@@ -384,7 +388,7 @@ mod tests {
         ] {
             let failure = gather(flags, env, file).unwrap_err();
             assert!(failure.message.contains(what), "{what}: {}", failure.message);
-            assert_eq!(failure.exit(), super::super::failure::Exit::Usage);
+            assert_eq!(failure.exit(), alluvium_client::failure::Exit::Usage);
         }
         assert!(gather(&["-X", "brokesr=x"], &[], None).unwrap_err().hint.unwrap().contains("'brokers'"));
     }

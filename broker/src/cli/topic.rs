@@ -9,27 +9,31 @@ mod trim;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::{
+    offset_spec::{Bound, OffsetSpec, meant_as_time},
+    time::UTC_ASSUMED,
+};
+use alluvium_protocol::messages::{
+    create_topics::{CreatableTopic, CreatableTopicConfig},
+    metadata::{MetadataPartition, MetadataTopic},
+};
 use clap::{Args, Subcommand};
+pub(super) use config::parse_changes;
+pub(super) use named::{means, topics_named};
+use named::{means_topic, nothing_named};
 use serde_json::json;
 
 use super::{
     Context,
-    client::{Client, TopicPartition},
-    connection::answered,
-    failure::{CommandError, Exit, Failure},
     notice::note,
-    offset_spec::{Bound, OffsetSpec, meant_as_time},
     output::{Column, OutputMode, Report},
-    time::UTC_ASSUMED,
 };
-use crate::protocol::messages::{
-    create_topics::{CreatableTopic, CreatableTopicConfig},
-    metadata::{MetadataPartition, MetadataTopic},
-};
-
-pub(super) use config::parse_changes;
-pub(super) use named::{means, topics_named};
-use named::{means_topic, nothing_named};
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum TopicCommand {

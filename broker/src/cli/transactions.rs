@@ -4,19 +4,12 @@ mod hanging;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clap::{Args, Subcommand};
-use serde_json::json;
-
-use super::{
-    Context,
-    ask::Consent,
-    client::Client,
+use alluvium_client::{
+    Client,
     connection::answered,
-    failure::{CommandError, Exit, Failure},
-    output::{Column, Report},
-    topic::means,
+    failure::{Exit, Failure},
 };
-use crate::protocol::{
+use alluvium_protocol::{
     ErrorCode, Str,
     messages::{
         describe_transactions::{DescribeTransactionsRequest, TransactionDescription},
@@ -24,7 +17,17 @@ use crate::protocol::{
         list_transactions::ListTransactionsRequest,
     },
 };
-use crate::topics::TRANSACTION_STATE;
+use alluvium_service::topics::TRANSACTION_STATE;
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::{
+    Context,
+    ask::Consent,
+    output::{Column, Report},
+    topic::means,
+};
+use crate::cli::error::CommandError;
 
 /// The only state in which the outcome is not decided.
 const ONGOING: &str = "Ongoing";

@@ -2,6 +2,24 @@
 
 use std::io::{self, IsTerminal, Read};
 
+use alluvium_client::{
+    Client,
+    connection::succeeded,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::text_input::decode_text;
+use alluvium_protocol::{
+    Str,
+    messages::{
+        alter_user_scram_credentials::{
+            AlterUserScramCredentialsRequest, ScramCredentialDeletion, ScramCredentialUpsertion,
+        },
+        describe_user_scram_credentials::{
+            DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResult,
+        },
+    },
+};
+use alluvium_security::sasl::{scram, scram::ITERATIONS};
 use clap::Subcommand;
 use replication::access::Scram;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -10,26 +28,9 @@ use serde_json::json;
 use super::{
     Context,
     ask::Consent,
-    client::Client,
-    connection::succeeded,
-    failure::{CommandError, Exit, Failure},
     output::{Column, Report},
 };
-use crate::{
-    config::decode_text,
-    protocol::{
-        Str,
-        messages::{
-            alter_user_scram_credentials::{
-                AlterUserScramCredentialsRequest, ScramCredentialDeletion, ScramCredentialUpsertion,
-            },
-            describe_user_scram_credentials::{
-                DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResult,
-            },
-        },
-    },
-    security::sasl::scram::{self, ITERATIONS},
-};
+use crate::cli::error::CommandError;
 
 /// Bytes of the longest password.
 const LONGEST: u64 = 16 << 10;

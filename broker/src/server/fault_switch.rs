@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::broker::Broker;
+use alluvium_service::broker::Broker;
 
 pub(crate) static FILE: OnceLock<PathBuf> = OnceLock::new();
 

@@ -2,19 +2,19 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use alluvium_security::{
+    sasl::Sasl,
+    tls::{Tls, TlsSettings, nodes::NodeTls},
+};
+use alluvium_service::{
+    access::listener::Entrance,
+    config::{Config, Listener, Security},
+    metrics::Metrics,
+};
 use replication::Sealing;
 use tokio::net::TcpSocket;
 
 use super::SideThread;
-use crate::{
-    config::{Config, Listener, Security},
-    connection::Entrance,
-    metrics::Metrics,
-    security::{
-        sasl::Sasl,
-        tls::{Tls, TlsSettings, nodes::NodeTls},
-    },
-};
 
 /// What guards each port; none where it is open.
 pub(super) struct Guards {

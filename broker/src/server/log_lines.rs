@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use crate::printable;
+use alluvium_formats::printable;
 
 /// Gets a whole event in one write.
 pub(super) struct Stderr {

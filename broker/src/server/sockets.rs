@@ -66,8 +66,3 @@ impl Sockets {
         Ok(TcpSocket::from_std_stream(TcpStream::from(OwnedFd::from(listener))))
     }
 }
-
-/// A duplicate of `given`, or else a new listener on `address`.
-pub(crate) fn listen(given: Option<&TcpListener>, address: &str) -> io::Result<TcpListener> {
-    given.map_or_else(|| TcpListener::bind(address), TcpListener::try_clone)
-}

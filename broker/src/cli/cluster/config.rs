@@ -1,18 +1,21 @@
 //! `alluvium cluster config`: the settings of running brokers.
 
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::describe_configs::DescribeConfigsResourceResult as Setting;
 use clap::{Args, Subcommand};
 use log_store::config::closest;
 use serde_json::json;
 
 use super::super::{
     Context,
-    client::Client,
-    failure::{CommandError, Exit, Failure},
     notice::note,
     output::{Column, Report},
     topic::parse_changes,
 };
-use crate::protocol::messages::describe_configs::DescribeConfigsResourceResult as Setting;
+use crate::cli::error::CommandError;
 
 // Kafka's numbers for the source of a value. The lowest wins.
 const OF_NODE: i8 = 2;

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_client::{Client, failure::Exit};
+use alluvium_protocol::messages::metadata::{MetadataPartition, MetadataResponse};
 use clap::Args;
 use serde_json::json;
 use tokio::time::Instant;
@@ -9,8 +11,6 @@ use tokio::time::Instant;
 use super::{
     super::{
         Context,
-        client::Client,
-        failure::{CommandError, Exit},
         notice::note,
         output::{Column, Report},
     },
@@ -18,7 +18,7 @@ use super::{
     nodes::{PAUSE, STALLED, STATE},
     partitions,
 };
-use crate::protocol::messages::metadata::{MetadataPartition, MetadataResponse};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct DecommissionArgs {

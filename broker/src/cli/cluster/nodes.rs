@@ -2,6 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use alluvium_client::{
+    Client,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::alter_partition_reassignments::PIN;
 use clap::{Args, ValueEnum};
 use replication::features::FEATURES;
 use serde_json::json;
@@ -10,15 +16,12 @@ use tokio::time::Instant;
 use super::{
     super::{
         Context,
-        client::Client,
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
         notice::note,
         output::{Column, Report},
     },
     AGAIN,
 };
-use crate::protocol::messages::alter_partition_reassignments::PIN;
+use crate::cli::error::CommandError;
 
 /// A command that waits says why after so long without progress.
 pub(super) const STALLED: Duration = Duration::from_secs(60);

@@ -2,6 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use alluvium_client::{
+    Client,
+    connection::{answered, succeeded},
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::elect_leaders::{
+        ElectLeadersRequest, PartitionResult, TopicPartitions, UNCLEAN, UNCLEAN_PREVIEW,
+    },
+};
 use clap::Args;
 use serde_json::json;
 
@@ -9,20 +20,12 @@ use super::{
     super::{
         Context,
         ask::Consent,
-        client::Client,
-        connection::{answered, succeeded},
-        failure::{CommandError, Exit, Failure},
         notice::note,
         output::{Column, Report},
     },
     selected,
 };
-use crate::protocol::{
-    ErrorCode, Str,
-    messages::elect_leaders::{
-        ElectLeadersRequest, PartitionResult, TopicPartitions, UNCLEAN, UNCLEAN_PREVIEW,
-    },
-};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(

@@ -1,19 +1,18 @@
 //! `alluvium cluster release`: ends explicit assignments.
 
+use alluvium_client::{Client, connection::answered, failure::Exit};
+use alluvium_protocol::messages::alter_partition_reassignments::RELEASE;
 use clap::Args;
 use serde_json::json;
 
 use super::{
     super::{
         Context,
-        client::Client,
-        connection::answered,
-        failure::{CommandError, Exit},
         output::{Column, Report},
     },
     selected,
 };
-use crate::protocol::messages::alter_partition_reassignments::RELEASE;
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct ReleaseArgs {

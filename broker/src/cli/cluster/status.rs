@@ -2,29 +2,30 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use alluvium_client::{
+    Client, bracketed,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::time::parse_duration;
+use alluvium_protocol::{
+    Str,
+    messages::{
+        describe_cluster::{DescribeClusterBroker, HealthCheck},
+        metadata::{MetadataPartition, MetadataResponse},
+    },
+};
+use alluvium_service::health::{CONTROLLER_CHECK, NAMED};
 use clap::Args;
 use serde_json::json;
 
 use super::{
     super::{
         Context,
-        client::{Client, bracketed},
-        failure::{CommandError, Exit, Failure},
         output::{Column, Report},
-        time::parse_duration,
     },
     AGAIN, partitions,
 };
-use crate::{
-    health::{CONTROLLER_CHECK, NAMED},
-    protocol::{
-        Str,
-        messages::{
-            describe_cluster::{DescribeClusterBroker, HealthCheck},
-            metadata::{MetadataPartition, MetadataResponse},
-        },
-    },
-};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct HealthArgs {

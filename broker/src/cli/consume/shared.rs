@@ -6,35 +6,34 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    BACKOFF, Client,
+    connection::{Connection, ConnectionError, is_retriable, obey_quota, succeeded},
+    consumer::PATIENCE,
+    failure::{Exit, Failure},
+    millis,
+};
+use alluvium_formats::records::pick;
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        consumer_group_heartbeat::TopicPartitions,
+        share_acknowledge::ShareAcknowledgeRequest,
+        share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, PartitionData, ShareFetchRequest},
+        share_group_heartbeat::ShareGroupHeartbeatRequest,
+    },
+};
+use alluvium_service::{groups::settings::RESET, queues::CATCH_UP};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{ConsumeArgs, Reading};
-use crate::{
-    cli::{
-        client::{BACKOFF, Client, millis},
-        connection::{Connection, ConnectionError, is_retriable, obey_quota, succeeded},
-        consumer::PATIENCE,
-        failure::{CommandError, Exit, Failure},
-        group::settings_of,
-        interrupted,
-        notice::{note, warn},
-        output::OutputMode,
-    },
-    groups::settings::RESET,
-    protocol::{
-        ErrorCode, Str,
-        messages::{
-            consumer_group_heartbeat::TopicPartitions,
-            share_acknowledge::ShareAcknowledgeRequest,
-            share_fetch::{
-                AcknowledgementBatch, FetchPartition, FetchTopic, PartitionData, ShareFetchRequest,
-            },
-            share_group_heartbeat::ShareGroupHeartbeatRequest,
-        },
-    },
-    queues::CATCH_UP,
-    records::pick,
+use crate::cli::{
+    error::CommandError,
+    group::settings_of,
+    interrupted,
+    notice::{note, warn},
+    output::OutputMode,
 };
 
 /// How long all brokers together wait for records, one after the other.

@@ -10,15 +10,16 @@ use std::{
     thread::JoinHandle,
 };
 
+use alluvium_client::failure::Exit;
+use alluvium_service::config::Config;
 use serde_json::Value;
 use tokio::{sync::oneshot, task::JoinSet};
 
 use super::{DemoArgs, Failure, ports};
 use crate::{
-    cli::failure::Exit,
-    config::Config,
     ephemeral::Ephemeral,
-    server::{self, Addresses, ServerOptions, Sockets},
+    server,
+    server::{Addresses, ServerOptions, Sockets},
 };
 
 /// Bytes of each file of the write-ahead log, where the data is temporary.

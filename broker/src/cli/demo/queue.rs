@@ -8,22 +8,22 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+    producer::{Producer, ProducerOptions},
+};
+use alluvium_formats::records::json::ProducedRecord;
+use alluvium_service::{
+    clock::Clock,
+    groups::settings::{DEAD_LETTERS, RESET},
+};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior};
 use ureq::{Agent, http::Request};
 
 use super::{Counters, create_topic};
-use crate::{
-    cli::{
-        client::Client,
-        failure::{Exit, Failure},
-        producer::{Producer, ProducerOptions},
-    },
-    clock::Clock,
-    groups::settings::{DEAD_LETTERS, RESET},
-    records::json::ProducedRecord,
-};
 
 pub(super) const JOB_TOPIC: &str = "emails";
 pub(super) const DEAD_LETTER_TOPIC: &str = "emails.dead";
@@ -60,7 +60,7 @@ pub(super) async fn run(
 
 async fn produce(client: Arc<Client>, clock: Clock) -> Result<(), Failure> {
     let (mut producer, mut deliveries) =
-        Producer::new(client, JOB_TOPIC, ProducerOptions::default(), clock).await?;
+        Producer::new(client, JOB_TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
     let mut ticks = tokio::time::interval(JOB_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut number = 0;

@@ -6,13 +6,11 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{Client, failure::Exit, lock};
 use tokio::time::Instant;
 
 use super::{Counters, DemoArgs, TOPIC, fail_if_failed};
-use crate::cli::{
-    client::{Client, lock},
-    failure::{CommandError, Exit},
-};
+use crate::cli::error::CommandError;
 
 /// One line that moves: rates and lag.
 pub(super) async fn show(

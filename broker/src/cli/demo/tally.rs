@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_client::consumer::{FetchOptions, Fetcher};
 use serde_json::Value;
 
 use super::{Client, Counters, Failure, TopicPartition, lock};
-use crate::cli::consumer::{FetchOptions, Fetcher};
 
 /// An event's place: partition and offset.
 type Place = (i32, i64);

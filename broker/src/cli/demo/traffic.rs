@@ -6,23 +6,22 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client, TopicPartition,
+    consumer::{FetchOptions, Fetcher},
+    failure::Failure,
+    group_member::GroupMember,
+    lock,
+    producer::{Producer, ProducerOptions},
+};
+use alluvium_formats::records::json::ProducedRecord;
+use alluvium_service::clock::{Clock, entropy};
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::{Counters, TOPIC};
-use crate::{
-    cli::{
-        client::{Client, TopicPartition, lock},
-        consumer::{FetchOptions, Fetcher},
-        failure::Failure,
-        group_member::GroupMember,
-        producer::{Producer, ProducerOptions},
-        settings::Settings,
-    },
-    clock::{Clock, entropy},
-    records::json::ProducedRecord,
-};
+use crate::cli::settings::Settings;
 
 /// A believable order.
 fn order(number: u64, now_ms: i64) -> ProducedRecord {
@@ -59,7 +58,7 @@ fn order(number: u64, now_ms: i64) -> ProducedRecord {
 pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counters: Arc<Counters>) {
     let result = async {
         let (mut producer, mut deliveries) =
-            Producer::new(client, TOPIC, ProducerOptions::default(), clock.clone()).await?;
+            Producer::new(client, TOPIC, ProducerOptions::default(), clock.timestamps()).await?;
         let began = Instant::now();
         let mut number = 0_u64;
         loop {

@@ -1,20 +1,21 @@
 //! `alluvium group config`: the settings of a group, which need not exist yet.
 
+use alluvium_client::{
+    Client,
+    connection::succeeded,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::{
+    describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
+    incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
+};
 use clap::Args;
 use serde_json::json;
 
-use crate::{
-    cli::{
-        Context,
-        client::Client,
-        connection::succeeded,
-        failure::{CommandError, Exit, Failure},
-        output::{Column, Report},
-    },
-    protocol::messages::{
-        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
-        incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
-    },
+use crate::cli::{
+    Context,
+    error::CommandError,
+    output::{Column, Report},
 };
 
 /// Kafka's numbers of the resource, and of the source of what is set on it.

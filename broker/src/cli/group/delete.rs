@@ -1,5 +1,7 @@
 //! `alluvium group delete`: shows what goes, asks, deletes.
 
+use alluvium_client::{Client, connection::answered, failure::Exit};
+use alluvium_protocol::{Str, messages::delete_groups::DeleteGroupsRequest};
 use clap::Args;
 use serde_json::json;
 
@@ -7,14 +9,11 @@ use super::{
     super::{
         Context,
         ask::ask,
-        client::Client,
-        connection::answered,
-        failure::{CommandError, Exit},
         output::{Column, Report, count_of},
     },
     known,
 };
-use crate::protocol::{Str, messages::delete_groups::DeleteGroupsRequest};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct DeleteArgs {

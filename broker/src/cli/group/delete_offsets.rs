@@ -2,6 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+    group_member::decode_subscription,
+};
+use alluvium_protocol::{
+    Str,
+    messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
+};
 use clap::Args;
 use serde_json::json;
 
@@ -9,19 +19,12 @@ use super::{
     super::{
         Context,
         ask::ask,
-        client::{Client, TopicPartition},
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
-        group_member::decode_subscription,
         output::{Column, Report, count_of},
         topic::means,
     },
     known,
 };
-use crate::protocol::{
-    Str,
-    messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
-};
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct DeleteOffsetsArgs {

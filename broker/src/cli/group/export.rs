@@ -2,18 +2,21 @@
 
 use std::io::{self, Write};
 
+use alluvium_client::{
+    Client,
+    failure::{Exit, Failure},
+};
 use clap::Args;
 use serde_json::json;
 
 use super::{
     super::{
         Context,
-        client::Client,
-        failure::{CommandError, Exit, Failure},
         output::{Column, OutputMode, Report},
     },
     known,
 };
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(

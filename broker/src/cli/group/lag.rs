@@ -5,19 +5,21 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client, TopicPartition,
+    failure::{Exit, Failure},
+};
 use clap::Args;
 use serde_json::json;
 
 use super::{
     super::{
-        Context,
-        client::{Client, TopicPartition},
-        failure::{CommandError, Exit, Failure},
-        interrupted, interruptible,
+        Context, interrupted, interruptible,
         output::{Column, OutputMode, Report, RowStream},
     },
     Known, known,
 };
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct LagArgs {

@@ -5,28 +5,31 @@ use std::{
     sync::Arc,
 };
 
-use serde_json::json;
-
-use super::super::{
-    Context,
-    client::{Client, TopicPartition},
+use alluvium_client::{
+    Client, TopicPartition,
     consumer::{FetchOptions, Fetcher},
-    failure::{CommandError, Exit, Failure},
-    group::settings_of,
+    failure::{Exit, Failure},
     group_member::commit_topics,
-    notice::warn,
-    output::{Column, Report},
     producer::{Producer, ProducerOptions},
 };
-use crate::{
+use alluvium_formats::records::json::ProducedRecord;
+use alluvium_protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest};
+use alluvium_service::{
     groups::settings::DEAD_LETTERS,
-    protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest},
     queues::{
         dead_letters::{Return, redrive_group, way_back},
         redrive::{Selection, Sent},
     },
-    records::json::ProducedRecord,
 };
+use serde_json::json;
+
+use super::super::{
+    Context,
+    group::settings_of,
+    notice::warn,
+    output::{Column, Report},
+};
+use crate::cli::error::CommandError;
 
 /// `read`: the topics of the group's queues. Letters are committed after they were sent, so an interruption loses none.
 pub(super) async fn run(
@@ -114,7 +117,8 @@ async fn send(
     records: Vec<ProducedRecord>,
 ) -> Result<usize, Failure> {
     let (mut producer, mut deliveries) =
-        Producer::new(Arc::clone(client), topic, ProducerOptions::default(), context.clock.clone()).await?;
+        Producer::new(Arc::clone(client), topic, ProducerOptions::default(), context.clock.timestamps())
+            .await?;
     for record in records {
         producer.send(record, 0).await.unwrap_or_else(|failure| warn(failure.message));
     }

@@ -2,19 +2,18 @@
 
 use std::{str::FromStr, sync::Arc};
 
+use alluvium_client::{Client, connection::answered, failure::Exit};
 use clap::Args;
 use serde_json::json;
 
 use super::{
     super::{
         Context,
-        client::Client,
-        connection::answered,
-        failure::{CommandError, Exit},
         output::{Column, Report},
     },
     named::topics_named,
 };
+use crate::cli::error::CommandError;
 
 /// A topic keeps its partitions for good, and with another number of them most clients send a key to another one.
 #[derive(Args)]

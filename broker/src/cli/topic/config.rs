@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use alluvium_client::{
+    Client,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
 use clap::{Args, Subcommand};
 use log_store::config::{SettingError, TopicSetting, closest};
 use serde_json::json;
@@ -9,15 +15,12 @@ use serde_json::json;
 use super::{
     super::{
         Context,
-        client::Client,
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
         output::{Column, Report},
     },
     DescribeArgs,
     named::topics_named,
 };
-use crate::protocol::messages::describe_configs::{DescribeConfigsResourceResult, DescribeConfigsResult};
+use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum ConfigCommand {

@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::messages::metadata::MetadataTopic;
 use clap::Args;
 use serde_json::json;
 
@@ -9,14 +15,11 @@ use super::{
     super::{
         Context,
         ask::ask,
-        client::{Client, TopicPartition},
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
         output::{Column, Report, count_of},
     },
     named::topics_named,
 };
-use crate::protocol::messages::metadata::MetadataTopic;
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct DeleteArgs {

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use super::super::{
-    client::Client,
+use alluvium_client::{
+    Client,
     failure::{Exit, Failure},
 };
-use crate::protocol::messages::metadata::MetadataTopic;
+use alluvium_protocol::messages::metadata::MetadataTopic;
 
 /// Whether `text`, a name or a pattern, means the topic `name`.
 pub(in super::super) fn means(text: &str, name: &str) -> bool {

@@ -8,6 +8,12 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_protocol::{ErrorCode, messages::metadata::MetadataResponse};
 use clap::Args;
 use serde_json::json;
 use tokio::time::Instant;
@@ -17,15 +23,12 @@ use super::{
     super::{
         Context,
         ask::Consent,
-        client::{Client, TopicPartition},
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
         notice::note,
         output::{Column, Report, count_of},
     },
     named::topics_named,
 };
-use crate::protocol::{ErrorCode, messages::metadata::MetadataResponse};
+use crate::cli::error::CommandError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often `--wait` reports its progress.
@@ -163,7 +166,7 @@ async fn submit(
             BTreeSet::from_iter(of_topic.iter().filter(|it| it.is_due()).map(|it| it.partition.partition));
         let is_retriable = |code| ErrorCode::from_number(code).is_some_and(|it| it.is_retriable());
         for (index, code, message) in client
-            .reassign(topic, &moves, crate::protocol::messages::alter_partition_reassignments::KEEP_PINNING)
+            .reassign(topic, &moves, alluvium_protocol::messages::alter_partition_reassignments::KEEP_PINNING)
             .await?
             .into_iter()
             .filter(|it| it.1 != 0 && (real.contains(&it.0) || is_retriable(it.1)))

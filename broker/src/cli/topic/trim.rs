@@ -2,6 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_client::{
+    Client, TopicPartition,
+    connection::answered,
+    failure::{Exit, Failure},
+};
+use alluvium_formats::offset_spec::Bound;
 use clap::Args;
 use serde_json::json;
 
@@ -9,10 +15,6 @@ use super::{
     super::{
         Context,
         ask::ask,
-        client::{Client, TopicPartition},
-        connection::answered,
-        failure::{CommandError, Exit, Failure},
-        offset_spec::Bound,
         output::{Column, Report, count_of},
     },
     check_reached,
@@ -20,6 +22,7 @@ use super::{
     named::topics_named,
     place,
 };
+use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct TrimArgs {

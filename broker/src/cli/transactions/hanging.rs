@@ -6,28 +6,28 @@ use std::{
     time::Duration,
 };
 
+use alluvium_client::{
+    Client,
+    connection::{ConnectionError, answered, succeeded},
+    failure::Failure,
+};
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        describe_producers::{DescribeProducersRequest, TopicRequest},
+        list_transactions::ListTransactionsRequest,
+        write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
+    },
+};
+use alluvium_service::topics::TRANSACTION_STATE;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{OPEN, description};
-use crate::{
-    cli::{
-        ask::Consent,
-        client::Client,
-        connection::{ConnectionError, answered, succeeded},
-        failure::Failure,
-        notice::warn,
-        output::{Column, Report, count_of},
-    },
-    protocol::{
-        ErrorCode, Str,
-        messages::{
-            describe_producers::{DescribeProducersRequest, TopicRequest},
-            list_transactions::ListTransactionsRequest,
-            write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
-        },
-    },
-    topics::TRANSACTION_STATE,
+use crate::cli::{
+    ask::Consent,
+    notice::warn,
+    output::{Column, Report, count_of},
 };
 
 /// A transaction that is open in a partition.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::{
+use alluvium_protocol::{
     Str,
     messages::metadata::{MetadataPartition, MetadataResponse, MetadataTopic},
 };

@@ -1,0 +1,209 @@
+//! What brokers are there for, and where replicas are.
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        alter_partition_reassignments::{
+            AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
+        },
+        api_versions::ApiVersionsResponse,
+        describe_cluster::{DescribeClusterRequest, DescribeClusterResponse},
+        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult},
+        describe_log_dirs::DescribeLogDirsRequest,
+        describe_quorum::{DescribeQuorumRequest, PartitionRequest, QuorumPartition, TopicRequest},
+        incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
+        list_partition_reassignments::{ListPartitionReassignmentsRequest, OngoingTopicReassignment},
+        update_features::{FeatureUpdate, UpdateFeaturesRequest},
+    },
+};
+
+use super::{ADMIN_TIMEOUT, Client, millis};
+use crate::{
+    connection::{ConnectionError, answered, succeeded, versions_request},
+    failure::{Exit, Failure},
+};
+
+const BROKER: i8 = 4;
+const SET: i8 = 0;
+const UNSET: i8 = 1;
+
+impl Client {
+    /// The settings of a broker with their synonyms, as it reports them itself. Secrets have no value.
+    ///
+    /// # Errors
+    /// It does not respond, or denies access.
+    pub async fn broker_configs(&self, node: i32) -> Result<Vec<DescribeConfigsResourceResult>, Failure> {
+        let resource = DescribeConfigsResource {
+            resource_type: BROKER,
+            resource_name: Str::from(node.to_string()),
+            configuration_keys: None,
+        };
+        let request = DescribeConfigsRequest {
+            resources: vec![resource],
+            include_synonyms: true,
+            ..Default::default()
+        };
+        let results =
+            self.node(node).await?.ask(&request).await.map_err(ConnectionError::into_failure)?.results;
+        for result in &results {
+            succeeded(
+                result.error_code,
+                &format!("settings of broker {node}"),
+                result.error_message.as_deref(),
+            )?;
+        }
+        Ok(results.into_iter().flat_map(|result| result.configs).collect())
+    }
+
+    /// [`Client::broker_configs`] as lines of `NAME=VALUE`.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn settings_of_broker(&self, node: i32) -> Result<String, Failure> {
+        let settings = self.broker_configs(node).await?.into_iter();
+        Ok(settings.map(|it| format!("{}={}\n", it.name, it.value.as_deref().unwrap_or_default())).collect())
+    }
+
+    /// Sets a value on one broker or on all of them, or (`None`) takes it away.
+    ///
+    /// # Errors
+    /// It is refused, or no broker answers.
+    pub async fn set_on_broker(
+        &self,
+        broker: Option<i32>,
+        name: &str,
+        value: Option<&str>,
+    ) -> Result<(), Failure> {
+        self.alter_brokers(broker, &[(name, value)], false).await
+    }
+
+    /// [`Client::set_on_broker`] for several settings, which change together or not at all.
+    ///
+    /// # Errors
+    /// The change is rejected, or no broker responds.
+    pub async fn alter_brokers(
+        &self,
+        broker: Option<i32>,
+        changes: &[(&str, Option<&str>)],
+        validate_only: bool,
+    ) -> Result<(), Failure> {
+        let configs = changes.iter().map(|(name, value)| AlterableConfig {
+            name: Str::from(*name),
+            config_operation: if value.is_some() { SET } else { UNSET },
+            value: value.map(Str::from),
+        });
+        let resource = AlterConfigsResource {
+            resource_type: BROKER,
+            resource_name: Str::from(broker.map(|broker| broker.to_string()).unwrap_or_default()),
+            configs: configs.collect(),
+        };
+        let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only };
+        let answers = self.ask_admin(&request).await?.responses;
+        match answers.iter().find(|answer| answer.error_code != 0) {
+            Some(refused) => {
+                let item = broker.map_or("all brokers".to_owned(), |broker| format!("broker {broker}"));
+                let message = refused.error_message.as_deref();
+                Err(answered(refused.error_code, &item, &format!("nothing was changed on {item}"), message))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Asks for replicas of partitions on these brokers; `None` takes the present move back. Each partition has its own answer: a code
+    /// and a message.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn reassign(
+        &self,
+        topic: &str,
+        moves: &[(i32, Option<Vec<i32>>)],
+        pinning: i8,
+    ) -> Result<Vec<(i32, i16, Option<String>)>, Failure> {
+        let partitions = moves.iter().map(|(partition, replicas)| ReassignablePartition {
+            partition_index: *partition,
+            replicas: replicas.clone(),
+        });
+        let topics = vec![ReassignableTopic { name: Str::from(topic), partitions: partitions.collect() }];
+        let timeout_ms = millis(ADMIN_TIMEOUT);
+        let request =
+            AlterPartitionReassignmentsRequest { timeout_ms, topics, pinning, ..Default::default() };
+        let answer = self.ask_admin(&request).await?;
+        let partitions = answer.responses.into_iter().flat_map(|topic| topic.partitions);
+        let told = partitions.map(|partition| {
+            let message = partition.error_message.map(|message| message.to_string());
+            (partition.partition_index, partition.error_code, message)
+        });
+        Ok(told.collect())
+    }
+
+    /// The bytes of all replicas on a broker; `None` if it does not answer.
+    pub async fn disk_use_of(&self, broker: i32) -> Option<i64> {
+        let answer =
+            self.node(broker).await.ok()?.ask(&DescribeLogDirsRequest { topics: None }).await.ok()?;
+        let topics = answer.results.into_iter().flat_map(|directory| directory.topics);
+        Some(topics.flat_map(|topic| topic.partitions).map(|partition| partition.partition_size).sum())
+    }
+
+    /// The partitions whose replicas move.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn moving(&self) -> Result<Vec<OngoingTopicReassignment>, Failure> {
+        Ok(self.ask(&ListPartitionReassignmentsRequest::default()).await?.topics)
+    }
+
+    /// Which features there are, and their levels.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn features(&self) -> Result<ApiVersionsResponse, Failure> {
+        self.ask(&versions_request()).await
+    }
+
+    /// Raises a feature to a level.
+    ///
+    /// # Errors
+    /// It is refused, or no broker answers.
+    pub async fn raise_feature(&self, feature: &str, level: i16, validate_only: bool) -> Result<(), Failure> {
+        let update =
+            FeatureUpdate { feature: Str::from(feature), max_version_level: level, ..Default::default() };
+        let request =
+            UpdateFeaturesRequest { feature_updates: vec![update], validate_only, ..Default::default() };
+        let answer = self.ask_admin(&request).await?;
+        let code = answer.error_code;
+        let refused = || answered(code, feature, "the level stays", answer.error_message.as_deref());
+        if code == 0 { Ok(()) } else { Err(refused()) }
+    }
+
+    /// All brokers with their states, and the cluster's health; `None` from a broker that is Kafka's, or of an older version.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn assessment(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
+        let request = DescribeClusterRequest {
+            include_fenced_brokers: true,
+            include_health: true,
+            ..Default::default()
+        };
+        match self.ask(&request).await {
+            Ok(response) => Ok((!response.health.is_empty()).then_some(response)),
+            Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Who votes about the metadata.
+    ///
+    /// # Errors
+    /// No broker answers, or none leads.
+    pub async fn quorum(&self) -> Result<QuorumPartition, Failure> {
+        const TOPIC: &str = "__cluster_metadata";
+        let partitions = vec![PartitionRequest { partition_index: 0 }];
+        let topics = vec![TopicRequest { topic_name: Str::from_static(TOPIC), partitions }];
+        let answer = self.ask_admin(&DescribeQuorumRequest { topics }).await?;
+        let partition = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
+        let code = if answer.error_code != 0 { answer.error_code } else { 6 };
+        partition.ok_or_else(|| answered(code, TOPIC, "the metadata has no leader", None))
+    }
+}

@@ -1,0 +1,583 @@
+//! One connection to a broker: requests leave as they are submitted, each answer goes to the caller that waits for it.
+//!
+//! Two tasks serve it, one for each direction; both end with the connection, and every waiting caller then gets an error.
+//! Versions are the highest that both sides know.
+
+use std::{
+    collections::HashMap,
+    io,
+    marker::PhantomData,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicI32, Ordering},
+    },
+    time::Duration,
+};
+
+use alluvium_protocol::{
+    ErrorCode, Request, Str, decode_response, encode_request,
+    messages::api_versions::{ApiVersion, ApiVersionsRequest},
+};
+use alluvium_security::tls;
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+    sync::{mpsc, oneshot},
+    task::JoinHandle,
+    time::Instant,
+};
+
+use super::failure::{Exit, Failure};
+use crate::{Options, sasl::Credentials};
+
+/// The versions of each API that this client speaks: (key, name, lowest, highest).
+const SPOKEN: [(i16, &str, i16, i16); 51] = [
+    (0, "Produce", 3, 12),
+    (1, "Fetch", 4, 12),
+    (2, "ListOffsets", 1, 7),
+    (3, "Metadata", 4, 12),
+    (8, "OffsetCommit", 2, 9),
+    (9, "OffsetFetch", 8, 9),
+    (10, "FindCoordinator", 4, 5),
+    (11, "JoinGroup", 5, 9),
+    (12, "Heartbeat", 3, 4),
+    (13, "LeaveGroup", 3, 5),
+    (14, "SyncGroup", 3, 5),
+    (15, "DescribeGroups", 0, 6),
+    (16, "ListGroups", 0, 5),
+    (17, "SaslHandshake", 1, 1),
+    (18, "ApiVersions", 0, 4),
+    (19, "CreateTopics", 2, 7),
+    (20, "DeleteTopics", 1, 5),
+    (21, "DeleteRecords", 0, 2),
+    (22, "InitProducerId", 0, 4),
+    (26, "EndTxn", 0, 5),
+    (27, "WriteTxnMarkers", 1, 1),
+    (29, "DescribeAcls", 1, 3),
+    (30, "CreateAcls", 1, 3),
+    (31, "DeleteAcls", 1, 3),
+    (32, "DescribeConfigs", 1, 4),
+    (35, "DescribeLogDirs", 1, 4),
+    (36, "SaslAuthenticate", 0, 2),
+    (37, "CreatePartitions", 0, 3),
+    (42, "DeleteGroups", 0, 2),
+    (43, "ElectLeaders", 1, 2),
+    (44, "IncrementalAlterConfigs", 0, 1),
+    (45, "AlterPartitionReassignments", 0, 1),
+    (46, "ListPartitionReassignments", 0, 0),
+    (47, "OffsetDelete", 0, 0),
+    (48, "DescribeClientQuotas", 0, 1),
+    (49, "AlterClientQuotas", 0, 1),
+    (50, "DescribeUserScramCredentials", 0, 0),
+    (51, "AlterUserScramCredentials", 0, 0),
+    (55, "DescribeQuorum", 0, 2),
+    (57, "UpdateFeatures", 1, 2),
+    (60, "DescribeCluster", 0, 2),
+    (61, "DescribeProducers", 0, 0),
+    (65, "DescribeTransactions", 0, 0),
+    (66, "ListTransactions", 0, 0),
+    (69, "ConsumerGroupDescribe", 0, 1),
+    (76, "ShareGroupHeartbeat", 1, 1),
+    (77, "ShareGroupDescribe", 1, 1),
+    (78, "ShareFetch", 2, 2),
+    (79, "ShareAcknowledge", 2, 2),
+    (90, "DescribeShareGroupOffsets", 0, 1),
+    (91, "AlterShareGroupOffsets", 0, 0),
+];
+
+/// The largest response that is read.
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
+
+/// Why a request got no answer.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ConnectionError {
+    /// No connection could be made.
+    #[error("cannot connect to {address}: {reason}")]
+    Unreachable {
+        /// The broker's address.
+        address: String,
+        /// The system's error.
+        reason: String,
+    },
+    /// The sign-in failed, or its files cannot be read: another broker would not help.
+    #[error("{0}")]
+    Refused(Box<Failure>),
+    /// The connection ended.
+    #[error("{address} closed the connection")]
+    Closed {
+        /// The broker's address.
+        address: String,
+    },
+    /// No answer in time.
+    #[error("{address} did not answer {api} within {} ms", limit.as_millis())]
+    TimedOut {
+        /// The broker's address.
+        address: String,
+        /// The API that was asked.
+        api: &'static str,
+        /// How long the client waited.
+        limit: Duration,
+    },
+    /// The answer does not follow the protocol.
+    #[error("{address} sent a malformed answer to {api}: {reason}")]
+    Malformed {
+        /// The broker's address.
+        address: String,
+        /// The API that was asked.
+        api: &'static str,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The broker does not speak this API, or no version of it that this client knows.
+    #[error("{address} does not speak {api}, which this command needs")]
+    Unsupported {
+        /// The broker's address.
+        address: String,
+        /// The API that was asked.
+        api: &'static str,
+    },
+}
+
+impl ConnectionError {
+    /// As the failure of a command.
+    pub fn into_failure(self) -> Failure {
+        let message = self.to_string();
+        match self {
+            Self::Unreachable { address, .. } => {
+                Failure::local(Exit::Unreachable, "BROKER_UNREACHABLE", address, message)
+                    .hint("is the broker running there? name another with -B HOST:PORT")
+            }
+Self::Refused(failure) => *failure,
+Self::Closed { address } => {
+                Failure::local(Exit::Unreachable, "CONNECTION_CLOSED", address, message)
+                    .hint("is this a Kafka port? does it need -X ca=FILE or -X user=NAME? its log tells why it closed the connection")
+            }
+            Self::TimedOut { address, .. } => {
+                Failure::local(Exit::Unreachable, "TIMED_OUT", address, message)
+                    .hint("a longer --timeout, if the broker is only slow")
+            }
+            Self::Malformed { address, .. } => {
+                Failure::local(Exit::Failed, "MALFORMED_ANSWER", address, message)
+                    .hint("is this a Kafka port?")
+            }
+            Self::Unsupported { address, .. } => {
+                Failure::local(Exit::Failed, "UNSUPPORTED_API", address, message)
+                    .hint("a newer broker; `alluvium api versions` lists what this one speaks")
+            }
+        }
+    }
+}
+
+/// A request on its way to the socket.
+struct Outgoing {
+    frame: Bytes,
+    /// Signalled once it is written, for a request without an answer.
+    written: Option<oneshot::Sender<()>>,
+}
+
+type Waiting = Arc<Mutex<HashMap<i32, oneshot::Sender<Bytes>>>>;
+
+/// A connection; dropping it closes it.
+#[derive(Debug)]
+pub struct Connection {
+    address: String,
+    client_id: Str,
+    timeout: Duration,
+    versions: HashMap<i16, (i16, i16)>,
+    offered: Vec<ApiVersion>,
+    next: Arc<AtomicI32>,
+    outgoing: mpsc::UnboundedSender<Outgoing>,
+    waiting: Waiting,
+    closed: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// An answer on its way.
+pub struct Pending<R> {
+    address: String,
+    api: &'static str,
+    version: i16,
+    answer: oneshot::Receiver<Bytes>,
+    request: PhantomData<fn() -> R>,
+}
+
+impl<R: Request> Pending<R> {
+    /// Waits for the answer, at most for `limit`.
+    ///
+    /// # Errors
+    /// There is none.
+    pub async fn within(self, limit: Duration) -> Result<R::Response, ConnectionError> {
+        let address = self.address;
+        let frame = match tokio::time::timeout(limit, self.answer).await {
+            Ok(Ok(frame)) => frame,
+            Ok(Err(_)) => return Err(ConnectionError::Closed { address }),
+            Err(_) => return Err(ConnectionError::TimedOut { address, api: self.api, limit }),
+        };
+        decode_response::<R>(frame, self.version)
+            .map(|(_, response)| response)
+            .map_err(|error| ConnectionError::Malformed { address, api: self.api, reason: error.to_string() })
+    }
+}
+
+/// Waits for the delay that an answer names. The broker reads nothing meanwhile: a request would time out here, and still use up the
+/// quota when it is read.
+pub async fn obey_quota(throttle_time_ms: i32) {
+    if throttle_time_ms > 0 {
+        tokio::time::sleep(Duration::from_millis(throttle_time_ms.unsigned_abs().into())).await;
+    }
+}
+
+/// Name, lowest and highest version of an API.
+///
+/// # Panics
+/// Where [`SPOKEN`] lacks an API that this client uses.
+fn spoken(key: i16) -> (&'static str, i16, i16) {
+    let row = SPOKEN.iter().find(|(known, ..)| *known == key);
+    let Some((_, name, lowest, highest)) = row else { panic!("this client does not speak API {key}") };
+    (name, *lowest, *highest)
+}
+
+/// Asks for APIs, versions and features.
+pub fn versions_request() -> ApiVersionsRequest {
+    ApiVersionsRequest {
+        client_software_name: Str::from_static("alluvium"),
+        client_software_version: Str::from_static(env!("CARGO_PKG_VERSION")),
+    }
+}
+
+impl Connection {
+    /// Connects, and asks the broker for its APIs and versions.
+    ///
+    /// # Errors
+    /// Nothing listens there, or it is not a broker.
+    pub async fn open(address: &str, options: &Options, timeout: Duration) -> Result<Self, ConnectionError> {
+        let unreachable =
+            |reason: String| ConnectionError::Unreachable { address: address.to_owned(), reason };
+        let stream = match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => return Err(unreachable(error.to_string())),
+            Err(_) => return Err(unreachable(format!("no answer within {} ms", timeout.as_millis()))),
+        };
+        // without it small requests wait for the acknowledgement of the one before
+        stream.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
+        let (outgoing, queue) = mpsc::unbounded_channel();
+        let waiting = Waiting::default();
+        let closed = Arc::new(AtomicBool::new(false));
+        let ends = (Arc::clone(&waiting), Arc::clone(&closed));
+        let tasks = match &options.tls {
+            None => {
+                let (read, write) = stream.into_split();
+                serve(read, write, queue, ends)
+            }
+            Some(tls) => {
+                let tls = tls
+                    .load()
+                    .map_err(|why| ConnectionError::Refused(Box::new(Failure::usage("-X", why))))?;
+                let stream = match tokio::time::timeout(timeout, tls::call(tls, stream, address)).await {
+                    Ok(stream) => stream.map_err(unreachable)?,
+                    Err(_) => return Err(unreachable("it does not answer in TLS".to_owned())),
+                };
+                let (read, write) = tokio::io::split(stream);
+                serve(read, write, queue, ends)
+            }
+        };
+        let mut connection = Self {
+            address: address.to_owned(),
+            client_id: Str::from(&*options.client_id),
+            timeout,
+            versions: HashMap::new(),
+            offered: Vec::new(),
+            next: Arc::default(),
+            outgoing,
+            waiting,
+            closed,
+            tasks: tasks.into(),
+        };
+        connection.ask_versions().await?;
+        let Some(credentials) = &options.credentials else { return Ok(connection) };
+        Ok(match credentials.sign_in(&connection).await? {
+            Some(due) => connection.renewing(credentials.clone(), due),
+            None => connection,
+        })
+    }
+
+    /// The same connection behind a task that signs in again when that is due, before it lets the next request through (KIP-368).
+    fn renewing(mut self, credentials: Credentials, due: Instant) -> Self {
+        let (outgoing, mut queue) = mpsc::unbounded_channel();
+        let mut outer = Self {
+            address: self.address.clone(),
+            client_id: self.client_id.clone(),
+            timeout: self.timeout,
+            versions: self.versions.clone(),
+            offered: self.offered.clone(),
+            next: Arc::clone(&self.next),
+            outgoing,
+            waiting: Arc::clone(&self.waiting),
+            closed: Arc::clone(&self.closed),
+            tasks: Vec::new(),
+        };
+        // The sign-in waits behind requests that the broker may delay; the callers have time limits of their own.
+        self.timeout = Duration::from_secs(600);
+        outer.tasks.push(tokio::spawn(async move {
+            let mut due = Some(due);
+            while let Some(request) = queue.recv().await {
+                if due.is_some_and(|due| Instant::now() >= due) {
+                    let Ok(next) = credentials.sign_in(&self).await else { break };
+                    due = next;
+                }
+                if self.outgoing.send(request).is_err() {
+                    break;
+                }
+            }
+            close(&self.waiting, &self.closed);
+        }));
+        outer
+    }
+
+    async fn ask_versions(&mut self) -> Result<(), ConnectionError> {
+        let request = versions_request();
+        let mut answer = self.submit_at(&request, 3).within(self.timeout).await;
+        // a broker that does not know version 3 answers in version 0, which may not parse as version 3
+        let is_of_version_0 = match &answer {
+            Ok(response) => response.error_code != 0,
+            Err(error) => matches!(error, ConnectionError::Malformed { .. }),
+        };
+        if is_of_version_0 {
+            answer = self.submit_at(&request, 0).within(self.timeout).await;
+        }
+        self.offered = answer?.api_keys;
+        self.versions =
+            self.offered.iter().map(|api| (api.api_key, (api.min_version, api.max_version))).collect();
+        Ok(())
+    }
+
+    /// How long answers may take from now on.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// The broker's address.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// The APIs and versions that the broker has.
+    pub fn offered(&self) -> &[ApiVersion] {
+        &self.offered
+    }
+
+    /// Whether it can still be used.
+    pub fn is_open(&self) -> bool {
+        !self.closed.load(Ordering::Acquire)
+    }
+
+    /// Sends a request and waits for its answer, as long as the settings allow.
+    ///
+    /// # Errors
+    /// There is no answer.
+    pub async fn ask<R: Request>(&self, request: &R) -> Result<R::Response, ConnectionError> {
+        self.submit(request)?.within(self.timeout).await
+    }
+
+    /// The same for a request whose answer the broker may delay for `hold`.
+    ///
+    /// # Errors
+    /// There is no answer.
+    pub async fn ask_held<R: Request>(
+        &self,
+        request: &R,
+        hold: Duration,
+    ) -> Result<R::Response, ConnectionError> {
+        self.submit(request)?.within(hold + self.timeout).await
+    }
+
+    /// Sends a request; many may be on their way, and leave in this order.
+    ///
+    /// # Errors
+    /// The broker does not speak the API.
+    pub fn submit<R: Request>(&self, request: &R) -> Result<Pending<R>, ConnectionError> {
+        let version = self.version_of::<R>()?;
+        Ok(self.submit_at(request, version))
+    }
+
+    /// Sends a request to which no answer comes (`acks=0`), and waits until it is written.
+    ///
+    /// # Errors
+    /// The broker does not speak the API, or the connection ended.
+    pub async fn tell<R: Request>(&self, request: &R) -> Result<(), ConnectionError> {
+        let version = self.version_of::<R>()?;
+        let correlation = self.next.fetch_add(1, Ordering::Relaxed);
+        let frame = encode_request(request, version, correlation, &self.client_id);
+        let (written, told) = oneshot::channel();
+        let closed = || ConnectionError::Closed { address: self.address.clone() };
+        if !self.is_open() {
+            return Err(closed());
+        }
+        self.outgoing.send(Outgoing { frame, written: Some(written) }).map_err(|_| closed())?;
+        told.await.map_err(|_| closed())
+    }
+
+    /// The highest version that both sides speak.
+    fn version_of<R: Request>(&self) -> Result<i16, ConnectionError> {
+        let (api, lowest, highest) = spoken(R::KEY);
+        let unsupported = || ConnectionError::Unsupported { address: self.address.clone(), api };
+        let (min, max) = self.versions.get(&R::KEY).copied().ok_or_else(unsupported)?;
+        let version = highest.min(max);
+        if version < lowest || version < min {
+            return Err(unsupported());
+        }
+        Ok(version)
+    }
+
+    fn submit_at<R: Request>(&self, request: &R, version: i16) -> Pending<R> {
+        let correlation = self.next.fetch_add(1, Ordering::Relaxed);
+        let (sender, answer) = oneshot::channel();
+        lock(&self.waiting).insert(correlation, sender);
+        let frame = encode_request(request, version, correlation, &self.client_id);
+        let sent = self.outgoing.send(Outgoing { frame, written: None });
+        if sent.is_err() || !self.is_open() {
+            lock(&self.waiting).remove(&correlation);
+        }
+        Pending {
+            address: self.address.clone(),
+            api: spoken(R::KEY).0,
+            version,
+            answer,
+            request: PhantomData,
+        }
+    }
+}
+
+/// Fails with an error code of a broker, unless it is 0.
+pub fn succeeded(code: i16, item: &str, message: Option<&str>) -> Result<(), Failure> {
+    if code == 0 { Ok(()) } else { Err(answered(code, item, item, message)) }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn close(waiting: &Waiting, closed: &AtomicBool) {
+    closed.store(true, Ordering::Release);
+    lock(waiting).clear();
+}
+
+/// Starts the two tasks of a connection.
+fn serve(
+    read: impl AsyncRead + Unpin + Send + 'static,
+    write: impl AsyncWrite + Unpin + Send + 'static,
+    queue: mpsc::UnboundedReceiver<Outgoing>,
+    (waiting, closed): (Waiting, Arc<AtomicBool>),
+) -> [JoinHandle<()>; 2] {
+    let reader = read_answers(read, Arc::clone(&waiting), Arc::clone(&closed));
+    [tokio::spawn(reader), tokio::spawn(write_requests(write, queue, waiting, closed))]
+}
+
+async fn write_requests(
+    mut stream: impl AsyncWrite + Unpin,
+    mut queue: mpsc::UnboundedReceiver<Outgoing>,
+    waiting: Waiting,
+    closed: Arc<AtomicBool>,
+) {
+    let mut requests = Vec::new();
+    while queue.recv_many(&mut requests, 64).await > 0 {
+        let written = match requests.as_slice() {
+            [request] => stream.write_all(&request.frame).await,
+            many => {
+                let frames: Vec<&[u8]> = many.iter().map(|request| &request.frame[..]).collect();
+                let joined = frames.concat();
+                stream.write_all(&joined).await
+            }
+        };
+        if written.is_err() || stream.flush().await.is_err() {
+            break;
+        }
+        for told in requests.drain(..).filter_map(|request| request.written) {
+            // the waiting caller may have given up
+            let _ = told.send(());
+        }
+    }
+    close(&waiting, &closed);
+}
+
+async fn read_answers(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
+    // to the waiting callers an error and an orderly end mean the same
+    let _ = read_frames(&mut stream, &waiting).await;
+    close(&waiting, &closed);
+}
+
+async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -> io::Result<()> {
+    let mut buffer = BytesMut::with_capacity(64 << 10);
+    loop {
+        while let Some(frame) = take_frame(&mut buffer)? {
+            let Some(correlation) = frame.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)) else {
+                return Err(io::ErrorKind::InvalidData.into());
+            };
+            if let Some(waiter) = lock(waiting).remove(&correlation) {
+                // the waiting caller may have given up
+                let _ = waiter.send(frame);
+            }
+        }
+        if stream.read_buf(&mut buffer).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// The next whole frame of the buffer, without its length.
+fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    let Some(prefix) = buffer.first_chunk::<4>() else {
+        buffer.reserve(64 << 10);
+        return Ok(None);
+    };
+    let length = u32::from_be_bytes(*prefix) as usize;
+    if length > MAX_RESPONSE_BYTES {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    if buffer.len() < 4 + length {
+        // grows with what arrives, not with what is announced
+        buffer.reserve((4 + length - buffer.len()).min(1 << 20));
+        return Ok(None);
+    }
+    let mut frame = buffer.split_to(4 + length).freeze();
+    Ok(Some(frame.split_off(4)))
+}
+
+/// A failure for an error code that a broker answered.
+pub fn answered(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
+    let name = ErrorCode::from_number(code).map_or("UNKNOWN_ERROR_CODE", ErrorCode::name);
+    let why = match (message, code) {
+        (Some(message), _) if !message.is_empty() => message.to_owned(),
+        (_, 3 | 100) => "no such topic or partition".to_owned(),
+        (_, 17) => "the topic's name is not legal".to_owned(),
+        (_, 36) => "a topic of that name exists".to_owned(),
+        (_, 68) => "the group still has members".to_owned(),
+        (_, 69) => "no such group".to_owned(),
+        _ => name.to_lowercase().replace('_', " "),
+    };
+    let failure = Failure::kafka(code, name, item, format!("{what}: {why}"));
+    match code {
+        3 | 100 => failure.hint("alluvium topic list"),
+        17 => failure.hint("letters, digits, '.', '_' and '-', at most 249"),
+        25 | 68 => failure.hint(format!("stop its members: alluvium group describe {item}")),
+        29 | 30 | 31 | 53 => {
+            failure.hint("alluvium acl check USER OPERATION RESOURCE says which rule decides")
+        }
+        54 => failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer"),
+        69 => failure.hint("alluvium group list"),
+        40 => failure.hint("alluvium topic describe --configs TOPIC shows the settings there are"),
+        _ => failure,
+    }
+}
+
+/// Whether a client should try again after this code.
+pub fn is_retriable(code: i16) -> bool {
+    ErrorCode::from_number(code).is_some_and(ErrorCode::is_retriable)
+}

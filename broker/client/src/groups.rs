@@ -1,0 +1,286 @@
+//! Groups: their coordinators, and what they have committed.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_protocol::{
+    Request, Str,
+    messages::{
+        describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
+        find_coordinator::FindCoordinatorRequest,
+        list_groups::{ListGroupsRequest, ListedGroup},
+        offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+        share_group_describe::{DescribedGroup, ShareGroupDescribeRequest},
+    },
+};
+use tokio::time::Instant;
+
+use super::{
+    BACKOFF, Client, Connection, ConnectionError, Failure, TopicPartition, answered, bracketed, is_retriable,
+    lock,
+};
+use crate::failure::Exit;
+
+/// What has a coordinator, with Kafka's number.
+#[derive(Clone, Copy)]
+enum Coordinated {
+    Group = 0,
+    Transaction = 1,
+}
+
+impl Coordinated {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Group => "group",
+            Self::Transaction => "transactional id",
+        }
+    }
+}
+
+impl Client {
+    /// All groups by their id, each with the broker that coordinates it; the failures are of brokers that did not answer.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn groups(&self) -> Result<(BTreeMap<String, (i32, ListedGroup)>, Vec<Failure>), Failure> {
+        let (responses, failures) =
+            self.ask_each(&ListGroupsRequest::default(), "groups", |it| it.error_code).await?;
+        let groups = responses.into_iter().flat_map(|(node, response)| {
+            response.groups.into_iter().map(move |group| (group.group_id.to_string(), (node, group)))
+        });
+        Ok((groups.collect(), failures))
+    }
+
+    /// Asks every broker for `what` it coordinates. Returns the responses by node ID, and the failures of the other brokers.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn ask_each<R: Request>(
+        &self,
+        request: &R,
+        what: &str,
+        code: fn(&R::Response) -> i16,
+    ) -> Result<(Vec<(i32, R::Response)>, Vec<Failure>), Failure> {
+        let deadline = Instant::now() + self.timeout();
+        loop {
+            let (mut responses, mut failures) = (Vec::new(), Vec::new());
+            for broker in self.metadata(Some(&[])).await?.brokers {
+                match self.ask_when_loaded(broker.node_id, request, what, code).await {
+                    Ok(response) => responses.push((broker.node_id, response)),
+                    Err(failure) => failures.push(failure),
+                }
+            }
+            // a broker that just died is no longer named soon, and others coordinate in its place
+            let is_passing = failures.iter().any(|failure| self.is_replaced_soon(failure));
+            if !is_passing || Instant::now() >= deadline {
+                return Ok((responses, failures));
+            }
+            tokio::time::sleep(BACKOFF).await;
+        }
+    }
+
+    /// Retries while the broker's coordinators are loading.
+    async fn ask_when_loaded<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        what: &str,
+        code: fn(&R::Response) -> i16,
+    ) -> Result<R::Response, Failure> {
+        let deadline = Instant::now() + self.timeout();
+        loop {
+            let connection = self.node(node).await?;
+            let response = connection.ask(request).await.map_err(ConnectionError::into_failure)?;
+            match code(&response) {
+                0 => return Ok(response),
+                code if is_retriable(code) && Instant::now() < deadline => {
+                    tokio::time::sleep(BACKOFF).await;
+                }
+                code => {
+                    let item = connection.address();
+                    return Err(answered(code, item, &format!("{what} of broker {item}"), None));
+                }
+            }
+        }
+    }
+
+    /// The connection to a group's coordinator; waits while it is being found or loads.
+    ///
+    /// # Errors
+    /// There is none in time.
+    pub async fn coordinator(&self, group: &str) -> Result<Arc<Connection>, Failure> {
+        self.coordinator_of(Coordinated::Group, group).await
+    }
+
+    async fn coordinator_of(&self, kind: Coordinated, id: &str) -> Result<Arc<Connection>, Failure> {
+        let deadline = Instant::now() + self.timeout();
+        let what = format!("coordinator of {} '{id}'", kind.name());
+        let request = FindCoordinatorRequest {
+            key_type: kind as i8,
+            coordinator_keys: vec![Str::from(id)],
+            ..Default::default()
+        };
+        loop {
+            let response = self.ask(&request).await?;
+            let Some(coordinator) = response.coordinators.first() else {
+                return Err(answered(15, id, &what, None));
+            };
+            if coordinator.error_code == 0 {
+                let address = format!("{}:{}", bracketed(&coordinator.host), coordinator.port);
+                lock(&self.brokers).insert(coordinator.node_id, address.clone());
+                return self
+                    .open(&address, self.timeout())
+                    .await
+                    .map_err(|error| self.unreachable(&address, error));
+            }
+            let failure = answered(coordinator.error_code, id, &what, coordinator.error_message.as_deref());
+            if !is_retriable(coordinator.error_code) || Instant::now() >= deadline {
+                return Err(failure);
+            }
+            tokio::time::sleep(BACKOFF).await;
+        }
+    }
+
+    /// Asks a group's coordinator. `code` reads the error code of an answer; while that is worth trying again, asks again.
+    ///
+    /// # Errors
+    /// No answer in time, or a code that will not go away.
+    pub async fn ask_coordinator<R: Request>(
+        &self,
+        group: &str,
+        request: &R,
+        code: impl Fn(&R::Response) -> i16,
+    ) -> Result<R::Response, Failure> {
+        self.ask_coordinator_of(Coordinated::Group, group, request, code).await
+    }
+
+    /// The same for a transactional id.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub async fn ask_transactions<R: Request>(
+        &self,
+        id: &str,
+        request: &R,
+        code: impl Fn(&R::Response) -> i16,
+    ) -> Result<R::Response, Failure> {
+        self.ask_coordinator_of(Coordinated::Transaction, id, request, code).await
+    }
+
+    async fn ask_coordinator_of<R: Request>(
+        &self,
+        kind: Coordinated,
+        id: &str,
+        request: &R,
+        code: impl Fn(&R::Response) -> i16,
+    ) -> Result<R::Response, Failure> {
+        let deadline = Instant::now() + self.timeout();
+        loop {
+            let response = match self.coordinator_of(kind, id).await {
+                Ok(connection) => connection.ask(request).await.map_err(ConnectionError::into_failure),
+                Err(failure) => Err(failure),
+            };
+            let response = match response {
+                Ok(response) => response,
+                Err(failure) if self.is_replaced_soon(&failure) && Instant::now() < deadline => {
+                    tokio::time::sleep(BACKOFF).await;
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+            match code(&response) {
+                0 => return Ok(response),
+                code if is_retriable(code) && Instant::now() < deadline => tokio::time::sleep(BACKOFF).await,
+                code => return Err(answered(code, id, &format!("{} '{id}'", kind.name()), None)),
+            }
+        }
+    }
+
+    /// Where the queues of a share group stand: the first unfinished offset, and how many records are unfinished.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub async fn queues_of(
+        &self,
+        group: &str,
+        with_counts: bool,
+    ) -> Result<BTreeMap<TopicPartition, ResponsePartition>, Failure> {
+        let request = DescribeShareGroupOffsetsRequest {
+            groups: vec![RequestGroup { group_id: group.into(), topics: None }],
+            with_counts,
+        };
+        let answer = self
+            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
+            .await?;
+        let all = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| {
+            topic.partitions.iter().map(|it| {
+                (
+                    TopicPartition { topic: (*topic.topic_name).into(), partition: it.partition_index },
+                    it.clone(),
+                )
+            })
+        });
+        Ok(all.collect())
+    }
+
+    /// The state and the members of a share group, if there is one of this name.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub async fn share_group(&self, group: &str) -> Result<Option<DescribedGroup>, Failure> {
+        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        match self
+            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
+            .await
+        {
+            Ok(mut answer) => Ok(answer.groups.pop()),
+            Err(failure) if failure.exit() == Exit::Unreachable => Err(failure),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// What a group has committed.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub async fn committed(&self, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+        Ok(self
+            .commits(group)
+            .await?
+            .into_iter()
+            .map(|(partition, (offset, _))| (partition, offset))
+            .collect())
+    }
+
+    /// The same with each commit's metadata.
+    ///
+    /// # Errors
+    /// As [`Client::ask_coordinator`].
+    pub async fn commits(&self, group: &str) -> Result<BTreeMap<TopicPartition, (i64, Str)>, Failure> {
+        let request = OffsetFetchRequest {
+            groups: vec![OffsetFetchRequestGroup {
+                group_id: Str::from(group),
+                topics: None,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let response = self
+            .ask_coordinator(group, &request, |response| {
+                response.groups.first().map_or(0, |group| group.error_code)
+            })
+            .await?;
+        let mut committed = BTreeMap::new();
+        for topic in response.groups.into_iter().flat_map(|group| group.topics) {
+            let name: Arc<str> = (&*topic.name).into();
+            for partition in topic.partitions {
+                if partition.error_code == 0 && partition.committed_offset >= 0 {
+                    let key =
+                        TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
+                    committed
+                        .insert(key, (partition.committed_offset, partition.metadata.unwrap_or_default()));
+                }
+            }
+        }
+        Ok(committed)
+    }
+}

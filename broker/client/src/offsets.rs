@@ -1,0 +1,207 @@
+//! Where partitions start and end, and which offset a time has.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_formats::offset_spec::Bound;
+use alluvium_protocol::{
+    Str,
+    messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
+};
+use tokio::time::Instant;
+
+use super::{
+    BACKOFF, Client, ConnectionError, Failure, Leaders, PerPartition, TopicPartition, answered,
+    is_worth_waiting, names_of,
+};
+
+/// Timestamps that ListOffsets understands as places.
+const EARLIEST: i64 = -2;
+/// The high watermark.
+const LATEST: i64 = -1;
+
+impl Client {
+    /// ListOffsets of each pair of partition and timestamp ([`EARLIEST`], [`LATEST`] or milliseconds): the offset, -1
+    /// where no record is that late.
+    ///
+    /// # Errors
+    /// A partition could not be asked for.
+    pub async fn list_offsets(
+        &self,
+        wanted: &[(TopicPartition, i64)],
+    ) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+        self.list_each_offset(wanted)
+            .await?
+            .into_iter()
+            .map(|(partition, offset)| Ok((partition, offset?)))
+            .collect()
+    }
+
+    /// The same, with an answer for each partition. Asks a leader again as long as its error is worth that.
+    ///
+    /// # Errors
+    /// No broker answers.
+    async fn list_each_offset(&self, wanted: &[(TopicPartition, i64)]) -> Result<PerPartition<i64>, Failure> {
+        let deadline = Instant::now() + self.timeout();
+        let mut answers = PerPartition::new();
+        loop {
+            let open: Vec<&(TopicPartition, i64)> = wanted
+                .iter()
+                .filter(|(partition, _)| match answers.get(partition) {
+                    None => true,
+                    Some(Ok(_)) => false,
+                    Some(Err(failure)) => is_worth_waiting(failure) || self.is_replaced_soon(failure),
+                })
+                .collect();
+            if open.is_empty() || (!answers.is_empty() && Instant::now() >= deadline) {
+                return Ok(answers);
+            }
+            if !answers.is_empty() {
+                tokio::time::sleep(BACKOFF).await;
+            }
+            self.list_offsets_once(&open, &mut answers).await?;
+        }
+    }
+
+    async fn list_offsets_once(
+        &self,
+        wanted: &[&(TopicPartition, i64)],
+        answers: &mut PerPartition<i64>,
+    ) -> Result<(), Failure> {
+        let names = names_of(wanted.iter().map(|(partition, _)| partition));
+        let leaders = Leaders::new(&self.metadata(Some(&names)).await?.topics);
+        let mut by_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> = BTreeMap::new();
+        for (partition, timestamp) in wanted {
+            match leaders.of(partition) {
+                Ok(leader) => {
+                    by_leader.entry(leader).or_default().entry(&partition.topic).or_default().push(
+                        ListOffsetsPartition {
+                            partition_index: partition.partition,
+                            timestamp: *timestamp,
+                            ..Default::default()
+                        },
+                    );
+                }
+                Err(failure) => drop(answers.insert(partition.clone(), Err(failure))),
+            }
+        }
+        for (leader, topics) in by_leader {
+            let asked: Vec<TopicPartition> = topics
+                .iter()
+                .flat_map(|(topic, partitions)| {
+                    partitions.iter().map(|asked| (*topic, asked.partition_index))
+                })
+                .map(|(topic, partition)| TopicPartition { topic: Arc::clone(topic), partition })
+                .collect();
+            let request = ListOffsetsRequest {
+                topics: topics
+                    .into_iter()
+                    .map(|(name, partitions)| ListOffsetsTopic { name: Str::from(&**name), partitions })
+                    .collect(),
+                ..Default::default()
+            };
+            let response = match self.node(leader).await {
+                Ok(node) => node.ask(&request).await.map_err(ConnectionError::into_failure),
+                Err(failure) => Err(failure),
+            };
+            let response = match response {
+                Ok(response) => response,
+                Err(failure) => {
+                    answers.extend(asked.into_iter().map(|partition| (partition, Err(failure.clone()))));
+                    continue;
+                }
+            };
+            for topic in response.topics {
+                let name: Arc<str> = (&*topic.name).into();
+                for partition in topic.partitions {
+                    let key =
+                        TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
+                    let answer = match partition.error_code {
+                        0 => Ok(partition.offset),
+                        code => Err(answered(code, &key.to_string(), &format!("offsets of {key}"), None)),
+                    };
+                    answers.insert(key, answer);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Start and end (high watermark) of each partition.
+    ///
+    /// # Errors
+    /// A partition could not be asked for.
+    pub async fn watermarks(
+        &self,
+        partitions: &[TopicPartition],
+    ) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
+        self.each_watermarks(partitions)
+            .await?
+            .into_iter()
+            .map(|(partition, watermarks)| Ok((partition, watermarks?)))
+            .collect()
+    }
+
+    /// The same, each partition with an answer of its own.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn each_watermarks(
+        &self,
+        partitions: &[TopicPartition],
+    ) -> Result<PerPartition<(i64, i64)>, Failure> {
+        let at = |partition: &TopicPartition, timestamp: i64| (partition.clone(), timestamp);
+        let earliest: Vec<_> = partitions.iter().map(|partition| at(partition, EARLIEST)).collect();
+        let starts = self.list_each_offset(&earliest).await?;
+        let latest: Vec<_> = starts
+            .iter()
+            .filter(|(_, start)| start.is_ok())
+            .map(|(partition, _)| at(partition, LATEST))
+            .collect();
+        let mut ends = self.list_each_offset(&latest).await?;
+        Ok(starts
+            .into_iter()
+            .map(|(partition, start)| {
+                let watermarks = start.and_then(|start| match ends.remove(&partition) {
+                    None => Ok((start, start)),
+                    Some(end) => Ok((start, end?.max(start))),
+                });
+                (partition, watermarks)
+            })
+            .collect())
+    }
+
+    /// The offset of a bound in each partition. An exact offset is taken as it is, the others lie inside the log.
+    ///
+    /// # Errors
+    /// As [`Client::list_offsets`].
+    pub async fn resolve(
+        &self,
+        bound: Bound,
+        watermarks: &BTreeMap<TopicPartition, (i64, i64)>,
+    ) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
+        if let Bound::Time(time) = bound {
+            let wanted: Vec<_> =
+                watermarks.keys().map(|partition| (partition.clone(), time.max(0))).collect();
+            let mut found = self.list_offsets(&wanted).await?;
+            for (partition, offset) in &mut found {
+                if *offset < 0 {
+                    *offset = watermarks.get(partition).map_or(0, |(_, end)| *end);
+                }
+            }
+            return Ok(found);
+        }
+        Ok(watermarks
+            .iter()
+            .map(|(partition, (start, end))| {
+                let offset = match bound {
+                    Bound::Start => *start,
+                    Bound::End | Bound::Time(_) => *end,
+                    Bound::Offset(offset) => offset,
+                    Bound::AfterStart(count) => start.saturating_add(count).min(*end),
+                    Bound::BeforeEnd(count) => end.saturating_sub(count).max(*start),
+                };
+                (partition.clone(), offset)
+            })
+            .collect())
+    }
+}

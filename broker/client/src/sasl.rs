@@ -1,0 +1,86 @@
+//! The client's side of a sign-in.
+
+use std::time::Duration;
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::{
+        sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse},
+        sasl_handshake::SaslHandshakeRequest,
+    },
+};
+use alluvium_security::sasl::{Mechanism, scram};
+use bytes::Bytes;
+use replication::access::Secret;
+use tokio::time::Instant;
+
+use super::connection::{Connection, ConnectionError, answered};
+
+/// What a command signs in with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    pub mechanism: Mechanism,
+    /// Empty with a token.
+    pub user: String,
+    /// The password or the token.
+    pub secret: Secret,
+}
+
+impl Credentials {
+    /// Signs in. Returns when to do it again, if the session ends: after half of it.
+    pub async fn sign_in(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
+        let Self { mechanism, user, secret: Secret(secret) } = self;
+        let handshake =
+            connection.ask(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) }).await?;
+        if handshake.error_code != 0 {
+            let why = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
+                none if none.is_empty() => "this listener has no sign-in".to_owned(),
+                enabled => format!("its mechanisms are {enabled}; -X mechanism=NAME chooses one"),
+            };
+            return Err(refused(connection, handshake.error_code, Some(&why)));
+        }
+        let failed = |why: &str| refused(connection, ErrorCode::SaslAuthenticationFailed.number(), Some(why));
+        let (last, expected) = match *mechanism {
+            Mechanism::Plain => ([b"\0", user.as_bytes(), b"\0", secret].concat(), String::new()),
+            Mechanism::OauthBearer => {
+                ([b"n,,\x01auth=Bearer ", &secret[..], b"\x01\x01"].concat(), String::new())
+            }
+            Mechanism::Scram(hash) => {
+                let first = scram::first_message(user, &scram::random_text());
+                let challenge = say(connection, first.clone().into()).await?.auth_bytes;
+                let last = scram::last_message(hash, secret, &first, &String::from_utf8_lossy(&challenge));
+                last.map(|(last, signature)| (last.into_bytes(), signature)).map_err(|why| failed(&why))?
+            }
+        };
+        let answer = say(connection, last.into()).await?;
+        if answer.auth_bytes == expected {
+            let half = Duration::from_millis(answer.session_lifetime_ms.unsigned_abs() / 2);
+            // Brokers take one sign-in a second.
+            return Ok(Instant::now()
+                .checked_add(half.max(Duration::from_secs(1)))
+                .filter(|_| !half.is_zero()));
+        }
+        if *mechanism == Mechanism::OauthBearer {
+            // The broker waits for this before it sends its error.
+            say(connection, Bytes::from_static(b"\x01")).await?;
+        }
+        Err(failed("the broker cannot prove that it knows the password"))
+    }
+}
+
+async fn say(
+    connection: &Connection,
+    auth_bytes: Bytes,
+) -> Result<SaslAuthenticateResponse, ConnectionError> {
+    let answer = connection.ask(&SaslAuthenticateRequest { auth_bytes }).await?;
+    match answer.error_code {
+        0 => Ok(answer),
+        code => Err(refused(connection, code, answer.error_message.as_deref())),
+    }
+}
+
+fn refused(connection: &Connection, code: i16, why: Option<&str>) -> ConnectionError {
+    let address = connection.address();
+    let failure = answered(code, address, &format!("cannot sign in at {address}"), why);
+    ConnectionError::Refused(Box::new(failure))
+}

@@ -1,0 +1,271 @@
+//! Topics made, changed and deleted.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic, CreatePartitionsTopicResult},
+        create_topics::{CreatableTopic, CreatableTopicResult, CreateTopicsRequest},
+        delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic},
+        delete_topics::{DeletableTopicResult, DeleteTopicsRequest},
+        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult},
+        describe_log_dirs::DescribeLogDirsRequest,
+        incremental_alter_configs::{
+            AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
+            IncrementalAlterConfigsRequest,
+        },
+    },
+};
+
+use super::{
+    ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, answered, lock, millis,
+};
+
+/// Types of resources in requests about settings.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+
+/// What IncrementalAlterConfigs does with a setting.
+const SET: i8 = 0;
+const UNSET: i8 = 1;
+
+/// What the replicas of a partition take on disk.
+#[derive(Clone, Copy, Default)]
+pub struct Used {
+    /// Bytes of all replicas together.
+    pub bytes: i64,
+    /// Bytes that the slowest replica lacks.
+    pub behind: i64,
+    /// Bytes that are still to be compacted and those that were left out, of all replicas together; `None` if nothing is compacted.
+    pub compacted: Option<(i64, i64)>,
+}
+
+/// What each partition takes.
+pub struct DiskUse(BTreeMap<TopicPartition, Used>);
+
+impl DiskUse {
+    /// `None` if no broker reports the partition.
+    pub fn of(&self, topic: &str, partition: i32) -> Option<Used> {
+        self.0.get(&TopicPartition { topic: topic.into(), partition }).copied()
+    }
+}
+
+impl Client {
+    /// Creates topics, or only checks whether it could; each has its own answer.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn create_topics(
+        &self,
+        topics: Vec<CreatableTopic>,
+        validate_only: bool,
+    ) -> Result<Vec<CreatableTopicResult>, Failure> {
+        let request = CreateTopicsRequest { topics, timeout_ms: millis(ADMIN_TIMEOUT), validate_only };
+        Ok(self.ask_admin(&request).await?.topics)
+    }
+
+    /// Creates one topic with the broker's defaults for all but these.
+    ///
+    /// # Errors
+    /// It was not created.
+    pub async fn create_topic(&self, name: &str, partitions: i32) -> Result<(), Failure> {
+        let topic = CreatableTopic {
+            name: name.into(),
+            num_partitions: partitions,
+            replication_factor: -1,
+            ..Default::default()
+        };
+        for answer in self.create_topics(vec![topic], false).await? {
+            if answer.error_code != 0 {
+                let what = format!("topic '{name}' was not created");
+                return Err(answered(answer.error_code, name, &what, answer.error_message.as_deref()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes topics; each has its own answer.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn delete_topics<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Vec<DeletableTopicResult>, Failure> {
+        let request = DeleteTopicsRequest {
+            topic_names: names.into_iter().map(Str::from).collect(),
+            timeout_ms: millis(ADMIN_TIMEOUT),
+            ..Default::default()
+        };
+        Ok(self.ask_admin(&request).await?.responses)
+    }
+
+    /// The settings of each topic, with where each value comes from.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn settings_of(&self, topics: &[Arc<str>]) -> Result<Vec<DescribeConfigsResult>, Failure> {
+        let request = DescribeConfigsRequest {
+            resources: topics
+                .iter()
+                .map(|name| DescribeConfigsResource {
+                    resource_type: TOPIC,
+                    resource_name: Str::from(&**name),
+                    configuration_keys: None,
+                })
+                .collect(),
+            include_synonyms: true,
+            ..Default::default()
+        };
+        Ok(self.ask(&request).await?.results)
+    }
+
+    /// Whether topics may be deleted, by `delete.topic.enable` of a broker. If it does not say, the deletion may be tried.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn may_delete_topics(&self) -> Result<bool, Failure> {
+        const ENABLE: &str = "delete.topic.enable";
+        let Some(broker) = self.metadata(Some(&[])).await?.brokers.into_iter().next() else {
+            return Ok(true);
+        };
+        let request = DescribeConfigsRequest {
+            resources: vec![DescribeConfigsResource {
+                resource_type: BROKER,
+                resource_name: Str::from(broker.node_id.to_string()),
+                configuration_keys: Some(vec![Str::from_static(ENABLE)]),
+            }],
+            ..Default::default()
+        };
+        let connection = self.node(broker.node_id).await?;
+        let answer = connection.ask(&request).await.map_err(ConnectionError::into_failure)?;
+        let settings = answer.results.into_iter().flat_map(|result| result.configs);
+        let mut enable = settings.filter(|setting| &*setting.name == ENABLE);
+        Ok(enable.next().and_then(|setting| setting.value).as_deref() != Some("false"))
+    }
+
+    /// Changes settings of topics, or only checks whether it could; `None` removes a topic's own value. Each topic has its own
+    /// answer.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn change_settings(
+        &self,
+        topics: &[Arc<str>],
+        changes: &[(&str, Option<&str>)],
+        validate_only: bool,
+    ) -> Result<Vec<AlterConfigsResourceResponse>, Failure> {
+        let change = |(name, value): &(&str, Option<&str>)| AlterableConfig {
+            name: Str::from(*name),
+            config_operation: if value.is_some() { SET } else { UNSET },
+            value: value.map(Str::from),
+        };
+        let of_topic = |name: &Arc<str>| AlterConfigsResource {
+            resource_type: TOPIC,
+            resource_name: Str::from(&**name),
+            configs: changes.iter().map(change).collect(),
+        };
+        let request = IncrementalAlterConfigsRequest {
+            resources: topics.iter().map(of_topic).collect(),
+            validate_only,
+        };
+        Ok(self.ask_admin(&request).await?.responses)
+    }
+
+    /// Gives topics so many partitions, or only checks whether it could; each topic has its own answer.
+    ///
+    /// # Errors
+    /// No broker answers.
+    pub async fn add_partitions(
+        &self,
+        topics: &[(Arc<str>, i32)],
+        validate_only: bool,
+    ) -> Result<Vec<CreatePartitionsTopicResult>, Failure> {
+        let topics = topics.iter().map(|(name, count)| CreatePartitionsTopic {
+            name: Str::from(&**name),
+            count: *count,
+            assignments: None,
+        });
+        let request = CreatePartitionsRequest {
+            topics: topics.collect(),
+            timeout_ms: millis(ADMIN_TIMEOUT),
+            validate_only,
+        };
+        Ok(self.ask_admin(&request).await?.results)
+    }
+
+    /// Deletes the records before these offsets; returns where each partition starts then.
+    ///
+    /// # Errors
+    /// A partition has no leader, or no broker answers.
+    pub async fn delete_records(
+        &self,
+        before: &BTreeMap<TopicPartition, i64>,
+    ) -> Result<PerPartition<i64>, Failure> {
+        let leaders = self.leaders(&before.keys().cloned().collect::<Vec<_>>()).await?;
+        let mut by_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<DeleteRecordsPartition>>> = BTreeMap::new();
+        for (partition, offset) in before {
+            let leader = leaders.get(partition).copied().unwrap_or(-1);
+            by_leader
+                .entry(leader)
+                .or_default()
+                .entry(&partition.topic)
+                .or_default()
+                .push(DeleteRecordsPartition { partition_index: partition.partition, offset: *offset });
+        }
+        let mut answers = PerPartition::new();
+        for (leader, topics) in by_leader {
+            let topics = topics
+                .into_iter()
+                .map(|(name, partitions)| DeleteRecordsTopic { name: Str::from(&**name), partitions });
+            let request =
+                DeleteRecordsRequest { topics: topics.collect(), timeout_ms: millis(ADMIN_TIMEOUT) };
+            let node = self.node(leader).await?;
+            let response =
+                node.ask_held(&request, ADMIN_TIMEOUT).await.map_err(ConnectionError::into_failure)?;
+            for topic in response.topics {
+                for partition in topic.partitions {
+                    let key =
+                        TopicPartition { topic: (&*topic.name).into(), partition: partition.partition_index };
+                    let answer = match partition.error_code {
+                        0 => Ok(partition.low_watermark),
+                        code => {
+                            let what = format!("records of {key} were not deleted");
+                            Err(answered(code, &key.to_string(), &what, None))
+                        }
+                    };
+                    answers.insert(key, answer);
+                }
+            }
+        }
+        Ok(answers)
+    }
+
+    /// What partitions take on the disks of all brokers. A broker that does not answer is left out, because this is only shown beside
+    /// other things.
+    pub async fn disk_use(&self) -> DiskUse {
+        let mut used: BTreeMap<_, Used> = BTreeMap::new();
+        let brokers: Vec<i32> = lock(&self.brokers).keys().copied().collect();
+        for broker in brokers {
+            let Ok(connection) = self.node(broker).await else { continue };
+            let Ok(answer) = connection.ask(&DescribeLogDirsRequest { topics: None }).await else { continue };
+            for topic in answer.results.into_iter().flat_map(|directory| directory.topics) {
+                let name: Arc<str> = (&*topic.name).into();
+                for partition in topic.partitions {
+                    let key =
+                        TopicPartition { topic: Arc::clone(&name), partition: partition.partition_index };
+                    let used = used.entry(key).or_default();
+                    used.bytes += partition.partition_size;
+                    used.behind = partition.bytes_behind.max(used.behind);
+                    if partition.bytes_to_compact >= 0 {
+                        let (waiting, saved) = used.compacted.get_or_insert_default();
+                        *waiting += partition.bytes_to_compact;
+                        *saved += partition.bytes_compacted_away;
+                    }
+                }
+            }
+        }
+        DiskUse(used)
+    }
+}

@@ -1,0 +1,8 @@
+//! Text formats that the command line and the front ends share: records as JSON, encodings, times, offset expressions and patterns.
+
+pub mod offset_spec;
+pub mod patterns;
+pub mod printable;
+pub mod records;
+pub mod text_input;
+pub mod time;

@@ -1,0 +1,326 @@
+//! The offset grammar of `-o` and `--to`: where to start reading and where to stop.
+//!
+//! ```text
+//! start | end            the first record kept | the end as it is when the command starts
+//!                        (also earliest, beginning, oldest | latest, newest)
+//! 10                     from offset 10             10:20   up to 20, exclusive      :20   from the start up to 20
+//! +10 | -5               10 behind the start | the last 5 of each partition
+//! :end                   from the start to the end as it is when the command starts
+//! @TIME                  from the first record at or after TIME
+//! @TIME:TIME  @:TIME     the records of that time: from the first TIME on and before the second one
+//! TIME                   2026-02-14 | 2026-02-14T09:00[:SS[.mmm]]Z | ms (13 digits) | s (10 digits)
+//!                        | -48h (before now) | 1h (as the second TIME: behind the first) | end
+//! ```
+//! All bounds are per partition; the grammar is rpk's. The `@` may be left out where what follows can only be a time, and may
+//! be repeated before the second one.
+
+use super::time::{Instant, Rfc3339, TIME_FORMS, from_epoch, parse_duration};
+
+/// One end of a range, resolved against each partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bound {
+    /// The log's start.
+    Start,
+    /// The high watermark when the command starts.
+    End,
+    /// An exact offset.
+    Offset(i64),
+    /// So many records behind the log's start.
+    AfterStart(i64),
+    /// So many records before the end.
+    BeforeEnd(i64),
+    /// The first record at or after a time, milliseconds since the epoch; the end where there is none.
+    Time(i64),
+}
+
+/// A range of each partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OffsetSpec {
+    /// First record.
+    pub from: Bound,
+    /// Behind the last record, or `None` for a read without an end.
+    pub to: Option<Bound>,
+}
+
+impl OffsetSpec {
+    /// Parses the grammar above, in which relative times count from `now_ms`; also returns whether a time has no zone and is taken as UTC.
+    ///
+    /// # Errors
+    /// What is wrong with the text.
+    pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
+        if let Some(times) = text.strip_prefix('@') {
+            return parse_times(times, now_ms)
+                .unwrap_or_else(|| Err(format!("'{times}' is no time; write {TIME_FORMS}")));
+        }
+        let (from, to) = match text.split_once(':') {
+            None => (text, None),
+            Some((from, to)) => (from, Some(to)),
+        };
+        let bound = |text: &str| parse_bound(text).ok_or_else(|| format!("'{text}' is no offset"));
+        let bounds = || -> Result<(Bound, Option<Bound>), String> {
+            let from = match from {
+                "" if to.is_some_and(|to| !to.is_empty()) => Bound::Start,
+                _ => bound(from)?,
+            };
+            Ok((from, to.filter(|to| !to.is_empty()).map(bound).transpose()?))
+        };
+        let (from, to) = match bounds() {
+            Ok(bounds) => bounds,
+            // no offset has the form of a time
+            Err(why) => return parse_times(text, now_ms).unwrap_or(Err(why)),
+        };
+        if let (Bound::Offset(from), Some(Bound::Offset(to))) = (from, to)
+            && to < from
+        {
+            return Err(format!("the range ends at {to}, before it starts at {from}"));
+        }
+        Ok((Self { from, to }, false))
+    }
+
+    /// The first time and the end (exclusive) of a range that ends at a time; both are `None` for any other range.
+    pub fn times(&self) -> (Option<i64>, Option<i64>) {
+        match (self.from, self.to) {
+            (Bound::Time(from), Some(Bound::Time(to))) => (Some(from), Some(to)),
+            (_, Some(Bound::Time(to))) => (None, Some(to)),
+            _ => (None, None),
+        }
+    }
+}
+
+/// What to write instead, if a number that is no offset of any partition looks like a time.
+pub fn meant_as_time(offset: i64) -> Option<String> {
+    from_epoch(offset).map(|ms| format!("@{offset}, which is the time {}", Rfc3339(ms)))
+}
+
+fn parse_bound(text: &str) -> Option<Bound> {
+    let number = |text: &str| {
+        (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
+            .then(|| text.parse().ok())
+            .flatten()
+    };
+    match text {
+        "start" | "earliest" | "beginning" | "oldest" => Some(Bound::Start),
+        "end" | "latest" | "newest" => Some(Bound::End),
+        _ => match text.split_at_checked(1)? {
+            ("+", rest) => number(rest).map(Bound::AfterStart),
+            ("-", rest) => number(rest).map(Bound::BeforeEnd),
+            _ => number(text).map(Bound::Offset),
+        },
+    }
+}
+
+/// Parses a time or a range of times; `None` where it is neither. A time may hold colons itself, so every colon is tried as
+/// the separator.
+fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), String>> {
+    if let Some(from) = parse_time(text, now_ms) {
+        return Some(Ok((OffsetSpec { from: Bound::Time(from.ms), to: None }, from.utc_assumed())));
+    }
+    for (colon, _) in text.match_indices(':') {
+        let (from, to) = (&text[..colon], &text[colon + 1..]);
+        let to = to.strip_prefix('@').unwrap_or(to);
+        let from = match from {
+            "" => None,
+            _ => match parse_time(from, now_ms) {
+                Some(from) => Some(from),
+                None => continue,
+            },
+        };
+        let behind = || {
+            let ms = from.map_or(now_ms, |from| from.ms).checked_add(parse_duration(to)?)?;
+            Some(Instant::exact(ms))
+        };
+        let (to_bound, to) = match to {
+            "" if from.is_some() => (None, None),
+            "end" | "latest" | "newest" => (Some(Bound::End), None),
+            _ => match behind().or_else(|| parse_time(to, now_ms)) {
+                Some(to) => (Some(Bound::Time(to.ms)), Some(to)),
+                None => continue,
+            },
+        };
+        if let (Some(from), Some(to)) = (from, to)
+            && to.ms < from.ms
+        {
+            return Some(Err("the range ends before it starts".to_owned()));
+        }
+        let utc_assumed = [from, to].into_iter().flatten().any(|time| time.utc_assumed());
+        let from = from.map_or(Bound::Start, |from| Bound::Time(from.ms));
+        return Some(Ok((OffsetSpec { from, to: to_bound }, utc_assumed)));
+    }
+    None
+}
+
+/// A point in time, or `-48h`: before now.
+fn parse_time(text: &str, now_ms: i64) -> Option<Instant> {
+    match text.strip_prefix('-') {
+        Some(ago) => {
+            let ms = now_ms.checked_sub(parse_duration(ago)?)?;
+            Some(Instant::exact(ms))
+        }
+        None => Instant::parse(text),
+    }
+}
+
+/// What `--to` of `group seek` takes: where every partition of the group goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeekTarget {
+    /// A place in the log.
+    Bound(Bound),
+    /// So many records forward (or, negative, back) from what is committed.
+    Shift(i64),
+}
+
+impl SeekTarget {
+    /// `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to what is committed; and whether a time had
+    /// no zone and is taken as UTC.
+    ///
+    /// # Errors
+    /// What is wrong with the text.
+    pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
+        let place = match text.starts_with('@') {
+            true => None,
+            false => parse_bound(text),
+        };
+        if let Some(place) = place {
+            return Ok(match place {
+                Bound::AfterStart(count) => (Self::Shift(count), false),
+                Bound::BeforeEnd(count) => (Self::Shift(-count), false),
+                bound => (Self::Bound(bound), false),
+            });
+        }
+        match parse_time(text.strip_prefix('@').unwrap_or(text), now_ms) {
+            Some(time) => Ok((Self::Bound(Bound::Time(time.ms)), time.utc_assumed())),
+            None => Err(format!("'{text}' is no place in a log")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+    const HOUR: i64 = 3_600_000;
+
+    fn spec(text: &str) -> (Bound, Option<Bound>) {
+        let (spec, _) = OffsetSpec::parse(text, NOW).unwrap_or_else(|error| panic!("{text}: {error}"));
+        (spec.from, spec.to)
+    }
+
+    #[test]
+    fn offsets() {
+        assert_eq!(spec("start"), (Bound::Start, None));
+        assert_eq!(spec("end"), (Bound::End, None));
+        assert_eq!(spec(":end"), (Bound::Start, Some(Bound::End)));
+        assert_eq!(spec("start:end"), (Bound::Start, Some(Bound::End)));
+        assert_eq!(spec("+10"), (Bound::AfterStart(10), None));
+        assert_eq!(spec("-5"), (Bound::BeforeEnd(5), None));
+        assert_eq!(spec("-5:end"), (Bound::BeforeEnd(5), Some(Bound::End)));
+        assert_eq!(spec("10"), (Bound::Offset(10), None));
+        assert_eq!(spec("10:"), (Bound::Offset(10), None));
+        assert_eq!(spec(":20"), (Bound::Start, Some(Bound::Offset(20))));
+        assert_eq!(spec("10:20"), (Bound::Offset(10), Some(Bound::Offset(20))));
+        for (text, bound) in [
+            ("earliest", Bound::Start),
+            ("beginning", Bound::Start),
+            ("oldest", Bound::Start),
+            ("latest", Bound::End),
+            ("newest", Bound::End),
+        ] {
+            assert_eq!(spec(text), (bound, None), "{text}");
+        }
+        assert_eq!(spec("earliest:latest"), (Bound::Start, Some(Bound::End)));
+    }
+
+    #[test]
+    fn times() {
+        let day = 1_771_027_200_000; // 2026-02-14
+        assert_eq!(spec("@2026-02-14"), (Bound::Time(day), None));
+        assert_eq!(spec("@2026-02-14:1h"), (Bound::Time(day), Some(Bound::Time(day + HOUR))));
+        assert_eq!(
+            spec("@2026-02-14T09:00Z:2026-02-14T10:30:00Z"),
+            (Bound::Time(day + 9 * HOUR), Some(Bound::Time(day + 10 * HOUR + HOUR / 2)))
+        );
+        assert_eq!(spec("@-48h:-24h"), (Bound::Time(NOW - 48 * HOUR), Some(Bound::Time(NOW - 24 * HOUR))));
+        assert_eq!(spec("@-1m:end"), (Bound::Time(NOW - 60_000), Some(Bound::End)));
+        assert_eq!(spec("@:-1h"), (Bound::Start, Some(Bound::Time(NOW - HOUR))));
+        assert_eq!(spec("@1700000000000"), (Bound::Time(1_700_000_000_000), None));
+        assert_eq!(spec("@1700000000:"), (Bound::Time(1_700_000_000_000), None));
+        let two_hours = (Bound::Time(day + 9 * HOUR), Some(Bound::Time(day + 11 * HOUR)));
+        for text in [
+            "@2026-02-14T09:00Z:2026-02-14T11:00Z",
+            "@2026-02-14T09:00Z:@2026-02-14T11:00Z",
+            "2026-02-14T09:00Z:@2026-02-14T11:00Z",
+            "2026-02-14T09:00Z:2026-02-14T11:00Z",
+            "@2026-02-14 10:00+01:2026-02-14 11:00+00",
+            "@2026-02-14T10:00+01:00:2026-02-14T12:00:00+0100",
+            "@2026-02-14T09:00:2h",
+        ] {
+            assert_eq!(spec(text), two_hours, "{text}");
+        }
+        assert_eq!(spec("-48h:-24h"), spec("@-48h:-24h"));
+        assert_eq!(spec("@2026-02-14:latest"), (Bound::Time(day), Some(Bound::End)));
+    }
+
+    #[test]
+    fn a_time_without_a_zone_is_told() {
+        for (text, assumed) in [
+            ("@2026-02-14", true),
+            ("@2026-02-14T10:00Z:2026-02-14T11:00", true),
+            ("@2026-02-14T10:00Z:1h", false),
+            ("@-1h", false),
+            ("start", false),
+        ] {
+            assert_eq!(OffsetSpec::parse(text, NOW).map(|(_, assumed)| assumed), Ok(assumed), "{text}");
+        }
+    }
+
+    #[test]
+    fn refuses() {
+        for wrong in [
+            "",
+            ":",
+            "x",
+            "10-20",
+            "20:10",
+            "+",
+            "-",
+            "+-1",
+            "@",
+            "@:",
+            "@x",
+            "@-48",
+            "@2026-02-14:x",
+            "9999999999999999999999",
+            "@2026-02-14:2026-02-13",
+        ] {
+            assert!(OffsetSpec::parse(wrong, NOW).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn seek_targets() {
+        let target = |text| SeekTarget::parse(text, NOW).map(|(target, _)| target);
+        assert_eq!(target("start"), Ok(SeekTarget::Bound(Bound::Start)));
+        assert_eq!(target("end"), Ok(SeekTarget::Bound(Bound::End)));
+        assert_eq!(target("+10"), Ok(SeekTarget::Shift(10)));
+        assert_eq!(target("-10"), Ok(SeekTarget::Shift(-10)));
+        assert_eq!(target("42"), Ok(SeekTarget::Bound(Bound::Offset(42))));
+        assert_eq!(target("@-1h"), Ok(SeekTarget::Bound(Bound::Time(NOW - HOUR))));
+        assert_eq!(target("2026-02-14"), Ok(SeekTarget::Bound(Bound::Time(1_771_027_200_000))));
+        assert_eq!(target("@2026-02-14T00:00Z"), Ok(SeekTarget::Bound(Bound::Time(1_771_027_200_000))));
+        assert_eq!(target("earliest"), Ok(SeekTarget::Bound(Bound::Start)));
+        assert_eq!(target("latest"), Ok(SeekTarget::Bound(Bound::End)));
+        assert_eq!(target("-1h"), target("@-1h"));
+        assert_eq!(target("1771027200"), Ok(SeekTarget::Bound(Bound::Offset(1_771_027_200))));
+        assert!(target("soon").is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn never_panics(text in "[@:+0-9TZstarend.-]{0,24}|\\PC{0,12}") {
+            let _ = (OffsetSpec::parse(&text, NOW), SeekTarget::parse(&text, NOW));
+        }
+    }
+}

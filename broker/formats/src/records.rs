@@ -1,0 +1,224 @@
+//! Single records, for those parts that look into batches: queues, HTTP and the command line.
+
+pub mod bounded;
+pub mod json;
+pub mod json_errors;
+pub mod json_text;
+
+use std::{io, sync::Arc};
+
+use bytes::Bytes;
+use log_store::{
+    LogSlice, RecordBatch,
+    batch::BatchBuilder,
+    compression::{Codec, with_inflater},
+    record::Record,
+    sys::copy_mapped,
+};
+
+use self::json::{ConsumedRecord, ProducedRecord};
+
+/// Copies the bytes of all slices into one buffer. May wait for the disk.
+pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
+    let mut all = Vec::new();
+    for slice in slices {
+        match slice {
+            LogSlice::Bytes(bytes) => copy_mapped(bytes, &mut all)?,
+            LogSlice::File { file, position, len } => {
+                let begin = all.len();
+                all.resize(begin + len, 0);
+                file.read_exact_at(&mut all[begin..], *position)?;
+            }
+        }
+    }
+    Ok(all.into())
+}
+
+/// The batches in what a fetch gave, each with whether readers see it: they see no markers and nothing of the `aborted` transactions,
+/// which are (producer id, first offset).
+pub fn batches(mut bytes: Bytes, mut aborted: Vec<(i64, i64)>) -> Result<Vec<(RecordBatch, bool)>, String> {
+    aborted.sort_by_key(|(_, first)| -first);
+    let (mut batches, mut open) = (Vec::new(), Vec::new());
+    while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|error| error.to_string())? {
+        if !batch.crc_holds() {
+            return Err("the checksum does not hold".to_owned());
+        }
+        let header = batch.header();
+        while let Some((producer, _)) = aborted.pop_if(|(_, first)| *first <= header.last_offset()) {
+            open.push(producer);
+        }
+        if header.is_control() {
+            open.retain(|producer| *producer != header.producer_id);
+        }
+        let is_hidden =
+            header.is_control() || header.is_transactional() && open.contains(&header.producer_id);
+        batches.push((batch, !is_hidden));
+    }
+    Ok(batches)
+}
+
+/// Calls `visit` with each record of a batch.
+pub fn for_each(batch: &RecordBatch, mut visit: impl FnMut(Record<'_>)) -> Result<(), String> {
+    // A compressed batch may be too large for memory.
+    if batch.header().codec().is_ok_and(|codec| codec != Codec::None) {
+        let mut records = batch.stream().map_err(|error| error.to_string())?;
+        while let Some(record) = records.next_record() {
+            visit(record.map_err(|error| error.to_string())?);
+        }
+        return Ok(());
+    }
+    with_inflater(|inflater| {
+        let mut records = batch.records_in(inflater).map_err(|error| error.to_string())?;
+        records.try_for_each(|record| record.map(&mut visit).map_err(|error| error.to_string()))
+    })
+}
+
+/// The records in these batches whose offsets are wanted.
+pub fn pick(
+    bytes: Bytes,
+    topic: &Arc<str>,
+    partition: i32,
+    is_wanted: impl Fn(i64) -> bool,
+) -> Result<Vec<ConsumedRecord>, String> {
+    let mut picked = Vec::new();
+    for (batch, _) in batches(bytes, Vec::new())?.into_iter().filter(|(_, is_seen)| *is_seen) {
+        for_each(&batch, |record| {
+            picked.extend(is_wanted(record.offset).then(|| ConsumedRecord::new(topic, partition, record)))
+        })?;
+    }
+    Ok(picked)
+}
+
+impl ConsumedRecord {
+    pub fn new(topic: &Arc<str>, partition: i32, record: Record<'_>) -> Self {
+        let copied = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
+        Self {
+            topic: Arc::clone(topic),
+            partition,
+            offset: record.offset,
+            timestamp: record.timestamp,
+            key: copied(record.key),
+            value: copied(record.value),
+            headers: record
+                .headers
+                .map(|(name, value)| (Bytes::copy_from_slice(name), copied(value)))
+                .collect(),
+        }
+    }
+}
+
+/// Whether a key, value or header has a text, also where JSON writes it with escapes such as `\u00fc`.
+pub fn has_text(bytes: &[u8], text: &str) -> bool {
+    let whole = String::from_utf8_lossy(bytes);
+    if whole.contains(text) || !whole.contains('\\') {
+        return whole.contains(text);
+    }
+    let mut rest = &*whole;
+    while let Some(quote) = rest.find('"') {
+        let mut strings = serde_json::Deserializer::from_str(&rest[quote..]).into_iter::<String>();
+        match strings.next() {
+            Some(Ok(string)) if string.contains(text) => return true,
+            Some(Ok(_)) => rest = &rest[quote + strings.byte_offset()..],
+            _ => break,
+        }
+    }
+    false
+}
+
+/// Most bytes that a batch adds to its records, and that a record adds to its key and value, or a header to its own.
+const AROUND_RECORDS: usize = 61;
+const AROUND_FIELDS: usize = 24;
+
+impl ProducedRecord {
+    /// Most bytes of a batch with only this record.
+    pub fn batch_bytes(&self) -> usize {
+        let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+        let headers: usize =
+            self.headers.iter().map(|(name, value)| AROUND_FIELDS + name.len() + len(value)).sum();
+        AROUND_RECORDS + AROUND_FIELDS + len(&self.key) + len(&self.value) + headers
+    }
+}
+
+/// Packs records into batches of at most `max_bytes`; with a producer id, as the first ones of that producer.
+pub fn pack<'a>(
+    records: impl Iterator<Item = &'a ProducedRecord>,
+    max_bytes: usize,
+    producer: Option<i64>,
+    now_ms: i64,
+) -> Vec<RecordBatch> {
+    let (mut builders, mut bytes) = (Vec::new(), max_bytes);
+    for (sequence, record) in (0..).zip(records) {
+        bytes += record.batch_bytes() - AROUND_RECORDS;
+        if bytes > max_bytes {
+            builders.push(
+                producer.map_or_else(BatchBuilder::default, |id| {
+                    BatchBuilder::default().producer(id, 0, sequence)
+                }),
+            );
+            bytes = record.batch_bytes();
+        }
+        let headers: Vec<_> =
+            record.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
+        if let Some(builder) = builders.last_mut() {
+            builder.append(
+                record.timestamp.unwrap_or(now_ms),
+                record.key.as_deref(),
+                record.value.as_deref(),
+                &headers,
+            );
+        }
+    }
+    builders.into_iter().map(|builder| builder.build()).collect()
+}
+
+/// The partition of a key, as Kafka's Java client chooses it.
+pub fn partition_of_key(key: &[u8], partitions: usize) -> usize {
+    let positive = usize::try_from(murmur2(key) & 0x7fff_ffff).unwrap_or(0);
+    positive % partitions.max(1)
+}
+
+/// Murmur2 with Kafka's seed.
+fn murmur2(data: &[u8]) -> u32 {
+    const M: u32 = 0x5bd1_e995;
+    let mut hash = 0x9747_b28c ^ u32::try_from(data.len()).unwrap_or(u32::MAX);
+    let (words, rest) = data.as_chunks::<4>();
+    for word in words {
+        // the algorithm is defined on little-endian words
+        let mut k = u32::from(word[0])
+            | u32::from(word[1]) << 8
+            | u32::from(word[2]) << 16
+            | u32::from(word[3]) << 24;
+        k = k.wrapping_mul(M);
+        k ^= k >> 24;
+        hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
+    }
+    if !rest.is_empty() {
+        for (index, byte) in rest.iter().enumerate() {
+            hash ^= u32::from(*byte) << (8 * index);
+        }
+        hash = hash.wrapping_mul(M);
+    }
+    hash ^= hash >> 13;
+    hash = hash.wrapping_mul(M);
+    hash ^ hash >> 15
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values of `Utils.murmur2` in Kafka's own tests.
+    #[test]
+    fn murmur2_is_kafkas() {
+        for (text, hash) in [
+            ("21", -973_932_308),
+            ("foobar", -790_332_482),
+            ("a-little-bit-long-string", -985_981_536),
+            ("a-little-bit-longer-string", -1_486_304_829),
+            ("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971),
+            ("abc", 479_470_107),
+        ] {
+            assert_eq!(murmur2(text.as_bytes()).cast_signed(), hash, "{text}");
+        }
+    }
+}

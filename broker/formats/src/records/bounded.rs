@@ -1,0 +1,109 @@
+//! Reads records into a broker's memory. A batch of a few kilobytes can decompress to gigabytes, so every reader says when it has enough, and
+//! a record above a limit is only named.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use bytes::Bytes;
+use log_store::{RecordBatch, batch::RecordPlace, compression::Codec, record::Record};
+
+use super::json::ConsumedRecord;
+
+/// Most bytes that a record may take in memory, unless its batch is as large.
+pub const MAX_RECORD_BYTES: usize = 16 << 20;
+/// What a record, and each of its headers, takes in memory beside its bytes.
+const OVERHEAD: usize = 200;
+
+/// A record, or the place of one that is too large.
+pub type Bounded<'a> = Result<Record<'a>, RecordPlace>;
+
+/// About how much memory a copy of a record takes.
+pub fn memory_of(record: &Record<'_>) -> usize {
+    let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let headers: usize = record.headers.map(|(name, value)| OVERHEAD + name.len() + len(value)).sum();
+    OVERHEAD + len(record.key) + len(record.value) + headers
+}
+
+/// The same while it is sent as JSON. A control character takes six bytes there, in the text and in the connection's buffer.
+pub fn memory_as_json(record: &Record<'_>) -> usize {
+    let parts =
+        record.headers.flat_map(|(name, value)| [Some(name), value]).chain([record.key, record.value]);
+    // other bytes are sent as base64
+    let texts = parts.flatten().filter(|part| str::from_utf8(part).is_ok());
+    memory_of(record) + 10 * texts.map(|text| text.iter().filter(|byte| **byte < b' ').count()).sum::<usize>()
+}
+
+/// Calls `visit` with the records of a batch until it breaks.
+pub fn for_each(
+    batch: &RecordBatch,
+    mut visit: impl FnMut(Bounded<'_>) -> ControlFlow<()>,
+) -> Result<(), String> {
+    let limit = MAX_RECORD_BYTES.max(batch.size() + (1 << 20));
+    let mut visit_within = |record: Bounded<'_>| {
+        visit(record.and_then(|it| match memory_of(&it) <= limit {
+            true => Ok(it),
+            false => Err(RecordPlace { offset: it.offset, timestamp: it.timestamp }),
+        }))
+    };
+    if batch.header().codec().is_ok_and(|codec| codec == Codec::None) {
+        let mut flow = ControlFlow::Continue(());
+        return super::for_each(batch, |record| {
+            if flow.is_continue() {
+                flow = visit_within(Ok(record));
+            }
+        });
+    }
+    let mut records = batch.stream().map_err(|error| error.to_string())?;
+    while let Some(length) = records.next_length().map_err(|error| error.to_string())? {
+        let record = match length <= limit {
+            true => records.next_record().map(|it| it.map(Ok)),
+            false => records.next_place().map(|it| it.map(Err)),
+        };
+        let Some(record) = record.transpose().map_err(|error| error.to_string())? else { break };
+        if visit_within(record).is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// What [`pick`] found.
+#[derive(Default)]
+pub struct Picked {
+    pub records: Vec<ConsumedRecord>,
+    /// About how much memory they take.
+    pub memory: usize,
+    /// The offsets of wanted records above the limit.
+    pub too_large: Vec<i64>,
+    /// The first wanted offset for which there was no room.
+    pub rest: Option<i64>,
+}
+
+/// Copies the wanted records out of batches, and counts `room` down by their memory. The record that uses it up is the last.
+pub fn pick(
+    bytes: Bytes,
+    (topic, partition): (&Arc<str>, i32),
+    room: &mut usize,
+    is_wanted: impl Fn(i64) -> bool,
+) -> Result<Picked, String> {
+    let mut picked = Picked::default();
+    for (batch, _) in super::batches(bytes, Vec::new())?.into_iter().filter(|(_, is_seen)| *is_seen) {
+        for_each(&batch, |record| {
+            let offset = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
+            match record {
+                _ if !is_wanted(offset) => {}
+                _ if *room == 0 => picked.rest = Some(offset),
+                Ok(record) => {
+                    let memory = memory_as_json(&record);
+                    (*room, picked.memory) = (room.saturating_sub(memory), picked.memory + memory);
+                    picked.records.push(ConsumedRecord::new(topic, partition, record));
+                }
+                Err(_) => picked.too_large.push(offset),
+            }
+            if picked.rest.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        if picked.rest.is_some() {
+            break;
+        }
+    }
+    Ok(picked)
+}

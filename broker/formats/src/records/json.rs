@@ -1,0 +1,751 @@
+//! Records as JSON, in and out.
+//!
+//! ```text
+//! {"topic":"t","partition":0,"offset":7,"timestamp":1700000000000,"key":"k","value":"v","headers":[["h","x"]]}
+//! ```
+//! Bytes are a string where they are UTF-8, else `{"base64":".."}`; a null key, value or header value is `null`. A key or value
+//! that is other JSON is produced as its text.
+//!
+//! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic, the
+//! broker gives the offset. Besides one object a line, an array of them is read, and objects over several lines. What
+//! `kcat -J` and `rpk` print is understood, and times as [`crate::time`] has them. Anything else is an error that names the
+//! line and what to write instead.
+
+use std::io::BufRead;
+
+use bytes::Bytes;
+use log_store::config::closest;
+use serde_json::{Map, Value, value::RawValue};
+
+use super::json_text::{Fields, canonical};
+use crate::{
+    text_input::{TextInput, Wrong},
+    time::{Instant, TIME_FORMS},
+};
+
+/// A record as a consumer sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumedRecord {
+    /// Topic.
+    pub topic: std::sync::Arc<str>,
+    /// Partition.
+    pub partition: i32,
+    /// Offset.
+    pub offset: i64,
+    /// Milliseconds since the epoch, -1 where the record has none.
+    pub timestamp: i64,
+    /// Key.
+    pub key: Option<Bytes>,
+    /// Value.
+    pub value: Option<Bytes>,
+    /// Headers in order.
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+}
+
+/// A record to produce.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProducedRecord {
+    /// Partition, or `None` for one by key.
+    pub partition: Option<i32>,
+    /// Milliseconds since the epoch, or `None` for now.
+    pub timestamp: Option<i64>,
+    /// Key.
+    pub key: Option<Bytes>,
+    /// Value.
+    pub value: Option<Bytes>,
+    /// Headers in order.
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+    /// What to tell the user if something in the record was ambiguous.
+    pub remark: Option<&'static str>,
+}
+
+/// The record as a JSON object.
+pub fn to_json(record: &ConsumedRecord) -> Value {
+    let headers = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
+    let mut object = Map::new();
+    object.insert("topic".to_owned(), Value::from(&*record.topic));
+    object.insert("partition".to_owned(), Value::from(record.partition));
+    object.insert("offset".to_owned(), Value::from(record.offset));
+    object.insert("timestamp".to_owned(), Value::from(record.timestamp));
+    object.insert("key".to_owned(), bytes_to_json(record.key.as_deref()));
+    object.insert("value".to_owned(), bytes_to_json(record.value.as_deref()));
+    object.insert("headers".to_owned(), headers_to_json(headers));
+    Value::Object(object)
+}
+
+/// Headers as they stand in a line.
+pub fn headers_to_json<'a>(headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Value {
+    headers.map(|(name, value)| Value::Array(vec![bytes_to_json(Some(name)), bytes_to_json(value)])).collect()
+}
+
+/// A key or a value as it stands in a line.
+pub fn bytes_to_json(bytes: Option<&[u8]>) -> Value {
+    match bytes {
+        None => Value::Null,
+        Some(bytes) => match std::str::from_utf8(bytes) {
+            Ok(text) => Value::from(text),
+            Err(_) => serde_json::json!({ "base64": encode_base64(bytes) }),
+        },
+    }
+}
+
+/// How the records are arranged in a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    /// One a line.
+    Lines,
+    /// One after the other, each over several lines, as `jq .` prints them.
+    Objects,
+    /// In an array, where this may come next.
+    Array(Between),
+}
+
+/// What may stand next in an array.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Between {
+    RecordOrEnd,
+    Record,
+    CommaOrEnd,
+    /// Nothing, or another array.
+    Closed,
+}
+
+/// The largest record, as text.
+const MAX_RECORD_BYTES: usize = 100 << 20;
+
+/// Most text of a field beside key and value, which takes many times that as a tree.
+const FIELD_BYTES: usize = 1 << 20;
+
+/// The remark on a record without the field `value`.
+pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; \"value\":null says that on purpose";
+/// Begins advice that only holds on the command line.
+pub const ADVICE: &str = "; to send";
+const LEAVE_OUT: &str = "; to send each line as it is, leave out --jsonl";
+
+/// Reads records out of a text; nothing but one record is in memory.
+#[derive(Debug, Default)]
+pub struct JsonReader {
+    layout: Option<Layout>,
+    record: Vec<u8>,
+    /// The number of the last record of an array.
+    number: u64,
+}
+
+impl JsonReader {
+    /// The next record and the line on which it begins; `None` at the end. Records that share a line count as the next lines, so that
+    /// each has a number of its own from which to go on.
+    ///
+    /// # Errors
+    /// What is wrong, and with which line. The next record can be read nevertheless, unless it is the last error.
+    pub fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+        let mut read = self.read(text);
+        let (number, why) = match &mut read {
+            _ if !matches!(self.layout, Some(Layout::Array(_))) => return read,
+            Ok(None) => return read,
+            Ok(Some((number, _))) => (number, None),
+            Err(Wrong { number, why, .. }) => (number, Some(why)),
+        };
+        if let Some(why) = why.filter(|_| *number <= self.number) {
+            why.insert_str(0, "counting each record as a line: ");
+        }
+        self.number = (self.number + 1).max(*number);
+        *number = self.number;
+        read
+    }
+
+    fn read(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+        self.record.clear();
+        let first = self.layout.is_none();
+        let layout = match self.layout {
+            Some(layout) => layout,
+            None => match first_byte(text)? {
+                Some(b'[') => Layout::Array(Between::Closed),
+                _ => Layout::Lines,
+            },
+        };
+        self.layout = Some(layout);
+        let number = match layout {
+            Layout::Lines => match self.next_line(text)? {
+                false => return Ok(None),
+                // the first line of an object over several ones
+                true if self.record.trim_ascii() == b"{" && first => {
+                    self.layout = Some(Layout::Objects);
+                    let number = text.number();
+                    self.next_object(text, number)?;
+                    number
+                }
+                true => text.number(),
+            },
+            Layout::Objects => {
+                let Some(first) = first_byte(text)? else { return Ok(None) };
+                let number = text.number() + 1;
+                if first != b'{' {
+                    return Err(misplaced(number, first, "a record, in braces,"));
+                }
+                self.next_object(text, number)?;
+                number
+            }
+            Layout::Array(between) => {
+                if !self.next_element(text, between)? {
+                    return Ok(None);
+                }
+                let number = text.number() + 1;
+                self.next_object(text, number)?;
+                self.layout = Some(Layout::Array(Between::CommaOrEnd));
+                number
+            }
+        };
+        match parse_record(&self.record) {
+            Ok(record) => Ok(Some((number, record))),
+            Err(why) => {
+                let advice = match self.layout {
+                    Some(Layout::Array(_)) => {
+                        "; to send each element as a value: jq -c '.[]' FILE | alluvium produce TOPIC"
+                    }
+                    Some(Layout::Objects) => {
+                        "; to send each object as a value: jq -c . FILE | alluvium produce TOPIC"
+                    }
+                    _ => LEAVE_OUT,
+                };
+                Err(Wrong { number, why: why.replace(LEAVE_OUT, advice), last: false })
+            }
+        }
+    }
+
+    /// Reads the next line that is not blank.
+    fn next_line(&mut self, text: &mut TextInput) -> Result<bool, Wrong> {
+        loop {
+            if !text.next_line(&mut self.record).map_err(|why| text.broken(why))? {
+                return Ok(false);
+            }
+            if !self.record.trim_ascii().is_empty() {
+                return Ok(true);
+            }
+        }
+    }
+
+    /// Goes to the next record of an array, over brackets and commas; `false` at the end.
+    fn next_element(&mut self, text: &mut TextInput, mut between: Between) -> Result<bool, Wrong> {
+        loop {
+            between = match (first_byte(text)?, between) {
+                (None, Between::Closed) => return Ok(false),
+                (None, _) => {
+                    let why = "the array ends without its ']': is the file whole?".to_owned();
+                    return Err(Wrong { number: text.number() + 1, why, last: true });
+                }
+                (Some(b'{'), Between::Record | Between::RecordOrEnd) => return Ok(true),
+                (Some(b'['), Between::Closed) => Between::RecordOrEnd,
+                (Some(b','), Between::CommaOrEnd) => Between::Record,
+                (Some(b']'), Between::CommaOrEnd | Between::RecordOrEnd) => Between::Closed,
+                (Some(other), Between::CommaOrEnd) => {
+                    return Err(misplaced(text.number() + 1, other, "a comma or ']'"));
+                }
+                (Some(other), Between::Closed) => {
+                    return Err(misplaced(text.number() + 1, other, "the end, or another array,"));
+                }
+                (Some(other), _) => {
+                    return Err(misplaced(text.number() + 1, other, "a record, in braces,"));
+                }
+            };
+            text.consume(1);
+            self.layout = Some(Layout::Array(between));
+        }
+    }
+
+    /// Reads up to the brace that closes the object, whose first bytes may have been read.
+    fn next_object(&mut self, text: &mut TextInput, number: u64) -> Result<(), Wrong> {
+        let last = |why: String| Wrong { number, why, last: true };
+        let mut depth = u32::from(!self.record.is_empty());
+        let (mut quoted, mut escaped) = (false, false);
+        loop {
+            let piece = text.piece().map_err(last)?;
+            if piece.is_empty() {
+                return Err(last("the record that begins here has no end".to_owned()));
+            }
+            let mut taken = 0;
+            for byte in piece {
+                taken += 1;
+                match byte {
+                    _ if escaped => escaped = false,
+                    b'\\' if quoted => escaped = true,
+                    b'"' => quoted = !quoted,
+                    b'{' if !quoted => depth += 1,
+                    b'}' if !quoted => depth -= 1,
+                    _ => {}
+                }
+                if depth == 0 {
+                    break;
+                }
+            }
+            self.record.extend_from_slice(&piece[..taken]);
+            text.consume(taken);
+            if depth == 0 {
+                return Ok(());
+            }
+            if self.record.len() > MAX_RECORD_BYTES {
+                return Err(last(format!("the record is longer than {} MiB", MAX_RECORD_BYTES >> 20)));
+            }
+        }
+    }
+}
+
+/// The next byte that is not blank, without consuming it.
+fn first_byte(text: &mut TextInput) -> Result<Option<u8>, Wrong> {
+    loop {
+        let number = text.number() + 1;
+        let piece = text.piece().map_err(|why| Wrong { number, why, last: true })?;
+        let blanks = piece.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+        let (first, ended) = (piece.get(blanks).copied(), piece.is_empty());
+        text.consume(blanks);
+        if first.is_some() || ended {
+            return Ok(first);
+        }
+    }
+}
+
+fn misplaced(number: u64, found: u8, wanted: &str) -> Wrong {
+    let why = format!("'{}' stands where {wanted} should", found.escape_ascii());
+    Wrong { number, why, last: true }
+}
+
+/// The fields that are used; those of `kcat -J` and of `dump segment` that mean nothing here are ignored.
+const FIELDS: [&str; 7] = ["value", "key", "headers", "timestamp", "partition", "topic", "offset"];
+const READ_OVER: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"];
+
+/// Parses one record.
+///
+/// # Errors
+/// What is wrong with it, and what to write instead.
+pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
+    // concatenated files have a byte-order mark in the middle
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+    let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
+        true => format!("it is not a JSON object{LEAVE_OUT}"),
+        false => not_json(text, &error),
+    })?;
+    let has = |field: &str| fields.iter().any(|(name, _)| name == field);
+    if !["value", "key", "payload"].iter().any(|field| has(field)) {
+        let there: Vec<String> = fields.iter().take(3).map(|(field, _)| format!("'{field:.100}'")).collect();
+        let there = if there.is_empty() { "braces".to_owned() } else { there.join(", ") };
+        let advice = if has("records") {
+            "; to send the records of this list: jq -c '.records[]' FILE | alluvium produce TOPIC --jsonl"
+        } else {
+            LEAVE_OUT
+        };
+        return Err(format!("neither 'value' nor 'key' is there, only {there}{advice}"));
+    }
+    let from_a_log = has("offset");
+    let mut record = ProducedRecord::default();
+    for (field, json) in &fields {
+        let ill_typed = |wanted: &str| format!("field '{field}' is not {wanted}");
+        let value = &match field.as_str() {
+            "partition" | "timestamp" | "ts" | "headers" if json.get().len() > FIELD_BYTES => {
+                return Err(format!("field '{field}' has more than {FIELD_BYTES} bytes"));
+            }
+            "partition" | "timestamp" | "ts" | "headers" => {
+                serde_json::from_str(json.get()).map_err(|_| ill_typed("valid JSON"))?
+            }
+            _ => Value::Null,
+        };
+        match field.as_str() {
+            "partition" => {
+                let partition = value.as_i64().and_then(|number| i32::try_from(number).ok());
+                record.partition = match (partition.filter(|number| *number >= 0), value.is_null()) {
+                    (None, false) => return Err(ill_typed("a partition number")),
+                    (partition, _) => partition,
+                };
+            }
+            "timestamp" | "ts" => {
+                let time = parse_time(value, from_a_log).ok_or_else(|| {
+                    let value = value.to_string();
+                    format!("field '{field}' is {value:.100}, which is no time; write {TIME_FORMS}")
+                })?;
+                record.timestamp = time.map(|time| time.ms);
+                record.remark = time.and_then(|time| time.remark);
+            }
+            "key" => record.key = parse_bytes(field, json, canonical)?,
+            "value" | "payload" => record.value = parse_bytes(field, json, |json| json.get().to_owned())?,
+            "headers" => {
+                record.headers = parse_headers(value)
+                    .ok_or_else(|| ill_typed("[[\"name\", \"value\"], ..] with text or null as values"))?;
+            }
+            field if READ_OVER.contains(&field) => {}
+            field => {
+                let field = &field[..field.floor_char_boundary(100)];
+                let near =
+                    closest(field, FIELDS).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
+                return Err(format!(
+                    "unknown field '{field}'; {near}a record has {}; what else there is belongs into its value",
+                    FIELDS[..5].join(", ")
+                ));
+            }
+        }
+    }
+    if !has("value") && !has("payload") {
+        record.remark = Some(NO_VALUE);
+    }
+    Ok(record)
+}
+
+/// Why a text is not JSON, for the user who has to correct it.
+fn not_json(text: &[u8], error: &serde_json::Error) -> String {
+    let start = text.trim_ascii_start();
+    let starts = |with: &str| start.starts_with(with.as_bytes());
+    if std::str::from_utf8(text).is_err() {
+        return "it is not UTF-8; iconv -f WINDOWS-1252 -t UTF-8 FILE converts what Windows saved".to_owned();
+    }
+    if starts("{\"v\":") {
+        return "this is the document of -O json; jq -c '.data[]' FILE makes lines of it".to_owned();
+    }
+    if starts("{'") {
+        return "not JSON, but what Python prints of a dict; json.dumps writes JSON".to_owned();
+    }
+    if start.trim_ascii_end().ends_with(b"},") {
+        return "a comma stands behind the record; lines have none, and an array has brackets around it"
+            .to_owned();
+    }
+    if !starts("{") {
+        return format!("not JSON{LEAVE_OUT}");
+    }
+    format!(
+        "not JSON: it {} at column {}",
+        if error.is_eof() { "ends early" } else { "goes wrong" },
+        error.column()
+    )
+}
+
+/// A time in any of the forms of [`crate::time`]; `Some(None)` if there is none. A number counts milliseconds if the record comes out
+/// of a log, or if it is too small for any other unit.
+fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
+    match value {
+        Value::Null => Some(None),
+        Value::String(text) => Instant::parse(text).map(Some),
+        Value::Number(number) => match number.as_i64() {
+            Some(ms) if from_a_log => Some(Some(Instant::exact(ms))),
+            Some(number) => Some(Some(Instant::from_number(number))),
+            // 1358244000000.0 and the like, which have no exponent this way
+            None => {
+                let text = number.as_f64()?.to_string();
+                match text.parse() {
+                    Ok(number) => Some(Some(Instant::from_number(number))),
+                    Err(_) => Instant::parse(&text).map(Some),
+                }
+            }
+        },
+        _ => None,
+    }
+}
+
+/// A key or a value. `as_text` writes JSON that is no string.
+fn parse_bytes(
+    field: &str,
+    json: &RawValue,
+    as_text: fn(&RawValue) -> String,
+) -> Result<Option<Bytes>, String> {
+    let string = |json: &RawValue| {
+        serde_json::from_str::<String>(json.get())
+            .map_err(|_| format!("field '{field}' has half a Unicode character"))
+    };
+    let fields = serde_json::from_str(json.get()).map(|Fields(fields)| fields).unwrap_or_default();
+    let bytes = match (json.get(), &fields[..]) {
+        ("null", _) => return Ok(None),
+        (text, _) if text.starts_with('"') => string(json)?.into_bytes(),
+        (_, [(name, coded)]) if name == "base64" && coded.get().starts_with('"') => {
+            decode_base64(&string(coded)?)
+                .ok_or_else(|| format!("field '{field}' is not {{\"base64\": \"..\"}} with base64 in it"))?
+        }
+        _ => as_text(json).into_bytes(),
+    };
+    Ok(Some(bytes.into()))
+}
+
+/// Headers as pairs, as `rpk` has them (`{"key": .., "value": ..}`), as an object, or as `kcat` has them (names and values in turn).
+fn parse_headers(value: &Value) -> Option<Vec<(Bytes, Option<Bytes>)>> {
+    let header = |name: &Value, value: &Value| Some((json_to_bytes(name)??, json_to_bytes(value)?));
+    match value {
+        Value::Null => Some(Vec::new()),
+        Value::Object(object) => {
+            object.iter().map(|(name, value)| header(&Value::from(name.as_str()), value)).collect()
+        }
+        Value::Array(items) if items.first().is_some_and(Value::is_string) => {
+            let pairs = items.chunks_exact(2);
+            pairs.remainder().is_empty().then_some(())?;
+            pairs.map(|pair| header(&pair[0], &pair[1])).collect()
+        }
+        Value::Array(items) => items
+            .iter()
+            .map(|item| match item {
+                Value::Array(pair) if pair.len() == 2 => header(&pair[0], &pair[1]),
+                Value::Object(pair) if pair.len() == 2 => header(pair.get("key")?, pair.get("value")?),
+                _ => None,
+            })
+            .collect(),
+        _ => None,
+    }
+}
+
+/// `Some(None)` is null; `None` is an ill-typed value.
+fn json_to_bytes(value: &Value) -> Option<Option<Bytes>> {
+    match value {
+        Value::Null => Some(None),
+        Value::String(text) => Some(Some(Bytes::from(text.clone()))),
+        Value::Object(object) if object.len() == 1 => {
+            Some(Some(Bytes::from(decode_base64(object.get("base64")?.as_str()?)?)))
+        }
+        _ => None,
+    }
+}
+
+const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
+/// Base64 (RFC 4648, standard alphabet, padded).
+pub fn encode_base64(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
+    for chunk in bytes.chunks(3) {
+        let group =
+            (0..3).fold(0_u32, |group, at| group << 8 | u32::from(chunk.get(at).copied().unwrap_or(0)));
+        for at in 0..4 {
+            match at <= chunk.len() {
+                true => text.push(char::from(ALPHABET[(group >> (18 - 6 * at)) as usize & 63])),
+                false => text.push('='),
+            }
+        }
+    }
+    text
+}
+
+/// The inverse of [`encode_base64`]; the padding may be missing.
+pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    let text = text.trim_end_matches('=');
+    if text.len() % 4 == 1 {
+        return None;
+    }
+    let mut bytes = Vec::with_capacity(text.len() / 4 * 3 + 2);
+    for chunk in text.as_bytes().chunks(4) {
+        let mut group = 0_u32;
+        for letter in chunk {
+            let digit = ALPHABET.iter().position(|known| known == letter)?;
+            group = group << 6 | u32::try_from(digit).ok()?;
+        }
+        group <<= 6 * (4 - chunk.len());
+        let [_, whole @ ..] = group.to_be_bytes();
+        bytes.extend_from_slice(&whole[..chunk.len() - 1]);
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::*;
+    use crate::time::UTC_ASSUMED;
+
+    #[test]
+    fn base64_of_rfc_4648() {
+        for (plain, coded) in [
+            ("", ""),
+            ("f", "Zg=="),
+            ("fo", "Zm8="),
+            ("foo", "Zm9v"),
+            ("foob", "Zm9vYg=="),
+            ("foobar", "Zm9vYmFy"),
+        ] {
+            assert_eq!(encode_base64(plain.as_bytes()), coded);
+            assert_eq!(decode_base64(coded).unwrap(), plain.as_bytes());
+        }
+        assert_eq!(decode_base64("Zm9*"), None);
+        assert_eq!(decode_base64("Z"), None);
+    }
+
+    #[test]
+    fn lines_in() {
+        let record = parse_record(
+            br#"{"key":"N1","value":null,"timestamp":"2013-01-15T00:00Z","headers":[["a",null],["a","b"]]}"#,
+        )
+        .unwrap();
+        assert_eq!(record.key.as_deref(), Some(&b"N1"[..]));
+        assert_eq!(record.value, None);
+        assert_eq!(record.timestamp, Some(1_358_208_000_000));
+        assert_eq!((record.headers.len(), record.remark), (2, None));
+        let record = parse_record(br#"{"key": {"id": 7}, "value": {"z": 19.90, "a": 1}}"#).unwrap();
+        assert_eq!(
+            [record.key, record.value],
+            [r#"{"id":7}"#, r#"{"z": 19.90, "a": 1}"#].map(|it| Some(it.into()))
+        );
+        assert_eq!(parse_record(br#"{"key":"k"}"#).unwrap().remark, Some(NO_VALUE));
+    }
+
+    #[test]
+    fn wrong_records_say_what_to_write() {
+        for (line, why) in [
+            ("", "not JSON"),
+            ("[1]", "not a JSON object"),
+            ("plain text", "leave out --jsonl"),
+            ("{'key': 'k'}", "json.dumps"),
+            (r#"{"v":1,"command":"consume","data":["#, "jq -c '.data[]'"),
+            (r#"{"val":"x"}"#, "only 'val'"),
+            (r#"{"value":"x","time":1}"#, "unknown field 'time'"),
+            (r#"{"value":"x","partitoin":1}"#, "did you mean 'partition'"),
+            (r#"{"value":{"base64":"*"}}"#, "field 'value'"),
+            (r#"{"value":"x","partition":-1}"#, "field 'partition'"),
+            (r#"{"value":"x","timestamp":1.5}"#, "field 'timestamp' is 1.5"),
+            (r#"{"value":"x","timestamp":"noon"}"#, "2013-01-15T10:00:00Z"),
+            (r#"{"value":"x","headers":[["a"]]}"#, "field 'headers'"),
+            (r#"{"value":"x","headers":["a","b","c"]}"#, "field 'headers'"),
+            (r#"{"value":"x""#, "at column 12"),
+            (r#"{"value":"x"}, "#, "a comma stands behind"),
+            (r#"{"timestamp":1}"#, "neither"),
+        ] {
+            let error = parse_record(line.as_bytes()).unwrap_err();
+            assert!(error.contains(why), "{line}: {error}");
+        }
+        let error = parse_record(b"{\"value\":\"Z\xfcrich\"}").unwrap_err();
+        assert!(error.contains("iconv"), "{error}");
+    }
+
+    #[test]
+    fn times_of_any_unit_and_form() {
+        for written in [
+            "1358244000",
+            "1358244000.0",
+            "1358244000000",
+            "1358244000000.0",
+            "1358244000000000",
+            "1358244000000000000",
+            "\"2013-01-15 10:00:00+00\"",
+            "\"1358244000\"",
+        ] {
+            let record =
+                parse_record(format!("{{\"value\":\"v\",\"timestamp\":{written}}}").as_bytes()).unwrap();
+            assert_eq!(record.timestamp, Some(1_358_244_000_000), "{written}");
+        }
+        // what came out of a log has milliseconds, also those of 1970
+        let record = parse_record(br#"{"offset":0,"value":"v","timestamp":1358244000}"#).unwrap();
+        assert_eq!(record.timestamp, Some(1_358_244_000));
+        let record = parse_record(br#"{"value":"v","timestamp":"2013-01-15 10:00"}"#).unwrap();
+        assert_eq!((record.timestamp, record.remark), (Some(1_358_244_000_000), Some(UTC_ASSUMED)));
+        // a number that looks like a date is read as milliseconds, but with a remark
+        let record = parse_record(br#"{"value":"v","timestamp":20130115}"#).unwrap();
+        assert!(record.remark.is_some_and(|remark| remark.contains("a date is a text")));
+    }
+
+    #[test]
+    fn headers_as_others_write_them() {
+        let shop = vec![(Bytes::from("source"), Some(Bytes::from("shop"))), (Bytes::from("x"), None)];
+        for written in [
+            r#"[["source","shop"],["x",null]]"#,
+            r#"["source","shop","x",null]"#,
+            r#"{"source":"shop","x":null}"#,
+            r#"[{"key":"source","value":"shop"},{"key":"x","value":null}]"#,
+        ] {
+            let record =
+                parse_record(format!("{{\"value\":\"v\",\"headers\":{written}}}").as_bytes()).unwrap();
+            assert_eq!(record.headers, shop, "{written}");
+        }
+    }
+
+    /// The records of a text with their lines, up to its first error.
+    fn read(text: &str) -> Result<Vec<(u64, ProducedRecord)>, Wrong> {
+        let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(text.as_bytes().to_vec())));
+        let mut reader = JsonReader::default();
+        std::iter::from_fn(|| reader.next(&mut text).transpose()).collect()
+    }
+
+    #[test]
+    fn a_wrong_record_is_found_in_any_layout() {
+        for (text, line, last) in [
+            ("{\"value\":\"1\"}\n\n{\"valu\":\"2\"}\n{\"value\":\"3\"}", 3, false),
+            ("[\n{\"value\":\"1\"},\n{\"valu\":\"2\"}]", 3, false),
+            ("{\n\"value\":\"1\"\n}\n{\n\"valu\":\"2\"\n}", 4, false),
+            ("[{\"value\":\"1\"},\n\n]", 3, true),
+            ("[{\"value\":\"1\"}\n{\"value\":\"2\"}]", 2, true),
+            ("[{\"value\":\"1\"}\n", 2, true),
+            ("[{\"value\":\"1\"}]\n\nmore", 3, true),
+            ("{\n\"value\":\"1\"", 1, true),
+            ("[1]", 1, true),
+        ] {
+            let wrong = read(text).expect_err(text);
+            assert_eq!((wrong.number, wrong.last), (line, last), "{text}: {wrong:?}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_record_can_be_left_out() {
+        let text = "[{\"value\":\"1\"},{\"valu\":\"{[\"},{\"value\":\"3\"}]";
+        let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(text.as_bytes())));
+        let mut reader = JsonReader::default();
+        assert!(reader.next(&mut text).is_ok_and(|record| record.is_some()));
+        assert!(reader.next(&mut text).is_err_and(|wrong| !wrong.last));
+        let third = reader.next(&mut text).unwrap().unwrap();
+        assert_eq!(third.1.value.as_deref(), Some(&b"3"[..]));
+        assert_eq!(reader.next(&mut text), Ok(None));
+    }
+
+    fn bytes() -> impl Strategy<Value = Bytes> {
+        vec(any::<u8>(), 0..40).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn out_and_in_again(
+            partition in 0..100_i32,
+            offset in 0..i64::MAX,
+            timestamp in any::<i64>(),
+            key in option::of(bytes()),
+            value in option::of(bytes()),
+            headers in vec((bytes(), option::of(bytes())), 0..3),
+        ) {
+            let record = ConsumedRecord { topic: "t".into(), partition, offset, timestamp, key, value, headers };
+            let line = serde_json::to_vec(&to_json(&record)).unwrap();
+            let parsed = parse_record(&line).unwrap();
+            prop_assert_eq!(parsed.partition, Some(record.partition));
+            prop_assert_eq!(parsed.timestamp, Some(record.timestamp));
+            prop_assert_eq!(parsed.key, record.key);
+            prop_assert_eq!(parsed.value, record.value);
+            prop_assert_eq!(parsed.headers, record.headers);
+        }
+
+        /// One a line, an array in one line or many, pretty-printed or not: the same records, on the lines where they stand.
+        #[test]
+        fn the_layout_makes_no_difference(
+            records in vec((option::of("[a-z{}\\[\\]\"\\\\,\n😀]{0,8}"), option::of("[a-z]{0,4}")), 0..6),
+            blank in 0..3_usize,
+        ) {
+            let values: Vec<Value> =
+                records.iter().map(|(key, value)| serde_json::json!({"key": key, "value": value})).collect();
+            let expected: Vec<ProducedRecord> = records
+                .into_iter()
+                .map(|(key, value)| ProducedRecord {
+                    key: key.map(Bytes::from),
+                    value: value.map(Bytes::from),
+                    ..Default::default()
+                })
+                .collect();
+            let blank = "\n".repeat(blank);
+            let compact = values.iter().map(Value::to_string).collect::<Vec<_>>();
+            let pretty = values.iter().map(|value| format!("{value:#}")).collect::<Vec<_>>();
+            for (layout, text, lines) in [
+                ("lines", blank.clone() + &compact.join("\n"), 1),
+                ("spread lines", compact.join(&format!("\n{blank}")), 1 + blank.len()),
+                ("array", format!("{blank}{}", Value::from(values.clone())), 1),
+                ("array of lines", format!("{blank}[\n{}\n]\n", compact.join(",\n")), 1),
+                ("pretty array", format!("{blank}{:#}", Value::from(values.clone())), 4),
+                ("pretty objects", blank.clone() + &pretty.join("\n"), 4),
+            ] {
+                let read = read(&text).unwrap_or_else(|wrong| panic!("{layout}: {wrong:?}: {text}"));
+                let numbers: Vec<u64> = read.iter().map(|(number, _)| *number).collect();
+                let records: Vec<ProducedRecord> = read.into_iter().map(|(_, record)| record).collect();
+                prop_assert_eq!(&records, &expected, "{}", layout);
+                prop_assert!(numbers.windows(2).all(|pair| pair[1] - pair[0] == lines as u64), "{layout}: {numbers:?}");
+            }
+        }
+
+        #[test]
+        fn never_panics(text in "[{}\\[\\],:\"a-z0-9\n ]{0,40}|\\PC{0,20}") {
+            let _ = read(&text);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! JSON that stays text. As a tree it would take up to a hundred times its size, and lose digits and the order of fields.
+
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+/// More fields than any record has.
+const MOST_FIELDS: usize = 32;
+
+/// The first fields of an object.
+pub(super) struct Fields<'a>(pub(super) Vec<(String, &'a RawValue)>);
+
+impl<'a> Deserialize<'a> for Fields<'a> {
+    fn deserialize<D: Deserializer<'a>>(object: D) -> Result<Self, D::Error> {
+        object.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Fields<'a> {
+    type Value = Self;
+
+    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            self.0.retain(|(earlier, _)| *earlier != name);
+            match self.0.len() < MOST_FIELDS {
+                true => self.0.push((name, fields.next_value()?)),
+                false => _ = fields.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(self)
+    }
+}
+
+const PUNCTUATION: [char; 6] = ['[', ']', '{', '}', ':', ','];
+
+/// A number with a fraction or an exponent in its shortest plain form, unless that could lose a digit.
+fn decimal(word: &str) -> Option<String> {
+    let mantissa = word.split(['e', 'E']).next().filter(|_| word.contains(['.', 'e', 'E']))?;
+    let digits = mantissa.trim_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
+    let number: f64 = word.parse().ok()?;
+    let is_exact = digits == 0 || digits <= f64::DIGITS as usize && (1e-15..1e15).contains(&number.abs());
+    let text =
+        is_exact.then(|| if number.fract() == 0.0 { format!("{number:.1}") } else { number.to_string() })?;
+    (serde_json::from_str::<f64>(&text).ok() == serde_json::from_str(word).ok()).then_some(text)
+}
+
+/// The one text of a JSON value: without blanks and needless escapes. Equal keys then have equal bytes, and one partition.
+pub fn canonical(json: &RawValue) -> String {
+    rewritten(json, |_| None)
+}
+
+/// The same, with one text for equal fractions too, because REST Proxy parses a key's numbers.
+pub fn canonical_with_numbers(json: &RawValue) -> String {
+    rewritten(json, decimal)
+}
+
+fn rewritten(json: &RawValue, number: fn(&str) -> Option<String>) -> String {
+    let (mut rest, mut out) = (json.get(), String::new());
+    loop {
+        let (between, quoted) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
+        for part in between.split_inclusive(PUNCTUATION) {
+            let word = part.trim_end_matches(PUNCTUATION);
+            out += number(word.trim()).as_deref().unwrap_or(word.trim());
+            out += &part[word.len()..];
+        }
+        let mut strings = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
+        let Some(Ok(string)) = strings.next() else { return out + quoted };
+        out += &serde_json::Value::String(string).to_string();
+        rest = &quoted[strings.byte_offset()..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_numbers_have_one_text_and_lose_no_digit() {
+        let of = |text| canonical_with_numbers(serde_json::from_str(text).unwrap());
+        assert_eq!(of(r#"[1.50, 15e-1 ,{"1.50":-1E2},0.00,true]"#), r#"[1.5,1.5,{"1.50":-100.0},0.0,true]"#);
+        let kept = "[100,12345678901234567890123,0.12345678901234567890,1e999,1e-999]";
+        assert_eq!(of(kept), kept);
+    }
+
+    #[test]
+    fn equal_keys_have_one_text() {
+        for text in [
+            r#"{"z":[7.0,"Zoë \" a"],"a":null}"#,
+            "{ \"z\" : [7.0,\n\t\"Zo\\u00eb \\\" \\u0061\"], \"a\": null }",
+        ] {
+            assert_eq!(canonical(serde_json::from_str(text).unwrap()), r#"{"z":[7.0,"Zoë \" a"],"a":null}"#);
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Points in time and durations as people write them, and timestamps as this program writes them (UTC throughout).
+
+use std::fmt;
+
+const SECOND: i64 = 1_000;
+const DAY: i64 = 86_400 * SECOND;
+
+/// A duration in milliseconds: `90s`, `1h30m`, `7d`, `250ms`. At least one unit is needed.
+pub fn parse_duration(text: &str) -> Option<i64> {
+    let mut rest = text;
+    let mut total: i64 = 0;
+    if rest.is_empty() {
+        return None;
+    }
+    while !rest.is_empty() {
+        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+        let number: i64 = rest[..digits].parse().ok()?;
+        rest = &rest[digits..];
+        let letters = rest.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let unit = match &rest[..letters] {
+            "ms" => 1,
+            "s" => SECOND,
+            "m" => 60 * SECOND,
+            "h" => 3_600 * SECOND,
+            "d" => DAY,
+            "w" => 7 * DAY,
+            _ => return None,
+        };
+        rest = &rest[letters..];
+        total = total.checked_add(number.checked_mul(unit)?)?;
+    }
+    Some(total)
+}
+
+/// What to write instead of a time that is not understood.
+pub const TIME_FORMS: &str = "2013-01-15T10:00:00Z, or milliseconds since 1970";
+
+/// A point in time as a user wrote it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Instant {
+    /// Milliseconds since the epoch.
+    pub ms: i64,
+    /// How it was understood, if it is ambiguous.
+    pub remark: Option<&'static str>,
+}
+
+/// The remark about a time without a zone.
+pub const UTC_ASSUMED: &str = "a time without a zone is taken as UTC";
+
+impl Instant {
+    /// A time in milliseconds, of which there is no doubt.
+    pub fn exact(ms: i64) -> Self {
+        Self { ms, remark: None }
+    }
+
+    /// A timestamp whose unit follows [`from_epoch`]; one that is too small for that has milliseconds.
+    pub fn from_number(number: i64) -> Self {
+        let Some(ms) = from_epoch(number) else {
+            let is_date = (19_000_101..=21_001_231).contains(&number)
+                && (1..=12).contains(&(number / 100 % 100))
+                && (1..=31).contains(&(number % 100));
+            let remark = is_date.then_some(
+                "a timestamp of 8 digits is taken as milliseconds, hours after 1970 began; a date is a text: \"2013-01-15\"",
+            );
+            return Self { ms: number, remark };
+        };
+        let remark = match number.unsigned_abs() {
+            ..10_000_000_000 => Some("a timestamp of 9 or 10 digits is taken as seconds"),
+            190_001_010_000..=210_012_312_359 | 19_000_101_000_000..=21_001_231_235_959 => Some(
+                "a timestamp of 12 or 14 digits is taken as milliseconds since 1970; a date and time is a text: \"2013-01-15T10:00Z\"",
+            ),
+            10_000_000_000..100_000_000_000_000 => None,
+            100_000_000_000_000..100_000_000_000_000_000 => {
+                Some("a timestamp of 15 to 17 digits is taken as microseconds")
+            }
+            _ => Some("a timestamp of 18 or 19 digits is taken as nanoseconds"),
+        };
+        Self { ms, remark }
+    }
+
+    /// Whether a date or a time of day without a zone was taken as UTC.
+    pub fn utc_assumed(&self) -> bool {
+        self.remark == Some(UTC_ASSUMED)
+    }
+
+    /// Reads `YYYY-MM-DD`, alone or with `HH:MM[:SS[.fraction]]` behind a `T` or a blank, and then `Z`, `UTC`, `+02`, `+0200`
+    /// or `+02:00`; or a number of [`from_epoch`], perhaps with a fraction.
+    pub fn parse(text: &str) -> Option<Self> {
+        let text = text.trim();
+        if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+            return epoch_text(text);
+        }
+        let (date, rest) = (text.get(..10)?, text.get(10..)?);
+        let bytes = date.as_bytes();
+        if !matches!((bytes[4], bytes[7]), (b'-', b'-') | (b'/', b'/')) {
+            return None;
+        }
+        let (year, month, day) = (digits(&date[..4])?, digits(&date[5..7])?, digits(&date[8..])?);
+        if !(1..=12).contains(&month) || day < 1 || day > days_in_month(year, month) {
+            return None;
+        }
+        let midnight = days_from_civil(year, month, day) * DAY;
+        if rest.is_empty() {
+            return Some(Self { ms: midnight, remark: Some(UTC_ASSUMED) });
+        }
+        let rest = rest.strip_prefix(['T', 't', ' '])?;
+        let end = rest.find(|letter: char| !(letter.is_ascii_digit() || ":.,".contains(letter)));
+        let (clock, zone) = rest.split_at(end.unwrap_or(rest.len()));
+        let zone = match zone.trim_start() {
+            "" => None,
+            zone => Some(parse_zone(zone)?),
+        };
+        let ms = midnight + parse_clock(clock)? - zone.unwrap_or(0);
+        Some(Self { ms, remark: if zone.is_none() { Some(UTC_ASSUMED) } else { None } })
+    }
+}
+
+/// Milliseconds since the epoch from a number whose digits imply its unit: 9 or 10 are seconds, 11 to 14 milliseconds, 15 to 17
+/// microseconds, 18 or 19 nanoseconds. Each of them covers the years from 1973 to 2262; smaller numbers are no time.
+pub fn from_epoch(number: i64) -> Option<i64> {
+    match number.unsigned_abs().checked_ilog10()? + 1 {
+        ..9 => None,
+        9 | 10 => Some(number * SECOND),
+        11..=14 => Some(number),
+        15..=17 => Some(number.div_euclid(1_000)),
+        _ => Some(number.div_euclid(1_000_000)),
+    }
+}
+
+/// [`from_epoch`] of text, where seconds may have a fraction (`1358244000.25`); a fraction of anything smaller is dropped.
+fn epoch_text(text: &str) -> Option<Instant> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let (number, part) = (digits(whole)?, millis_of(fraction)?);
+    from_epoch(number)?;
+    let instant = Instant::from_number(number);
+    Some(Instant { ms: instant.ms + if whole.len() <= 10 { part } else { 0 }, ..instant })
+}
+
+/// Milliseconds of the digits behind a decimal point.
+fn millis_of(fraction: &str) -> Option<i64> {
+    let all_digits = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
+    all_digits.then(|| format!("{fraction:0<3}")[..3].parse().ok()).flatten()
+}
+
+/// Milliseconds since midnight of `HH:MM[:SS[.fraction]]`.
+fn parse_clock(clock: &str) -> Option<i64> {
+    let mut parts = clock.split(':');
+    let (hours, minutes) = (digits(parts.next()?)?, digits(parts.next()?)?);
+    let seconds = parts.next().unwrap_or("0");
+    let (seconds, fraction) = seconds.split_once(['.', ',']).unwrap_or((seconds, "0"));
+    let (seconds, millis) = (digits(seconds)?, millis_of(fraction)?);
+    if parts.next().is_some() || hours > 23 || minutes > 59 || seconds > 60 {
+        return None;
+    }
+    Some((hours * 3_600 + minutes * 60 + seconds) * SECOND + millis)
+}
+
+fn digits(text: &str) -> Option<i64> {
+    (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok()).flatten()
+}
+
+/// The offset of a zone in milliseconds: `Z`, `UTC`, `GMT`, `+02`, `+0200` or `+02:00`.
+fn parse_zone(zone: &str) -> Option<i64> {
+    if ["Z", "UTC", "GMT"].iter().any(|name| zone.eq_ignore_ascii_case(name)) {
+        return Some(0);
+    }
+    let sign = match zone.as_bytes()[0] {
+        b'+' => 1,
+        b'-' => -1,
+        _ => return None,
+    };
+    let zone = &zone[1..];
+    let (hours, minutes) = match (zone.split_once(':'), zone.len()) {
+        (Some(parts), _) => parts,
+        (None, 4) => zone.split_at_checked(2)?,
+        (None, 2) => (zone, "0"),
+        (None, _) => return None,
+    };
+    let (hours, minutes) = (digits(hours)?, digits(minutes)?);
+    (hours <= 23 && minutes <= 59).then(|| sign * (hours * 60 + minutes) * 60 * SECOND)
+}
+
+/// Days since 1970-01-01 of a date of the proleptic Gregorian calendar (Howard Hinnant's algorithm).
+fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
+    let year = if month <= 2 { year - 1 } else { year };
+    let era = year.div_euclid(400);
+    let year_of_era = year.rem_euclid(400);
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
+}
+
+/// The date of a day since 1970-01-01: the inverse of [`days_from_civil`].
+fn civil_from_days(days: i64) -> (i64, i64, i64) {
+    let days = days + 719_468;
+    let era = days.div_euclid(146_097);
+    let day_of_era = days.rem_euclid(146_097);
+    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let shifted = (5 * day_of_year + 2) / 153;
+    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
+    let year = year_of_era + era * 400 + i64::from(month <= 2);
+    (year, month, day_of_year - (153 * shifted + 2) / 5 + 1)
+}
+
+fn days_in_month(year: i64, month: i64) -> i64 {
+    match month {
+        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
+        2 => 28,
+        4 | 6 | 9 | 11 => 30,
+        _ => 31,
+    }
+}
+
+/// A timestamp in milliseconds, shown as RFC 3339 in UTC.
+#[derive(Clone, Copy, Debug)]
+pub struct Rfc3339(pub i64);
+
+impl fmt::Display for Rfc3339 {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (year, month, day) = civil_from_days(self.0.div_euclid(DAY));
+        let clock = self.0.rem_euclid(DAY);
+        write!(
+            formatter,
+            "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:03}Z",
+            clock / 3_600_000,
+            clock / 60_000 % 60,
+            clock / 1_000 % 60,
+            clock % 1_000
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parse_instant(text: &str) -> Option<i64> {
+        Instant::parse(text).map(|instant| instant.ms)
+    }
+
+    #[test]
+    fn durations() {
+        assert_eq!(parse_duration("1h30m"), Some(5_400_000));
+        assert_eq!(parse_duration("250ms"), Some(250));
+        assert_eq!(parse_duration("7d"), Some(7 * DAY));
+        for wrong in ["", "5", "h", "5x", "-5s", "99999999999999999999s", "1h 3m"] {
+            assert_eq!(parse_duration(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn instants_as_others_write_them() {
+        let ten = 1_358_244_000_000;
+        for (text, ms) in [
+            ("2013-01-15 10:00:00+00", ten), // Postgres
+            ("2013-01-15 10:00:00.000000+00", ten),
+            ("2013-01-15 12:00:00 +0200", ten), // git, Ruby
+            ("2013-01-15T12:00:00+0200", ten),  // Java, curl
+            ("2013-01-15 05:00:00-05", ten),
+            ("2013-01-15 10:00:00 UTC", ten),       // BigQuery
+            ("2013-01-15 10:00:00,250", ten + 250), // Python's logging
+            ("2013/01/15 10:00", ten),
+            (" 2013-01-15T10:00:00.123456789Z ", ten + 123),
+            ("1358244000.0", ten),
+            ("1358244000.25", ten + 250), // nginx
+            ("1358244000000.0", ten),     // pandas
+            ("1358244000000000", ten),
+            ("1358244000000000000", ten),
+            ("999999999999", 999_999_999_999), // 2001
+        ] {
+            assert_eq!(parse_instant(text), Some(ms), "{text}");
+        }
+        let assumed = |text| Instant::parse(text).map(|instant| instant.utc_assumed());
+        for text in ["2013-01-15", "2013-01-15 10:00", "2013-01-15T10:00:00.5"] {
+            assert_eq!(assumed(text), Some(true), "{text}");
+        }
+        for text in ["2013-01-15T10:00Z", "2013-01-15 10:00+00", "1358244000"] {
+            assert_eq!(assumed(text), Some(false), "{text}");
+        }
+    }
+
+    #[test]
+    fn instants() {
+        assert_eq!(parse_instant("1700000000000"), Some(1_700_000_000_000));
+        assert_eq!(parse_instant("1700000000"), Some(1_700_000_000_000));
+        assert_eq!(parse_instant("2013-01-15"), Some(1_358_208_000_000));
+        assert_eq!(parse_instant("2013-01-15T00:00Z"), Some(1_358_208_000_000));
+        assert_eq!(parse_instant("2013-01-15T01:00:00.5+01:00"), Some(1_358_208_000_500));
+        assert_eq!(parse_instant("2012-02-29"), Some(1_330_473_600_000));
+        for wrong in [
+            "2013-02-29",
+            "2013-13-01",
+            "2013-1-1",
+            "2013-01-15T25:00Z",
+            "2013-01-15T10:00+24:00",
+            "2013-01-15T10:00-01:60",
+            "2013-01-15T10:00+9223372036854775807:00",
+            "12",
+            "12345678",
+            "1.358244e9",
+            "01/15/2013",
+            "2013-01-15T10:00+2",
+            "2013-01-15T10:00+02000",
+            "2013-01-15T10:00 CET",
+            "2013-01/15",
+            ".",
+            "1358244000.",
+            "99999999999999999999",
+            "yesterday",
+            "2013-01-15T",
+        ] {
+            assert_eq!(parse_instant(wrong), None, "{wrong}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn shown_and_parsed_again(millis in -62_135_596_800_000_i64..253_402_300_800_000) {
+            let shown = Rfc3339(millis).to_string();
+            prop_assert_eq!(parse_instant(&shown), Some(millis), "{}", shown);
+        }
+
+        /// Whatever the unit of a number, the same second comes out, from 1973-03-03 on.
+        #[test]
+        fn units_are_told_by_their_digits(seconds in 100_000_000_i64..9_223_372_036) {
+            for unit in [1, 1_000, 1_000_000, 1_000_000_000] {
+                prop_assert_eq!(from_epoch(seconds * unit), Some(seconds * 1_000), "{}", seconds * unit);
+                prop_assert_eq!(parse_instant(&(seconds * unit).to_string()), Some(seconds * 1_000));
+            }
+        }
+
+        #[test]
+        fn never_panics(text in "\\PC*|[0-9:.,+ TZ/-]{0,30}|2013-01-15[T ][0-9:.,+ TZ-]{0,16}") {
+            let _ = (parse_instant(&text), parse_duration(&text));
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Which web pages may use an HTTP port.
+//!
+//! A browser sends requests for any page that its user visits. A page of another origin shows in `Origin`. One that has pointed its own DNS
+//! name at the broker shows only in `Host`, so a port without TLS and authentication serves browsers under known names only.
+
+use std::net::IpAddr;
+
+use alluvium_service::config::Config;
+use axum::http::{
+    HeaderMap,
+    header::{self, AsHeaderName},
+    uri::Authority,
+};
+
+/// A header's value; empty if there is none.
+pub fn text(headers: &HeaderMap, name: impl AsHeaderName) -> &str {
+    headers.get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok()).unwrap_or_default()
+}
+
+/// Whether a request may come from a browser. A page can change `User-Agent` and `Accept-Language`, but can neither remove them nor set
+/// `Sec-Fetch-Mode`, which Node.js sends without `Sec-Fetch-Site`.
+pub fn is_of_a_browser(headers: &HeaderMap) -> bool {
+    let (has, agent) = (|name: &str| headers.contains_key(name), text(headers, header::USER_AGENT));
+    has("origin")
+        || has("referer")
+        || has("sec-fetch-site")
+        || has("accept-language") && !has("sec-fetch-mode")
+        || agent.starts_with("Mozilla/") && !agent.contains("PowerShell")
+}
+
+/// The origins and host names that the settings allow.
+#[derive(Debug)]
+pub struct Pages {
+    origins: Vec<String>,
+    hosts: Vec<String>,
+}
+
+impl Pages {
+    pub fn new(config: &Config) -> Self {
+        let origins = config.values["http.allowed.origins"].0.split(',');
+        let origins = origins.map(|it| it.trim().trim_end_matches('/').to_ascii_lowercase());
+        let bound = ["http.listen", "admin.listen"]
+            .map(|name| config.values[name].0.rsplit_once(':').unwrap_or_default().0);
+        let hosts = config.listeners.iter().map(|it| &*it.advertised_host).chain(bound).chain(["localhost"]);
+        Self {
+            origins: origins.filter(|it| !it.is_empty()).collect(),
+            hosts: hosts.map(str::to_ascii_lowercase).collect(),
+        }
+    }
+
+    pub fn allows(&self, origin: &str) -> bool {
+        let any_port = origin
+            .rsplit_once(':')
+            .filter(|(_, port)| port.parse::<u16>().is_ok())
+            .map_or(origin, |(rest, _)| rest);
+        self.origins.iter().any(|allowed| allowed == origin || allowed.strip_suffix(":*") == Some(any_port))
+    }
+
+    /// Checks the name under which a request has reached the port.
+    pub fn check_host(&self, headers: &HeaderMap) -> Result<(), String> {
+        let host = text(headers, header::HOST).to_ascii_lowercase();
+        let is_own = |it: Authority| {
+            self.hosts.iter().any(|own| own == it.host())
+                || it.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        };
+        if host.parse().is_ok_and(is_own)
+            || ["http", "https"].iter().any(|it| self.allows(&format!("{it}://{host}")))
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "'{host:.300}' is no name of this broker: to admit it, add http://{host:.300} to http.allowed.origins"
+        ))
+    }
+
+    /// Checks the page that has sent a request.
+    pub fn check_origin(&self, headers: &HeaderMap) -> Result<(), String> {
+        let origin = text(headers, header::ORIGIN);
+        match origin.split_once("://") {
+            Some((_, page)) if page == text(headers, header::HOST) || self.allows(origin) => Ok(()),
+            _ if !headers.contains_key(header::ORIGIN) => Ok(()),
+            _ => Err(format!("'{origin:.300}' is not among http.allowed.origins")),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Who has sent a request, by its header `Authorization`.
+
+use std::sync::Arc;
+
+use alluvium_protocol::ErrorCode;
+use alluvium_security::{
+    Principal, StoredUser, sasl,
+    sasl::{Expected, Mechanism},
+};
+use alluvium_service::{
+    access::{audit, connections::UserPlace, listener::Entrance},
+    caller::Caller,
+    error::Refused,
+    queues::lock,
+};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use tokio::time::{Instant, sleep_until};
+
+use super::guard::{Guard, User};
+
+impl User {
+    /// Counts the connection for its user. Returns whether the request before it had another one, or there was none.
+    fn take_place(&self) -> Result<bool, Refused> {
+        let mut place = lock(&self.connection.of_user);
+        if place.as_ref().is_some_and(|it| it.user == self.context.principal.as_str()) {
+            return Ok(false);
+        }
+        *place = UserPlace::take(&self.broker, &self.context.principal)
+            .map_err(|limit| Refused::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
+        Ok(true)
+    }
+}
+
+impl Guard {
+    /// The values of `WWW-Authenticate`.
+    pub(super) fn challenges(&self) -> impl Iterator<Item = &'static str> {
+        let mechanisms =
+            || self.entrance.iter().flat_map(|it| &it.sasl).flat_map(|it| &it.settings.mechanisms);
+        let basic = mechanisms()
+            .any(|it| *it != Mechanism::OauthBearer)
+            .then_some(r#"Basic realm="Alluvium", charset="UTF-8""#);
+        let bearer =
+            mechanisms().any(|it| *it == Mechanism::OauthBearer).then_some(r#"Bearer realm="Alluvium""#);
+        basic.into_iter().chain(bearer)
+    }
+
+    /// Checks a password as PLAIN does, and a token as OAUTHBEARER does.
+    pub(super) async fn authenticate(&self, user: &mut User, authorization: &str) -> Result<(), Refused> {
+        let Some(entrance @ Entrance { sasl: Some(sasl), .. }) = self.entrance.as_deref() else {
+            return user.take_place().map(drop);
+        };
+        let refused = |reason| Refused::new(ErrorCode::SaslAuthenticationFailed, reason);
+        let has = |is_meant: fn(&Mechanism) -> bool| sasl.settings.mechanisms.iter().any(is_meant);
+        let (mechanism, message) = match authorization.split_once(' ') {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                (Mechanism::OauthBearer, format!("n,,\x01auth=Bearer {token}\x01\x01"))
+            }
+            Some((scheme, pair))
+                if scheme.eq_ignore_ascii_case("basic") && has(|it| *it != Mechanism::OauthBearer) =>
+            {
+                let pair = String::from_utf8(BASE64_STANDARD.decode(pair.trim()).unwrap_or_default())
+                    .unwrap_or_default();
+                (Mechanism::Plain, format!("\0{}", pair.replacen(':', "\0", 1)))
+            }
+            _ => return Err(refused("authenticate with the header Authorization: Basic or Bearer")),
+        };
+        let Caller { broker, context } = &mut user.caller;
+        let (access, arrived) = (Arc::clone(&broker.node.metadata().access), Instant::now());
+        let (own, users, address) = (self.entrance.clone(), Arc::clone(&access), context.peer.ip());
+        let mut check = tokio::task::JoinSet::new();
+        check.spawn_on(
+            async move {
+                Some(
+                    own?.sasl
+                        .as_ref()?
+                        .step(&users, address, Expected::First(mechanism), message.as_bytes())
+                        .await,
+                )
+            },
+            &entrance.runtime,
+        );
+        match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
+            // The users of `sasl.jaas.config` count only where PLAIN is enabled.
+            Ok((_, sasl::Next::Done(known)))
+                if known.is_stored || sasl.settings.mechanisms.contains(&mechanism) =>
+            {
+                context.principal = Principal::user(&known.user);
+                context.stored_user = StoredUser::find(&access, &known.user).filter(|_| known.is_stored);
+                user.expires_ms = known.expires_ms;
+                if user.take_place()? {
+                    audit::signed_in(&user.broker, &user.context, mechanism.name());
+                }
+                Ok(())
+            }
+            failed => {
+                audit::refused(
+                    broker,
+                    context,
+                    mechanism.name(),
+                    failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
+                );
+                sleep_until(arrived + sasl.settings.failure_delay).await;
+                Err(refused("the credentials are wrong"))
+            }
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Errors as HTTP has them.
+
+use alluvium_formats::records::json_errors::in_words;
+use alluvium_protocol::ErrorCode;
+use alluvium_service::error::Refused;
+use axum::{
+    Extension, Json,
+    body::to_bytes,
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use serde::Serialize;
+use serde_json::json;
+use utoipa::ToSchema;
+
+/// The last two digits of a REST Proxy error code, where the error alone does not tell them.
+#[derive(Clone, Copy)]
+pub(super) struct Detail(pub(super) u32);
+
+/// Why something failed.
+#[derive(Clone, Serialize, ToSchema)]
+pub(super) struct Failure {
+    /// Kafka's name of the error.
+    error: &'static str,
+    /// Cause and place, in words.
+    message: String,
+}
+
+impl From<Refused> for Failure {
+    fn from(refused: Refused) -> Self {
+        Self { error: refused.error.name(), message: refused.reason }
+    }
+}
+
+/// The fields of a [`Failure`] in an answer that may be a success.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Cause {
+    /// Kafka's name of the error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'static str>,
+    /// Cause and place, in words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message: Option<String>,
+}
+
+impl From<Option<Refused>> for Cause {
+    fn from(refused: Option<Refused>) -> Self {
+        let (error, message) = refused.map(|it| (it.error.name(), it.reason)).unzip();
+        Self { error, message }
+    }
+}
+
+pub(super) fn status_of(error: ErrorCode) -> StatusCode {
+    use ErrorCode as E;
+    match error {
+        E::SaslAuthenticationFailed => StatusCode::UNAUTHORIZED,
+        E::TopicAuthorizationFailed
+        | E::GroupAuthorizationFailed
+        | E::ClusterAuthorizationFailed
+        | E::PolicyViolation
+        | E::TopicDeletionDisabled => StatusCode::FORBIDDEN,
+        E::UnknownTopicOrPartition | E::UnknownTopicId | E::GroupIdNotFound | E::ResourceNotFound => {
+            StatusCode::NOT_FOUND
+        }
+        E::TopicAlreadyExists
+        | E::NonEmptyGroup
+        | E::InvalidRecordState
+        | E::DuplicateResource
+        | E::UnknownMemberId => StatusCode::CONFLICT,
+        E::MessageTooLarge | E::RecordListTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        E::UnsupportedCompressionType | E::UnsupportedForMessageFormat => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        E::ThrottlingQuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+        E::UnknownServerError => StatusCode::INTERNAL_SERVER_ERROR,
+        passing if passing.is_retriable() => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::BAD_REQUEST,
+    }
+}
+
+/// The error of a route.
+pub(crate) struct HttpError(pub(crate) Refused);
+
+impl<E: Into<Refused>> From<E> for HttpError {
+    fn from(error: E) -> Self {
+        Self(error.into())
+    }
+}
+
+/// [`worded`] writes the body.
+impl IntoResponse for HttpError {
+    fn into_response(self) -> Response {
+        (status_of(self.0.error), Extension(self.0)).into_response()
+    }
+}
+
+/// Gives every error a body of JSON, also those that axum finds: ours below `/v1`, else REST Proxy's.
+pub(super) async fn worded(response: Response, path: &str) -> Response {
+    let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+    if response.status().as_u16() < 400 || is_json {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let refused = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
+        (Some(refused), _) => refused,
+        (None, words) if words.is_empty() => {
+            Refused::invalid(format!("{path}: {}; /v1/openapi.json has what is served", head.status))
+        }
+        (None, words) => Refused::invalid(in_words(&String::from_utf8_lossy(&words))),
+    };
+    head.headers.remove(header::CONTENT_TYPE);
+    head.headers.remove(header::CONTENT_LENGTH);
+    if path.starts_with("/v1") {
+        return (head, Json(Failure::from(refused))).into_response();
+    }
+    let detail = match refused.error {
+        ErrorCode::DuplicateResource => 2,
+        ErrorCode::ResourceNotFound => 3,
+        _ => head.extensions.get().map_or(1, |Detail(detail)| *detail),
+    };
+    let body =
+        json!({"error_code": u32::from(head.status.as_u16()) * 100 + detail, "message": refused.reason});
+    (head, Json(body)).into_response()
+}

@@ -1,0 +1,205 @@
+//! HTTP for programs without a Kafka client, and the console.
+//!
+//! ```text
+//!  socket ── TLS ── `guard`: page, `authentication`, permission, `body` ── a handler, one file for each resource ── `Caller` ──> Kafka's APIs on any node
+//! ```
+//! It has a thread of its own, so that JSON delays no Kafka client. Any node answers for the whole cluster. `broker/HTTP.md` is the
+//! manual; the comments on handlers and on their types become `/v1/openapi.json`.
+
+pub mod admin;
+mod authentication;
+mod body;
+mod console;
+mod cursor;
+mod failure;
+mod groups;
+mod guard;
+mod producing;
+mod queues;
+mod reading;
+mod redrive;
+mod rest_proxy;
+mod settings;
+mod topics;
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, LazyLock},
+};
+
+use alluvium_security::socket::Socket;
+use alluvium_service::{
+    access::{
+        connections::{Admission, ByAddress},
+        listener::Entrance,
+        quotas,
+    },
+    broker::{Broker, Context},
+    caller::Caller,
+    config::{Config, Origin},
+};
+use anyhow::Context as _;
+use axum::{Json, Router, extract::DefaultBodyLimit, middleware, routing::get, serve::Listener};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
+use utoipa::openapi::{
+    Info, OpenApi, Paths, RefOr,
+    security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme},
+};
+use utoipa_axum::router::OpenApiRouter;
+
+use self::{
+    failure::Failure,
+    guard::{Guard, User},
+};
+use crate::admin::{
+    connection,
+    connection::{Stream, Timed, WRITE_TIMEOUT},
+};
+
+/// What a handler answers.
+type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
+
+/// The port, before it serves.
+pub struct Port {
+    socket: std::net::TcpListener,
+    address: SocketAddr,
+    /// The listener whose security holds here, and its entrance.
+    listener: usize,
+    entrance: Option<Arc<Entrance>>,
+}
+
+impl Port {
+    /// Binds `http.listen`. Its default neither keeps a server from starting nor adds a door to one that is guarded.
+    pub fn bind(
+        config: &Config,
+        given: Option<&std::net::TcpListener>,
+        entrances: &[Option<Arc<Entrance>>],
+    ) -> anyhow::Result<Option<Self>> {
+        let (address, origin) = &config.values["http.listen"];
+        let is_default = *origin == Origin::Default;
+        if address.is_empty() || is_default && config.is_guarded() {
+            return Ok(None);
+        }
+        // The other ports do not listen yet, so the system would not refuse this one.
+        let is_ours = config.listeners.iter().any(|it| address.ends_with(&format!(":{}", it.port)));
+        let usual = (!is_default || config.listeners[0].port != 0 && !is_ours).then_some(address.as_str());
+        let bound = usual.map(|address| alluvium_security::socket::listen(given, address));
+        let bound = bound.filter(|bound| bound.is_ok() || !is_default);
+        let socket = bound.unwrap_or_else(|| std::net::TcpListener::bind("127.0.0.1:0"));
+        let socket = socket.with_context(|| format!("could not serve HTTP on {address} (http.listen)"))?;
+        socket.set_nonblocking(true)?;
+        let (name, _) = &config.values["http.listener.name"];
+        let ranks = config.listeners.iter().map(|it| {
+            (!it.name.eq_ignore_ascii_case(name), it.security.sasl.is_none(), it.security.tls.is_none())
+        });
+        let (address, listener) = (socket.local_addr()?, ranks.zip(0..).min().map_or(0, |(_, at)| at));
+        if entrances[listener].is_none() && !address.ip().is_loopback() {
+            tracing::warn!("http.listen has no TLS and no sign-in: keep it on a private network");
+        }
+        Ok(Some(Self { socket, address, listener, entrance: entrances[listener].clone() }))
+    }
+
+    pub fn url(&self) -> String {
+        format!("{}://{}", self.scheme(), self.address)
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.entrance.as_ref().is_some_and(|it| it.tls.is_some()) { "https" } else { "http" }
+    }
+
+    pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
+        let guard = Arc::new(Guard::new(&broker.config, &self));
+        // A server that nobody asks by HTTP spends nothing on it.
+        let router = LazyLock::new(|| router(guard));
+        let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
+        let admission = Admission::new(&broker, by_address);
+        loop {
+            let (stream, peer) = Listener::accept(&mut socket).await;
+            let Some((peer, place)) = admission.admit(peer) else { continue };
+            let context =
+                Context { client_id: "http".into(), api: "HTTP", ..Context::new(peer, self.listener) };
+            let user = User::new(Caller { broker: Arc::clone(&broker), context }, place);
+            tokio::spawn(serve_connection(stream, user, self.entrance.clone(), router.clone()));
+        }
+    }
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    mut user: User,
+    entrance: Option<Arc<Entrance>>,
+    router: Router,
+) {
+    let broker = Arc::clone(&user.broker);
+    if stream.set_nodelay(true).is_err() || !quotas::admit(&broker, user.context.peer.ip()).await {
+        return;
+    }
+    let stream: Box<dyn Stream> = match entrance.as_deref() {
+        Some(entrance @ Entrance { tls: Some(tls), .. }) => {
+            match entrance.handshake(tls, &broker, stream, &mut user.caller.context).await {
+                Ok(Socket::Tls(stream)) => stream,
+                _ => return,
+            }
+        }
+        _ => Box::new(stream),
+    };
+    let write_timeout = WRITE_TIMEOUT.min(broker.config.connections_max_idle);
+    let stream = Timed::new(stream, write_timeout, Some(Arc::clone(&user.connection.buffered)));
+    let routes = TowerToHyperService::new(router);
+    let respond = move |mut request: hyper::Request<_>| {
+        user.connection.buffered.consumed();
+        rest_proxy::drop_last_slash(request.uri_mut());
+        request.extensions_mut().insert(user.clone());
+        routes.call(request)
+    };
+    connection::serve(stream, respond, broker.stopping.wait()).await;
+}
+
+/// OpenAPI requires a description of each response.
+fn describe_responses(description: &mut OpenApi) {
+    let operations = description
+        .paths
+        .paths
+        .values_mut()
+        .flat_map(|it| [&mut it.get, &mut it.post, &mut it.patch, &mut it.delete]);
+    for (status, response) in operations.flatten().flat_map(|it| &mut it.responses.responses) {
+        if let RefOr::T(response) = response {
+            let reason = status.parse::<axum::http::StatusCode>().ok().and_then(|it| it.canonical_reason());
+            response.description = reason.unwrap_or("An error").to_owned();
+        }
+    }
+}
+
+fn router(guard: Arc<Guard>) -> Router {
+    let api = OpenApiRouter::with_openapi(OpenApi::new(
+        Info::new("Alluvium", env!("CARGO_PKG_VERSION")),
+        Paths::new(),
+    ));
+    let parts = [
+        topics::routes(),
+        producing::routes(),
+        reading::routes(),
+        groups::routes(),
+        queues::routes(),
+        redrive::routes(),
+        settings::routes(),
+    ];
+    let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
+    // Which of them counts, if any, depends on the listener.
+    let mut ways = vec![SecurityRequirement::default()];
+    for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
+        let components = description.components.get_or_insert_default();
+        components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+        ways.push(SecurityRequirement::new(name, [""; 0]));
+    }
+    description.security = Some(ways);
+    describe_responses(&mut description);
+    router
+        .route("/v1/openapi.json", get(async move || Json(description)))
+        .merge(rest_proxy::routes(guard.scheme))
+        .merge(console::routes())
+        .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn_with_state(guard, guard::admit))
+}

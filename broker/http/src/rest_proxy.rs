@@ -1,0 +1,294 @@
+//! The paths and shapes of Confluent's REST Proxy v2, in the formats `json` and `binary`.
+
+mod consumers;
+mod instance;
+
+use alluvium_formats::records::{
+    json::{ProducedRecord, decode_base64, encode_base64},
+    json_text::canonical_with_numbers,
+};
+use alluvium_protocol::ErrorCode;
+use alluvium_service::error::Refused;
+use axum::{
+    Extension, Json, Router,
+    extract::Path,
+    http::{HeaderMap, HeaderValue, StatusCode, Uri, header},
+    middleware,
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
+use serde_json::{
+    Map, Value, json,
+    value::{RawValue, to_raw_value},
+};
+
+use super::{
+    Reply, User,
+    body::{bounded, parse},
+    failure::Detail,
+    producing::{append, producer_id},
+    settings,
+    topics::{Partition, find, metadata, partition_of, partitions_of},
+};
+use crate::{admin::pages::text, failure::HttpError};
+
+pub(super) fn routes(scheme: &'static str) -> Router {
+    Router::new()
+        .route("/brokers", get(brokers))
+        .route("/topics", get(topics))
+        .route("/topics/{topic}", get(topic).post(produce))
+        .route("/topics/{topic}/partitions", get(partitions))
+        .route("/topics/{topic}/partitions/{partition}", get(partition).post(produce))
+        .route("/topics/{topic}/partitions/{partition}/offsets", get(offsets))
+        .merge(consumers::routes(scheme))
+        .route_layer(middleware::map_response(async |mut response: Response| {
+            if let Some(kind) = response
+                .headers_mut()
+                .get_mut(header::CONTENT_TYPE)
+                .filter(|kind| *kind == "application/json")
+            {
+                *kind = HeaderValue::from_static("application/vnd.kafka.v2+json");
+            }
+            response
+        }))
+}
+
+/// REST Proxy takes its paths with a slash at the end, too.
+pub(super) fn drop_last_slash(uri: &mut Uri) {
+    if let Some(path) = uri.path().strip_suffix('/')
+        && ["/topics", "/consumers", "/brokers"].iter().any(|root| path.starts_with(root))
+        && let Ok(shorter) =
+            format!("{path}{}{}", uri.query().map_or("", |_| "?"), uri.query().unwrap_or_default()).parse()
+    {
+        *uri = shorter;
+    }
+}
+
+/// A number, which clients also write as a text.
+#[derive(Clone, Copy)]
+struct Number<T>(T);
+
+impl<'a, T: std::str::FromStr> Deserialize<'a> for Number<T> {
+    fn deserialize<D: Deserializer<'a>>(number: D) -> Result<Self, D::Error> {
+        let json = Box::<RawValue>::deserialize(number)?;
+        json.get()
+            .trim_matches('"')
+            .parse()
+            .map(Self)
+            .map_err(|_| Error::custom(format!("{:.40} is no whole number in range", json.get())))
+    }
+}
+
+/// An error, with the last digits of REST Proxy's code for it.
+struct Rejection(Refused, Detail);
+
+impl<T: Into<Refused>> From<T> for Rejection {
+    fn from(refused: T) -> Self {
+        Self(refused.into(), Detail(1))
+    }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        (Extension(self.1), HttpError(self.0)).into_response()
+    }
+}
+
+fn no_partition(refused: Refused) -> Rejection {
+    Rejection(refused, Detail(2))
+}
+
+/// How keys and values stand in JSON.
+#[derive(Clone, Copy)]
+enum Format {
+    Binary,
+    Json,
+}
+
+impl Format {
+    fn named(name: Option<&str>) -> Result<Self, Refused> {
+        match name.map(str::to_ascii_lowercase).as_deref() {
+            None | Some("binary") => Ok(Self::Binary),
+            Some("json") => Ok(Self::Json),
+            Some(other) => {
+                Err(Refused::invalid(format!("the format '{other:.40}' is neither json nor binary")))
+            }
+        }
+    }
+
+    fn content_type(self) -> &'static str {
+        match self {
+            Self::Binary => "application/vnd.kafka.binary.v2+json",
+            Self::Json => "application/vnd.kafka.json.v2+json",
+        }
+    }
+
+    fn read(
+        self,
+        value: Option<Box<RawValue>>,
+        as_text: fn(&RawValue) -> String,
+    ) -> Result<Option<Bytes>, Refused> {
+        let bytes = value.map(|value| match self {
+            Self::Json => Ok(as_text(&value).into()),
+            Self::Binary => serde_json::from_str(value.get())
+                .ok()
+                .and_then(|text: String| decode_base64(&text))
+                .map(Bytes::from)
+                .ok_or(Refused::invalid("its key or value is not base64")),
+        });
+        bytes.transpose()
+    }
+
+    /// What is not JSON is shown as text, so that it stops no reader.
+    fn write(self, bytes: Option<Bytes>) -> Option<Box<RawValue>> {
+        let bytes = bytes?;
+        let json = match self {
+            Self::Json => {
+                serde_json::from_slice(&bytes).or_else(|_| to_raw_value(&String::from_utf8_lossy(&bytes)))
+            }
+            Self::Binary => to_raw_value(&encode_base64(&bytes)),
+        };
+        json.ok()
+    }
+}
+
+#[derive(Deserialize)]
+struct Target {
+    topic: String,
+    partition: Option<i32>,
+}
+
+impl Target {
+    async fn partition(&self, user: &User) -> Result<Partition, Rejection> {
+        let found = partitions_of(user, &self.topic)
+            .await?
+            .into_iter()
+            .find(|it| Some(it.partition) == self.partition);
+        found.ok_or(no_partition(Refused::new(
+            ErrorCode::UnknownTopicOrPartition,
+            "the topic has no such partition",
+        )))
+    }
+}
+
+fn shown(partition: Partition) -> Value {
+    let replica = |node: &i32| json!({"broker": node, "leader": *node == partition.leader, "in_sync": partition.in_sync.contains(node)});
+    json!({"partition": partition.partition, "leader": partition.leader, "replicas": Value::from_iter(partition.replicas.iter().map(replica))})
+}
+
+async fn brokers(user: User) -> Reply<Value> {
+    Ok(Json(
+        json!({"brokers": Value::from_iter(metadata(&user, None, false).await?.brokers.iter().map(|it| it.node_id))}),
+    ))
+}
+
+async fn topics(user: User) -> Reply<Value> {
+    Ok(Json(
+        metadata(&user, None, false)
+            .await?
+            .topics
+            .iter()
+            .filter(|it| !it.is_internal)
+            .map(|it| it.name.as_deref())
+            .collect(),
+    ))
+}
+
+async fn topic(user: User, Path(name): Path<String>) -> Reply<Value> {
+    let Json(all) = settings::show(&user, settings::TOPIC, &name).await?;
+    let configs: Map<_, _> = all.settings.into_iter().map(|it| (it.name, it.value.into())).collect();
+    Ok(Json(json!({"name": name, "configs": configs, "partitions": *partitions(user, Path(name)).await?})))
+}
+
+async fn partitions(user: User, Path(name): Path<String>) -> Reply<Value> {
+    Ok(Json(partitions_of(&user, &name).await?.into_iter().map(shown).collect()))
+}
+
+async fn partition(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
+    Ok(Json(shown(target.partition(&user).await?)))
+}
+
+async fn offsets(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
+    let Partition { start, end, .. } = target.partition(&user).await?;
+    Ok(Json(json!({"beginning_offset": start, "end_offset": end.ok_or(ErrorCode::LeaderNotAvailable)?})))
+}
+
+#[derive(Deserialize)]
+struct NewRecords {
+    #[serde(deserialize_with = "bounded")]
+    records: Vec<NewRecord>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewRecord {
+    key: Option<Box<RawValue>>,
+    value: Option<Box<RawValue>>,
+    partition: Option<Number<i32>>,
+}
+
+async fn produce(
+    user: User,
+    Path(target): Path<Target>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Rejection> {
+    let formats = [Format::Json, Format::Binary];
+    let Some(format) =
+        formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
+    else {
+        let refused =
+            Refused::invalid(format!("Content-Type is {}", formats.map(Format::content_type).join(" or ")));
+        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, HttpError(refused)).into_response());
+    };
+    let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
+        |(at, NewRecord { key, value, partition })| {
+            let read = |value, as_text| {
+                format.read(value, as_text).map_err(|it| it.of(format_args!("records[{at}]")))
+            };
+            Ok(ProducedRecord {
+                key: read(key, canonical_with_numbers)?,
+                value: read(value, RawValue::to_string)?,
+                partition: partition.map(|it| it.0).or(target.partition),
+                ..Default::default()
+            })
+        },
+    );
+    let records = records.collect::<Result<Vec<_>, Refused>>()?;
+    let producer =
+        producer_id(&user, &headers, &body, None, matches!(format, Format::Binary).then_some("base64"));
+    let topic = find(&user, &target.topic, true).await?;
+    for index in records.iter().filter_map(|it| it.partition) {
+        partition_of(&topic, index).map_err(no_partition)?;
+    }
+    let results = append(&user, &topic, &records, producer).await?;
+    let offsets = results.into_iter().map(|(partition, result)| match result {
+        Ok(offset) => {
+            Placed { partition: Some(partition), offset: Some(offset), error_code: None, error: None }
+        }
+        Err(it) => Placed {
+            partition: None,
+            offset: None,
+            error_code: Some(50_002 + i32::from(it.error.is_retriable())),
+            error: Some(it.reason),
+        },
+    });
+    Ok(Json(Produced { key_schema_id: (), value_schema_id: (), offsets: offsets.collect() }).into_response())
+}
+
+#[derive(Serialize)]
+struct Produced {
+    key_schema_id: (),
+    value_schema_id: (),
+    offsets: Vec<Placed>,
+}
+
+#[derive(Serialize)]
+struct Placed {
+    partition: Option<i32>,
+    offset: Option<i64>,
+    error_code: Option<i32>,
+    error: Option<String>,
+}

@@ -1,0 +1,361 @@
+//! The paths of REST Proxy's consumers. An instance lives on the node that made it, for the user who made it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use alluvium_formats::{time, time::Rfc3339};
+use alluvium_protocol::ErrorCode;
+use alluvium_service::{
+    access::{Asker, connections::part_of_one_user},
+    error::Refused,
+    queues::lock,
+};
+use axum::{
+    Json, Router,
+    extract::{FromRequestParts, Path, Query, State},
+    http::{HeaderMap, StatusCode, Uri, header, request::Parts},
+    response::{IntoResponse, Response},
+    routing::{delete, get, post},
+};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json, value::RawValue};
+use tokio::{sync::OwnedMutexGuard, time::Instant};
+use uuid::Uuid;
+
+use super::{
+    Format, Number,
+    instance::{Instance, Subscription},
+};
+use crate::{
+    Reply, User,
+    admin::pages::text,
+    body::{BODY_BYTES, Sent, parse},
+    cursor::locate,
+    failure::HttpError,
+    groups::{Commits, commits_of},
+    topics::{find, partition_of},
+};
+
+const MOST_INSTANCES: usize = 10_000;
+/// About how much memory an instance takes.
+const INSTANCE_BYTES: usize = 2 << 10;
+/// An instance that gets no request for so long ends.
+const UNUSED: Duration = Duration::from_secs(300);
+const HEARTBEAT: Duration = Duration::from_secs(3);
+/// A request for records waits no longer, because no heartbeat is sent meanwhile.
+const LONGEST_WAIT_MS: u64 = 20_000;
+
+/// User, group and name.
+type Key = (String, String, String);
+type Shared = Arc<tokio::sync::Mutex<Instance>>;
+type Done = Result<StatusCode, HttpError>;
+
+struct Instances {
+    scheme: &'static str,
+    all: Mutex<HashMap<Key, Shared>>,
+}
+
+pub(super) fn routes(scheme: &'static str) -> Router {
+    let of_one = Router::new()
+        .route("/", delete(end))
+        .route("/subscription", get(subscription).post(subscribe).delete(unsubscribe))
+        .route("/assignments", get(assignments).post(assign))
+        .route("/offsets", get(offsets).post(commit))
+        .route("/positions", post(seek))
+        .route("/positions/beginning", post(seek))
+        .route("/positions/end", post(seek))
+        .route("/records", get(records));
+    let routes = Router::new()
+        .route("/consumers/{group}", post(create))
+        .nest("/consumers/{group}/instances/{name}", of_one);
+    routes.with_state(Arc::new(Instances { scheme, all: Mutex::default() }))
+}
+
+/// The instance that a path names.
+struct Named(OwnedMutexGuard<Instance>, Key);
+
+impl FromRequestParts<Arc<Instances>> for Named {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &Arc<Instances>) -> Result<Self, HttpError> {
+        let unknown = || Refused::new(ErrorCode::ResourceNotFound, "this node has no such consumer instance");
+        let (user, Path((group, name))) =
+            <(User, Path<_>)>::from_request_parts(parts, state).await.map_err(|_| unknown())?;
+        let key = (user.context.principal.as_str().to_owned(), group, name);
+        let shared = lock(&state.all).get(&key).cloned().ok_or_else(unknown)?;
+        let mut instance = shared.lock_owned().await;
+        (instance.used, instance.caller) = (Instant::now(), user.caller);
+        Ok(Self(instance, key))
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct New {
+    id: Option<String>,
+    name: Option<String>,
+    format: Option<String>,
+    #[serde(rename = "auto.offset.reset")]
+    reset: Option<String>,
+    #[serde(rename = "auto.commit.enable")]
+    commits: Option<Box<RawValue>>,
+}
+
+async fn create(
+    State(state): State<Arc<Instances>>,
+    user: User,
+    Path(group): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+    Sent(new): Sent<New>,
+) -> Reply<Value> {
+    Asker::new(&user.broker, &user.context).joins(&group)?;
+    let name = new.id.or(new.name).unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
+    if alluvium_service::topics::name_error(&name).is_some() {
+        return Err(
+            Refused::invalid("an instance's name has 1 to 249 letters, digits, '.', '_' and '-'").into()
+        );
+    }
+    let reset = match new.reset.map(|it| it.to_ascii_lowercase()).as_deref() {
+        Some("earliest" | "smallest") => "start",
+        Some("latest" | "largest") | None => "end",
+        Some(_) => return Err(Refused::invalid("auto.offset.reset is earliest or latest").into()),
+    };
+    let commits =
+        match new.commits.map(|it| it.get().trim_matches('"').trim().to_ascii_lowercase()).as_deref() {
+            None | Some("true") => true,
+            Some("false") => false,
+            Some(_) => return Err(Refused::invalid("auto.commit.enable is true or false").into()),
+        };
+    let key = (user.context.principal.as_str().to_owned(), group.clone(), name.clone());
+    let is_anonymous = user.context.principal.is_anonymous();
+    let mut memory = user.budget().charge(0);
+    memory.grow(INSTANCE_BYTES + 3 * group.len()).await?;
+    let instance = Instance {
+        caller: user.caller,
+        group,
+        format: Format::named(new.format.as_deref())?,
+        reset,
+        commits,
+        memory: None,
+        subscription: None,
+        member: (Uuid::new_v4().to_string().into(), 0),
+        cursors: BTreeMap::new(),
+        has_uncommitted: false,
+        used: Instant::now(),
+    };
+    let mut all = lock(&state.all);
+    if all.contains_key(&key) {
+        return Err(Refused::new(
+            ErrorCode::DuplicateResource,
+            format!("the group has an instance '{name}' already"),
+        )
+        .into());
+    }
+    let most = part_of_one_user(MOST_INSTANCES);
+    if all.len() >= MOST_INSTANCES
+        || !is_anonymous && all.len() >= most && all.keys().filter(|it| it.0 == key.0).count() >= most
+    {
+        let reason = format!("a node has at most {MOST_INSTANCES} instances, and {most} of one user");
+        return Err(Refused::new(ErrorCode::ThrottlingQuotaExceeded, reason).into());
+    }
+    let (instance, instances) =
+        (Arc::downgrade(all.entry(key.clone()).or_insert(Arc::new(instance.into()))), Arc::clone(&state));
+    tokio::spawn(async move {
+        let _memory = memory;
+        while let ((), Some(instance)) = (tokio::time::sleep(HEARTBEAT).await, instance.upgrade()) {
+            let mut instance = instance.lock_owned().await;
+            if instance.used.elapsed() > UNUSED {
+                // Its client may have died with the last records.
+                instance.commits = false;
+                end(State(instances), Named(instance, key)).await;
+                return;
+            }
+            // The next request for records finds the error, too.
+            let _ = instance.beat().await;
+        }
+    });
+    let base_uri =
+        format!("{}://{}{}/instances/{name}", state.scheme, text(&headers, header::HOST), uri.path());
+    Ok(Json(json!({"instance_id": name, "base_uri": base_uri})))
+}
+
+async fn end(State(state): State<Arc<Instances>>, named: Named) -> StatusCode {
+    lock(&state.all).remove(&named.1);
+    unsubscribe(named).await
+}
+
+async fn unsubscribe(Named(mut instance, _): Named) -> StatusCode {
+    instance.leave().await;
+    StatusCode::NO_CONTENT
+}
+
+async fn subscribe(Named(mut instance, _): Named, Sent(subscription): Sent<Subscription>) -> Done {
+    let mut memory = instance.caller.budget().charge(0);
+    memory.grow(subscription.memory()).await?;
+    instance.leave().await;
+    (instance.subscription, instance.memory) = (Some(subscription), Some(memory));
+    instance
+        .beat()
+        .await
+        .inspect_err(|_| instance.subscription = None)
+        .map(|()| StatusCode::NO_CONTENT)
+        .map_err(HttpError)
+}
+
+async fn subscription(Named(instance, _): Named) -> Json<Value> {
+    Json(json!({"topics": instance.subscription.clone().unwrap_or_default().topics.unwrap_or_default()}))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Places {
+    #[serde(alias = "offsets")]
+    partitions: Option<Vec<Place>>,
+    /// Only for a seek.
+    timestamps: Option<Vec<Place>>,
+}
+
+#[derive(Deserialize)]
+struct Place {
+    topic: String,
+    partition: Number<i32>,
+    offset: Option<Number<i64>>,
+    timestamp: Option<Box<RawValue>>,
+    metadata: Option<String>,
+}
+
+impl Place {
+    fn offset(&self) -> Result<i64, Refused> {
+        self.offset.map(|it| it.0).filter(|it| (0..i64::MAX).contains(it)).ok_or_else(|| {
+            Refused::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0))
+        })
+    }
+}
+
+async fn assign(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Done {
+    if instance.subscription.is_some() {
+        return Err(Refused::new(
+            ErrorCode::NonEmptyGroup,
+            "an instance with a subscription gets its partitions from its group",
+        )
+        .into());
+    }
+    let mut wanted = BTreeSet::new();
+    for place in places.partitions.into_iter().flatten() {
+        let topic = find(&instance.caller, &place.topic, false).await?;
+        wanted.insert((topic.info.id, partition_of(&topic, place.partition.0)?));
+    }
+    instance.commit_by_itself().await;
+    instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
+}
+
+async fn assignments(Named(instance, _): Named) -> Json<Value> {
+    let all = instance.cursors.values().flat_map(|it| {
+        it.positions.keys().map(|index| json!({"topic": *it.topic.info.name, "partition": index}))
+    });
+    Json(json!({"partitions": Value::from_iter(all)}))
+}
+
+/// The offsets are those of the last records that were handled. Only a request without a body commits all that were fetched.
+async fn commit(Named(mut instance, _): Named, body: Bytes) -> Reply<Value> {
+    if body.trim_ascii().is_empty() {
+        return instance.commit_all().await.map(|()| Json(json!([]))).map_err(HttpError);
+    }
+    let places = parse::<Places>(&body)?.partitions.ok_or_else(|| {
+        Refused::invalid(
+            "the body has no list 'offsets'; a request without a body commits all records that were fetched",
+        )
+    })?;
+    let mut by_topic: BTreeMap<_, Commits> = BTreeMap::new();
+    for place in &places {
+        let topic = find(&instance.caller, &place.topic, false).await?;
+        let commit = (place.offset()? + 1, place.metadata.as_deref().unwrap_or_default().into());
+        by_topic.entry(&place.topic).or_default().insert(partition_of(&topic, place.partition.0)?, commit);
+    }
+    for (topic, commits) in by_topic {
+        instance.commit(topic, commits).await?;
+    }
+    Ok(Json(json!([])))
+}
+
+async fn offsets(Named(instance, _): Named, Sent(places): Sent<Places>) -> Reply<Value> {
+    let stored = commits_of(&instance.caller, &instance.group).await?;
+    // each is answered once, because its metadata may be far larger than its place in the request
+    let asked = BTreeSet::from_iter(places.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
+    let offsets = asked.into_iter().filter_map(|(topic, partition)| {
+        let (offset, metadata) = stored.get(topic)?.get(&partition)?;
+        Some(json!({"topic": topic, "partition": partition, "offset": offset, "metadata": &**metadata}))
+    });
+    Ok(Json(json!({"offsets": Value::from_iter(offsets)})))
+}
+
+async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places>) -> Done {
+    let mut cursors = instance.cursors.clone();
+    for place in places.partitions.into_iter().chain(places.timestamps).flatten() {
+        let Number(partition) = place.partition;
+        let cursor = cursors
+            .values_mut()
+            .find(|it| *it.topic.info.name == place.topic && it.positions.contains_key(&partition));
+        let cursor = cursor.ok_or_else(|| {
+            Refused::invalid(format!("the instance does not read {}-{}", place.topic, partition))
+        })?;
+        let to = match uri.path().rsplit('/').next() {
+            Some("beginning") => "start".to_owned(),
+            Some("end") => "end".to_owned(),
+            _ => match place.timestamp.as_ref().map(|time| time.get().trim_matches('"')) {
+                Some(time) => match time.parse() {
+                    Ok(number) => format!("@{}", Rfc3339(time::Instant::from_number(number).ms)),
+                    Err(_) => format!("@{time}"),
+                },
+                None => place.offset()?.to_string(),
+            },
+        };
+        cursor.positions.extend(locate(&instance.caller, &cursor.topic, Some(partition), &to).await?);
+    }
+    instance.cursors = cursors;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+struct Poll {
+    /// A negative number means the default, here and below.
+    timeout: Option<i64>,
+    max_bytes: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct Polled {
+    topic: String,
+    key: Option<Box<RawValue>>,
+    value: Option<Box<RawValue>>,
+    partition: i32,
+    offset: i64,
+}
+
+async fn records(Named(mut instance, _): Named, Query(poll): Query<Poll>) -> Result<Response, HttpError> {
+    let (format, wait) = (
+        instance.format,
+        Duration::from_millis(
+            poll.timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(1000).min(LONGEST_WAIT_MS),
+        ),
+    );
+    let records = instance
+        .poll(
+            poll.max_bytes
+                .and_then(|it| usize::try_from(it).ok())
+                .unwrap_or(usize::MAX)
+                .clamp(1, BODY_BYTES / 2),
+            wait,
+        )
+        .await?;
+    let records = records.into_iter().map(|it| {
+        let (key, value) = (format.write(it.key), format.write(it.value));
+        Polled { topic: it.topic.to_string(), key, value, partition: it.partition, offset: it.offset }
+    });
+    Ok(([(header::CONTENT_TYPE, format.content_type())], Json(Vec::from_iter(records))).into_response())
+}

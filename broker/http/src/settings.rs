@@ -1,0 +1,139 @@
+//! The settings of topics and groups.
+
+use std::collections::BTreeMap;
+
+use alluvium_protocol::{
+    Str,
+    messages::{
+        describe_configs::{DescribeConfigsRequest, DescribeConfigsResource},
+        incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
+    },
+};
+use alluvium_service::{caller::only, error::Refused};
+use axum::{Json, extract::Path};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{Failure, Reply, User, body::Sent};
+
+/// Kafka's numbers of these resources, and of the sources of what is set on them.
+pub(super) const TOPIC: i8 = 2;
+const GROUP: i8 = 32;
+const OWN: [i8; 2] = [1, 8];
+
+pub(super) fn routes() -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(topic_settings, change_topic_settings))
+        .routes(routes!(group_settings, change_group_settings))
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Settings {
+    pub(super) settings: Vec<Setting>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Setting {
+    pub(super) name: String,
+    pub(super) value: String,
+    /// False for a default.
+    set: bool,
+    meaning: String,
+}
+
+/// New values by name; null gives a setting its default again.
+#[derive(Deserialize, ToSchema)]
+#[schema(value_type = BTreeMap<String, serde_json::Value>)]
+struct Changes(Values);
+
+/// The values stay text until they are known to be no lists or objects, which take many times their size when they are parsed.
+pub(super) type Values = BTreeMap<String, Box<RawValue>>;
+
+pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, Refused> {
+    let pair = |(name, json): (String, Box<RawValue>)| {
+        let value = match json.get() {
+            "null" => None,
+            text if text.starts_with(['[', '{']) => {
+                return Err(Refused::invalid(format!(
+                    "the value of '{name:.200}' is no text, number or boolean; a list is written \"a,b\""
+                )));
+            }
+            text => Some(serde_json::from_str(text).unwrap_or_else(|_| text.to_owned()).into()),
+        };
+        Ok((name.into(), value))
+    };
+    values.into_iter().map(pair).collect()
+}
+
+pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Settings> {
+    let resources =
+        vec![DescribeConfigsResource { resource_type, resource_name: name.into(), configuration_keys: None }];
+    let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
+    let described = only(user.ask(None, &request, 4).await?.results)?;
+    Refused::check(described.error_code, described.error_message.as_deref())?;
+    let settings = described.configs.into_iter().map(|it| Setting {
+        name: it.name.to_string(),
+        value: it.value.unwrap_or_default().to_string(),
+        set: OWN.contains(&it.config_source),
+        meaning: it.documentation.unwrap_or_default().to_string(),
+    });
+    Ok(Json(Settings { settings: settings.collect() }))
+}
+
+async fn change(user: &User, resource_type: i8, name: &str, Changes(changes): Changes) -> Reply<Settings> {
+    let change = |(name, value): (Str, Option<Str>)| AlterableConfig {
+        name,
+        config_operation: value.is_none().into(),
+        value,
+    };
+    let resources = vec![AlterConfigsResource {
+        resource_type,
+        resource_name: name.into(),
+        configs: values_of(changes)?.into_iter().map(change).collect(),
+    }];
+    let altered = only(
+        user.ask(None, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1)
+            .await?
+            .responses,
+    )?;
+    Refused::check(altered.error_code, altered.error_message.as_deref())?;
+    show(user, resource_type, name).await
+}
+
+/// Show a topic's settings
+#[utoipa::path(get, path = "/v1/topics/{topic}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn topic_settings(user: User, Path(topic): Path<String>) -> Reply<Settings> {
+    show(&user, TOPIC, &topic).await
+}
+
+/// Change a topic's settings, all or none
+#[utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn change_topic_settings(
+    user: User,
+    Path(topic): Path<String>,
+    Sent(changes): Sent<Changes>,
+) -> Reply<Settings> {
+    change(&user, TOPIC, &topic, changes).await
+}
+
+/// Show a group's settings
+#[utoipa::path(get, path = "/v1/groups/{group}/settings",
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn group_settings(user: User, Path(group): Path<String>) -> Reply<Settings> {
+    show(&user, GROUP, &group).await
+}
+
+/// Change a group's settings, all or none
+#[utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
+    responses((status = 200, body = Settings), (status = "default", body = Failure)))]
+async fn change_group_settings(
+    user: User,
+    Path(group): Path<String>,
+    Sent(changes): Sent<Changes>,
+) -> Reply<Settings> {
+    change(&user, GROUP, &group, changes).await
+}

@@ -1,0 +1,560 @@
+//! The requests that the broker answers: one file per API, and here the table that leads to them.
+//!
+//! A handler is one async function from a typed request to a typed response. It never sees the socket; a partition
+//! that fails is a code in the response. Only Produce is no async function: the connection itself submits and answers it
+//! (`produce/pending.rs`), so that a batch costs no task.
+//!
+//! ```text
+//! frame -> key, version -> [`APIS`] -> header -> body -> permissions -> handler -> response -> pieces
+//! ```
+
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+
+use alluvium_formats::records;
+pub use alluvium_protocol::apis::APIS;
+use alluvium_protocol::{
+    DecodeError, ErrorCode, Piece, Request, RequestHeader, Str,
+    apis::Api,
+    decode_request, encode_response,
+    header::key_and_version,
+    messages::{
+        add_offsets_to_txn::AddOffsetsToTxnRequest, add_partitions_to_txn::AddPartitionsToTxnRequest,
+        alter_client_quotas::AlterClientQuotasRequest, alter_configs::AlterConfigsRequest,
+        alter_partition_reassignments::AlterPartitionReassignmentsRequest,
+        alter_share_group_offsets::AlterShareGroupOffsetsRequest,
+        alter_user_scram_credentials::AlterUserScramCredentialsRequest, api_versions::ApiVersionsRequest,
+        consumer_group_describe::ConsumerGroupDescribeRequest,
+        consumer_group_heartbeat::ConsumerGroupHeartbeatRequest, create_acls::CreateAclsRequest,
+        create_partitions::CreatePartitionsRequest, create_topics::CreateTopicsRequest,
+        delete_acls::DeleteAclsRequest, delete_groups::DeleteGroupsRequest,
+        delete_records::DeleteRecordsRequest, delete_share_group_offsets::DeleteShareGroupOffsetsRequest,
+        delete_topics::DeleteTopicsRequest, describe_acls::DescribeAclsRequest,
+        describe_client_quotas::DescribeClientQuotasRequest, describe_cluster::DescribeClusterRequest,
+        describe_configs::DescribeConfigsRequest, describe_groups::DescribeGroupsRequest,
+        describe_log_dirs::DescribeLogDirsRequest, describe_producers::DescribeProducersRequest,
+        describe_quorum::DescribeQuorumRequest,
+        describe_share_group_offsets::DescribeShareGroupOffsetsRequest,
+        describe_topic_partitions::DescribeTopicPartitionsRequest,
+        describe_transactions::DescribeTransactionsRequest,
+        describe_user_scram_credentials::DescribeUserScramCredentialsRequest,
+        elect_leaders::ElectLeadersRequest, end_txn::EndTxnRequest, fetch::FetchRequest,
+        find_coordinator::FindCoordinatorRequest, heartbeat::HeartbeatRequest,
+        incremental_alter_configs::IncrementalAlterConfigsRequest, init_producer_id::InitProducerIdRequest,
+        join_group::JoinGroupRequest, leave_group::LeaveGroupRequest,
+        list_config_resources::ListConfigResourcesRequest, list_groups::ListGroupsRequest,
+        list_offsets::ListOffsetsRequest, list_partition_reassignments::ListPartitionReassignmentsRequest,
+        list_transactions::ListTransactionsRequest, metadata::MetadataRequest,
+        offset_commit::OffsetCommitRequest, offset_delete::OffsetDeleteRequest,
+        offset_fetch::OffsetFetchRequest, offset_for_leader_epoch::OffsetForLeaderEpochRequest,
+        produce::ProduceRequest, sasl_authenticate::SaslAuthenticateRequest,
+        sasl_handshake::SaslHandshakeRequest, share_acknowledge::ShareAcknowledgeRequest,
+        share_fetch::ShareFetchRequest, share_group_describe::ShareGroupDescribeRequest,
+        share_group_heartbeat::ShareGroupHeartbeatRequest, sync_group::SyncGroupRequest,
+        txn_offset_commit::TxnOffsetCommitRequest, unregister_broker::UnregisterBrokerRequest,
+        update_features::UpdateFeaturesRequest, write_txn_markers::WriteTxnMarkersRequest,
+    },
+    primitive::Field,
+    repeat_response,
+};
+use alluvium_service::{
+    access::{quotas, quotas::throttle_time_ms},
+    broker::{Broker, Context},
+    queues,
+    routing::{context_of, pass_on},
+};
+use bytes::Bytes;
+use log_store::LogSlice;
+use replication::{ClientHandler, CompletionQueue};
+
+use crate::{KafkaBroker, connection::Close, output::Answer};
+
+pub mod acls;
+mod add_offsets_to_txn;
+mod add_partitions_to_txn;
+mod alter_client_quotas;
+mod alter_configs;
+mod alter_partition_reassignments;
+mod alter_user_scram_credentials;
+pub mod api_versions;
+mod create_partitions;
+mod create_topics;
+pub mod delete_groups;
+mod delete_records;
+mod delete_topics;
+mod describe_client_quotas;
+mod describe_cluster;
+mod describe_configs;
+pub mod describe_groups;
+mod describe_log_dirs;
+mod describe_producers;
+mod describe_quorum;
+mod describe_topic_partitions;
+mod describe_transactions;
+mod describe_user_scram_credentials;
+mod elect_leaders;
+mod end_txn;
+pub mod fetch;
+pub mod find_coordinator;
+mod group_descriptions;
+mod group_heartbeats;
+pub mod heartbeat;
+mod incremental_alter_configs;
+pub mod init_producer_id;
+pub mod join_group;
+pub mod leave_group;
+mod list_config_resources;
+pub mod list_groups;
+pub mod list_offsets;
+mod list_partition_reassignments;
+mod list_transactions;
+pub(crate) mod metadata;
+pub mod offset_commit;
+pub mod offset_delete;
+pub mod offset_fetch;
+pub mod offset_for_leader_epoch;
+mod permissions;
+pub mod produce;
+mod sasl;
+mod share_fetch;
+pub(crate) mod share_offsets;
+pub mod sync_group;
+mod txn_offset_commit;
+mod unregister_broker;
+mod update_features;
+mod write_txn_markers;
+
+use alluvium_service::access::Asker;
+use permissions::Guarded;
+use produce::PendingProduce;
+
+macro_rules! apis {
+    ($($request:ty => $handler:expr;)*) => {
+        /// Starts the handler of a request other than Produce.
+        fn start_task(
+            broker: &Arc<KafkaBroker>,
+            context: &Context,
+            header: RequestHeader,
+            body: alluvium_protocol::Reader,
+        ) -> Result<Pin<Box<dyn Future<Output = Handled> + Send>>, DecodeError> {
+            match header.api_key {
+                $(<$request as Request>::KEY => {
+                    let request: $request = decode_request(body)?;
+                    let (broker, context) = (Arc::clone(broker), context.clone());
+                    Ok(Box::pin(async move {
+                        let handler = |request| $handler(&broker, &context, request);
+                        Ok(answer(&broker, &context, header.correlation_id, request, handler).await)
+                    }))
+                })*
+                _ => Err(DecodeError::Malformed("an API without a handler")),
+            }
+        }
+
+        /// The answer in which every part of a request has this error; none if the request cannot be read.
+        pub fn refusal(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+            match served(&frame)?.key {
+                $(<$request as Request>::KEY => refusal_of::<$request>(frame, code),)*
+                _ => refusal_of::<ProduceRequest>(frame, code),
+            }
+        }
+
+        fn flexible_from(key: i16) -> i16 {
+            match key {
+                $(<$request as Request>::KEY => <$request as Request>::FLEXIBLE,)*
+                _ => ProduceRequest::FLEXIBLE,
+            }
+        }
+    };
+}
+
+apis! {
+    FetchRequest => fetch::handle;
+    ListOffsetsRequest => list_offsets::handle;
+    MetadataRequest => metadata::handle;
+    OffsetCommitRequest => offset_commit::handle;
+    OffsetFetchRequest => offset_fetch::handle;
+    FindCoordinatorRequest => find_coordinator::handle;
+    JoinGroupRequest => join_group::handle;
+    HeartbeatRequest => heartbeat::handle;
+    LeaveGroupRequest => leave_group::handle;
+    SyncGroupRequest => sync_group::handle;
+    DescribeGroupsRequest => describe_groups::handle;
+    ListGroupsRequest => list_groups::handle;
+    SaslHandshakeRequest => sasl::handshake;
+    ApiVersionsRequest => api_versions::handle;
+    CreateTopicsRequest => create_topics::handle;
+    DeleteTopicsRequest => delete_topics::handle;
+    DeleteRecordsRequest => delete_records::handle;
+    InitProducerIdRequest => init_producer_id::handle;
+    OffsetForLeaderEpochRequest => offset_for_leader_epoch::handle;
+    AddPartitionsToTxnRequest => add_partitions_to_txn::handle;
+    AddOffsetsToTxnRequest => add_offsets_to_txn::handle;
+    EndTxnRequest => end_txn::handle;
+    WriteTxnMarkersRequest => write_txn_markers::handle;
+    TxnOffsetCommitRequest => txn_offset_commit::handle;
+    DescribeAclsRequest => acls::describe;
+    CreateAclsRequest => acls::create;
+    DeleteAclsRequest => acls::delete;
+    DescribeConfigsRequest => describe_configs::handle;
+    AlterConfigsRequest => alter_configs::handle;
+    DescribeLogDirsRequest => describe_log_dirs::handle;
+    SaslAuthenticateRequest => sasl::authenticate;
+    CreatePartitionsRequest => create_partitions::handle;
+    DeleteGroupsRequest => delete_groups::handle;
+    ElectLeadersRequest => elect_leaders::handle;
+    IncrementalAlterConfigsRequest => incremental_alter_configs::handle;
+    AlterPartitionReassignmentsRequest => alter_partition_reassignments::handle;
+    ListPartitionReassignmentsRequest => list_partition_reassignments::handle;
+    OffsetDeleteRequest => offset_delete::handle;
+    DescribeClientQuotasRequest => describe_client_quotas::handle;
+    AlterClientQuotasRequest => alter_client_quotas::handle;
+    DescribeUserScramCredentialsRequest => describe_user_scram_credentials::handle;
+    AlterUserScramCredentialsRequest => alter_user_scram_credentials::handle;
+    DescribeQuorumRequest => describe_quorum::handle;
+    UpdateFeaturesRequest => update_features::handle;
+    DescribeClusterRequest => describe_cluster::handle;
+    DescribeProducersRequest => describe_producers::handle;
+    UnregisterBrokerRequest => unregister_broker::handle;
+    DescribeTransactionsRequest => describe_transactions::handle;
+    ListTransactionsRequest => list_transactions::handle;
+    ConsumerGroupHeartbeatRequest => group_heartbeats::consumer;
+    ConsumerGroupDescribeRequest => group_descriptions::consumer;
+    ListConfigResourcesRequest => list_config_resources::handle;
+    DescribeTopicPartitionsRequest => describe_topic_partitions::handle;
+    ShareGroupHeartbeatRequest => group_heartbeats::share;
+    ShareGroupDescribeRequest => group_descriptions::share;
+    ShareFetchRequest => share_fetch::fetch;
+    ShareAcknowledgeRequest => share_fetch::acknowledge;
+    DescribeShareGroupOffsetsRequest => share_offsets::describe;
+    AlterShareGroupOffsetsRequest => share_offsets::alter;
+    DeleteShareGroupOffsetsRequest => share_offsets::delete;
+}
+
+/// What a handler returns.
+pub(crate) enum Reply<T> {
+    Typed(T),
+    /// A frame that was encoded before, for a client without ACLs or delay.
+    Encoded(Bytes),
+}
+
+impl<T> From<T> for Reply<T> {
+    fn from(response: T) -> Self {
+        Self::Typed(response)
+    }
+}
+
+/// Answers a request: checks its permissions, has it handled here or by the broker that decides, and adds the client's delay.
+async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
+    broker: &Broker,
+    context: &Context,
+    correlation_id: i32,
+    mut request: R,
+    handler: impl FnOnce(R) -> F,
+) -> Answer {
+    let asker = Asker::new(broker, context);
+    let amend = match request.screen(&asker) {
+        Ok(amend) => amend,
+        Err(code) => return finish::<R>(context, correlation_id, request.refusal(code.number())),
+    };
+    let may_pass_on = const { is_decided_by_one(R::KEY) } && !context.is_passed_on;
+    let deciding = if may_pass_on { broker.node.deciding().await } else { None };
+    let mut response = if may_pass_on
+        && deciding.is_none()
+        && let Ok(decided) = pass_on(broker, context, &request, DECISION_WAIT).await
+    {
+        decided
+    } else {
+        // A request that could not be passed on fails here, with the error that makes clients try again.
+        match handler(request).await.into() {
+            Reply::Typed(response) => response,
+            Reply::Encoded(frame) => return repeat_response(&frame, correlation_id).into(),
+        }
+    };
+    amend(&mut response);
+    finish::<R>(context, correlation_id, response)
+}
+
+fn finish<R: Request>(context: &Context, correlation_id: i32, mut response: R::Response) -> Answer {
+    let mut delay_ms = throttle_time_ms(context.delay);
+    if let Some(field) = response.throttle_time_ms() {
+        delay_ms = delay_ms.max(*field);
+        *field = delay_ms;
+    }
+    let pieces = encode_response::<R>(&response, context.version, correlation_id);
+    Answer { pieces, delay: Duration::from_millis(delay_ms.unsigned_abs().into()) }
+}
+
+fn refusal_of<R: Guarded>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
+    let (header, body) = RequestHeader::decode(frame, R::FLEXIBLE).ok()?;
+    let response = decode_request::<R>(body).ok()?.refusal(code.number());
+    Some(encode_response::<R>(&response, header.api_version, header.correlation_id))
+}
+
+/// The API of a frame, if it is served in that version.
+pub(crate) fn served(frame: &[u8]) -> Option<Api> {
+    let (key, version) = key_and_version(frame)?;
+    Some(APIS[position(key)?]).filter(|api| (api.served_from..=api.max).contains(&version))
+}
+
+/// The bytes of an answer without records.
+pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
+    let encoded = pieces.into_iter().filter_map(|piece| match piece {
+        Piece::Encoded(bytes) => Some(bytes),
+        Piece::Slice(_) => None,
+    });
+    Bytes::from(encoded.collect::<Vec<_>>().concat())
+}
+
+/// The result of a request: an answer, or the reason to close the connection.
+pub type Handled = Result<Answer, Close>;
+
+/// A request that was started.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is matched at once, and a box would cost each produce an allocation"
+)]
+pub enum Started {
+    /// Its batches are submitted.
+    Produce(PendingProduce),
+    /// Its handler is to be polled.
+    Task {
+        /// Position in [`APIS`].
+        api: usize,
+        /// The handler.
+        future: Pin<Box<dyn Future<Output = Handled> + Send>>,
+    },
+}
+
+/// Whether a frame is a Produce request.
+pub fn is_produce(frame: &[u8]) -> bool {
+    key_and_version(frame).is_some_and(|(key, _)| key == ProduceRequest::KEY)
+}
+
+/// Whether a frame asks for leaders or coordinators.
+pub fn is_lookup(frame: &[u8]) -> bool {
+    key_and_version(frame)
+        .is_some_and(|(key, _)| key == MetadataRequest::KEY || key == FindCoordinatorRequest::KEY)
+}
+
+/// In builds for tests, a request with this client id panics, to test what a panic ends.
+#[cfg(debug_assertions)]
+pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";
+
+/// Whether an API's handler copies what it needs of the request before it waits, so that the frame's share of the byte budget
+/// can be returned: a rebalance may take minutes, and must not keep other requests from being read.
+pub fn lets_go_of_frame(api: usize) -> bool {
+    [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&APIS[api].key)
+}
+
+/// Whether the answer may wait for other clients: for members of a group, or for records.
+pub fn may_wait(api: usize) -> bool {
+    lets_go_of_frame(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
+}
+
+/// Whether the records in an API's responses are sent from segments, without a copy.
+pub(crate) fn sends_from_files(api: usize) -> bool {
+    APIS[api].key == FetchRequest::KEY
+}
+
+/// The names of [`APIS`], in its order.
+pub fn names() -> Vec<&'static str> {
+    APIS.iter().map(|api| api.name).collect()
+}
+
+/// Requests that change the cluster's metadata, or ask about its leader: one broker handles them, and every other one passes them on.
+const fn is_decided_by_one(key: i16) -> bool {
+    matches!(
+        key,
+        AlterClientQuotasRequest::KEY
+            | AlterConfigsRequest::KEY
+            | AlterPartitionReassignmentsRequest::KEY
+            | AlterUserScramCredentialsRequest::KEY
+            | CreateAclsRequest::KEY
+            | CreatePartitionsRequest::KEY
+            | CreateTopicsRequest::KEY
+            | DeleteAclsRequest::KEY
+            | DeleteTopicsRequest::KEY
+            | DescribeQuorumRequest::KEY
+            | IncrementalAlterConfigsRequest::KEY
+            | UnregisterBrokerRequest::KEY
+            | UpdateFeaturesRequest::KEY
+    )
+}
+
+/// How long a broker looks for the one that decides.
+const DECISION_WAIT: Duration = Duration::from_secs(30);
+
+/// Answers requests that other brokers pass on.
+pub fn passed_on(broker: &Arc<KafkaBroker>) -> ClientHandler {
+    let broker = Arc::downgrade(broker);
+    Arc::new(move |frame| {
+        let broker = broker.upgrade();
+        Box::pin(async move {
+            let broker = broker?;
+            if let Some((call, user)) = queues::calls::Call::in_frame(&frame) {
+                return Some(call.answer(Arc::clone(&broker.broker), user).await);
+            }
+            let header = RequestHeader::decode(frame.clone(), i16::MAX).ok();
+            let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
+                return Some(Bytes::new());
+            };
+            // of all elections, only the unclean ones are forwarded
+            let needs_controller = |(key, _)| is_decided_by_one(key) || key == ElectLeadersRequest::KEY;
+            let _deciding = match key_and_version(&frame).is_some_and(needs_controller) {
+                true => Some(broker.node.deciding().await?),
+                false => None,
+            };
+            Some(answer_whole(Arc::clone(&broker), context, frame).await)
+        })
+    })
+}
+
+/// The whole frame of the answer to a request that did not come over a client's connection; nothing if there is none.
+pub(crate) async fn answer_whole(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
+    if context.is_deleted(&broker) {
+        return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
+    }
+    let completions = Arc::default();
+    let answer = match start(&broker, &mut context, frame, 0, &completions) {
+        Ok(Started::Task { future, .. }) => future.await.ok(),
+        Ok(Started::Produce(mut produce)) => {
+            produce.complete(&completions).await;
+            produce.into_answer(&broker).ok().flatten()
+        }
+        Err(_) => None,
+    };
+    let pieces = answer.map(|answer| answer.pieces).unwrap_or_default();
+    if pieces.iter().all(|piece| matches!(piece, Piece::Encoded(_))) {
+        return joined(pieces);
+    }
+    let answer = Answer::from(pieces);
+    let Ok(memory) = broker.budget.reserve(answer.memory(false)).await else { return Bytes::new() };
+    let pieces = answer.pieces;
+    let slice = |piece| match piece {
+        Piece::Encoded(bytes) => LogSlice::Bytes(bytes),
+        Piece::Slice(slice) => slice,
+    };
+    let slices: Vec<_> = pieces.into_iter().map(slice).collect();
+    tokio::task::spawn_blocking(move || memory.attach(records::joined(&slices).unwrap_or_default()))
+        .await
+        .unwrap_or_default()
+}
+
+/// The position in [`APIS`] of an API.
+fn position(key: i16) -> Option<usize> {
+    APIS.iter().position(|api| api.key == key)
+}
+
+/// Starts the request in a frame. `number` identifies a produce in its completions.
+///
+/// # Errors
+/// Why the connection has to be closed.
+pub fn start(
+    broker: &Arc<KafkaBroker>,
+    context: &mut Context,
+    frame: Bytes,
+    number: u64,
+    completions: &Arc<CompletionQueue>,
+) -> Result<Started, Close> {
+    let Some((key, version)) = key_and_version(&frame) else {
+        let reason = format!("a frame of {} bytes", frame.len());
+        return Err(Close::Malformed { api: "request header", version: -1, reason });
+    };
+    let unsupported =
+        |name: &'static str, client_id: String| Close::Unsupported { api: name, key, version, client_id };
+    let Some(api) = position(key) else {
+        return Err(unsupported("unknown", client_of(&frame, context)));
+    };
+    let row = APIS[api];
+    let correlation_id = frame.get(4..8).and_then(|bytes| bytes.try_into().ok()).map(i32::from_be_bytes);
+    if key == ApiVersionsRequest::KEY
+        && !(row.served_from..=row.max).contains(&version)
+        && let Some(correlation_id) = correlation_id
+    {
+        let pieces = encode_response::<ApiVersionsRequest>(&api_versions::unsupported(), 0, correlation_id);
+        return Ok(Started::Task { api, future: Box::pin(std::future::ready(Ok(pieces.into()))) });
+    }
+    if version < row.served_from || version > row.max {
+        return Err(unsupported(row.name, client_of(&frame, context)));
+    }
+    let malformed =
+        |error: DecodeError| Close::Malformed { api: row.name, version, reason: error.to_string() };
+    context.api = row.name;
+    context.version = version;
+    context.frame_bytes = frame.len();
+    let (header, body) = RequestHeader::decode(frame, flexible_from(key)).map_err(malformed)?;
+    if context.client_id != header.client_id {
+        // A copy: the connection keeps it, and a slice would keep the whole buffer that the frame came in.
+        context.client_id = Str::from(&*header.client_id);
+    }
+    #[cfg(debug_assertions)]
+    assert!(&*context.client_id != PANIC_CLIENT_ID, "a client asked for it");
+    quotas::charge_time(broker, context);
+    if key == ProduceRequest::KEY {
+        let request: ProduceRequest = decode_request(body).map_err(malformed)?;
+        let produce = produce::start(broker, context, header.correlation_id, request, number, completions)?;
+        return Ok(Started::Produce(PendingProduce { api, ..produce }));
+    }
+    if key == ApiVersionsRequest::KEY {
+        context.software = software(&body);
+    }
+    let future = start_task(broker, context, header, body).map_err(malformed)?;
+    Ok(Started::Task { api, future })
+}
+
+/// What an ApiVersions request says of the client's software, for the log.
+fn software(body: &alluvium_protocol::Reader) -> Str {
+    let request: Result<ApiVersionsRequest, _> = decode_request(body.clone());
+    match request {
+        Ok(request) if !request.client_software_name.is_empty() => {
+            Str::from(format!("{} {}", request.client_software_name, request.client_software_version))
+        }
+        _ => Str::default(),
+    }
+}
+
+/// The client's name in a frame of unknown version: all headers so far begin alike.
+fn client_of(frame: &Bytes, context: &Context) -> String {
+    let name = RequestHeader::decode(frame.clone(), i16::MAX)
+        .map(|(header, _)| header.client_id)
+        .unwrap_or_default();
+    let name =
+        if context.software.is_empty() { name.to_string() } else { format!("{name} ({})", context.software) };
+    // It goes into the log, where a line break would begin a forged line.
+    format!("{name:.512}").escape_debug().to_string()
+}
+
+/// The table of [`APIS`] as `broker/README.md` shows it.
+pub fn table() -> String {
+    let mut text = String::from("| key | API | versions |\n| --- | --- | --- |\n");
+    for api in APIS {
+        let told = match api.served_from == api.min {
+            true => String::new(),
+            false => format!(" (told as {} to {} for the sake of old librdkafka)", api.min, api.max),
+        };
+        let versions = match api.served_from == api.max {
+            true => api.max.to_string(),
+            false => format!("{} to {}", api.served_from, api.max),
+        };
+        text.push_str(&format!("| {} | {} | {versions}{told} |\n", api.key, api.name));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readme_shows_the_table() {
+        let readme = include_str!("../../../README.md");
+        assert!(readme.contains(&table()), "broker/README.md lacks this table:\n{}", table());
+    }
+
+    #[test]
+    fn every_api_stands_in_the_table_once() {
+        for (index, api) in APIS.iter().enumerate() {
+            assert!(api.min <= api.served_from && api.served_from <= api.max, "{api:?}");
+            assert_eq!(position(api.key), Some(index), "{api:?}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! WriteTxnMarkers (27), versions 1 to 2: ends transactions in partitions that this broker leads.
+//!
+//! | version | brings |
+//! | --- | --- |
+//! | 2 | whether the marker has a later epoch than the transaction's batches (KIP-1228) |
+//!
+//! The coordinators of transactions send it, and `kafka-transactions abort`, for one that nobody else ends.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use alluvium_protocol::{
+    ErrorCode,
+    messages::write_txn_markers::{
+        WritableTxnMarker, WritableTxnMarkerPartitionResult, WritableTxnMarkerResult,
+        WritableTxnMarkerTopicResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+    },
+};
+use alluvium_service::{
+    broker::{Broker, Context},
+    transactions::markers::{End, Targets, write_here},
+};
+use log_store::Marker;
+
+/// Answers a request.
+pub(crate) async fn handle(
+    broker: &Arc<Broker>,
+    _: &Context,
+    request: WriteTxnMarkersRequest,
+) -> WriteTxnMarkersResponse {
+    let mut markers = Vec::with_capacity(request.markers.len());
+    for marker in request.markers {
+        markers.push(write(broker, marker).await);
+    }
+    WriteTxnMarkersResponse { markers }
+}
+
+async fn write(broker: &Arc<Broker>, marker: WritableTxnMarker) -> WritableTxnMarkerResult {
+    let end = End {
+        producer: (marker.producer_id, marker.producer_epoch),
+        marker: Marker { commits: marker.transaction_result, coordinator_epoch: marker.coordinator_epoch },
+        bumped: marker.transaction_version >= 2,
+        number: marker.decision_number,
+        is_first_attempt: marker.is_first_attempt,
+    };
+    let mut partitions = Targets::new();
+    for topic in &marker.topics {
+        let epochs = topic.leader_epochs.iter().copied().chain(std::iter::repeat(-1));
+        partitions
+            .entry(Arc::from(&*topic.name))
+            .or_default()
+            .extend(topic.partition_indexes.iter().copied().zip(epochs));
+    }
+    let written = write_here(broker, end, partitions).await;
+    let codes: BTreeMap<_, _> =
+        written.into_iter().map(|(topic, index, code)| ((topic, index), code)).collect();
+    let topics = marker.topics.into_iter().map(|topic| {
+        let name: Arc<str> = Arc::from(&*topic.name);
+        let partitions = topic.partition_indexes.iter().map(|index| WritableTxnMarkerPartitionResult {
+            partition_index: *index,
+            error_code: codes
+                .get(&(Arc::clone(&name), *index))
+                .map_or(ErrorCode::UnknownServerError, |code| *code)
+                .number(),
+        });
+        WritableTxnMarkerTopicResult { partitions: partitions.collect(), name: topic.name }
+    });
+    WritableTxnMarkerResult { producer_id: marker.producer_id, topics: topics.collect() }
+}

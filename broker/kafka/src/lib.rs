@@ -1,0 +1,46 @@
+//! The Kafka front end: connections, and one handler per API.
+//!
+//! Responses leave a connection in the order of its requests. No allocation is sized by a number that a client sent, and a malformed
+//! request closes only its own connection.
+
+pub mod api;
+pub mod connection;
+pub mod output;
+
+use std::{ops::Deref, sync::Arc};
+
+use alluvium_service::broker::Broker;
+
+use crate::api::{fetch::session::Sessions, metadata::ready::ReadyMetadata};
+
+/// The broker, with the caches that all its Kafka listeners share.
+pub struct KafkaBroker {
+    broker: Arc<Broker>,
+    fetch_sessions: Sessions,
+    ready_metadata: ReadyMetadata,
+}
+
+impl KafkaBroker {
+    pub fn new(broker: &Arc<Broker>) -> Arc<Self> {
+        let fetch_sessions = Sessions::new(broker.config.fetch_session_slots);
+        let kafka = Arc::new(Self {
+            broker: Arc::clone(broker),
+            fetch_sessions,
+            ready_metadata: ReadyMetadata::default(),
+        });
+        let weak = Arc::downgrade(&kafka);
+        let _ = broker.local.set(Box::new(move |context, frame| match weak.upgrade() {
+            Some(kafka) => Box::pin(api::answer_whole(kafka, context, frame)),
+            None => Box::pin(std::future::ready(bytes::Bytes::new())),
+        }));
+        kafka
+    }
+}
+
+impl Deref for KafkaBroker {
+    type Target = Arc<Broker>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.broker
+    }
+}

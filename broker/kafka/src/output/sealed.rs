@@ -1,0 +1,105 @@
+//! Answers to a client in TLS. They pass through memory, because every byte has to be sealed.
+
+use std::{
+    future::Future,
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use alluvium_protocol::Piece;
+use bytes::{Buf, Bytes};
+use log_store::{LogSlice, disk::Advice, sys::copy_mapped};
+use tokio::{
+    io::{AsyncWrite, BufReader},
+    net::TcpStream,
+};
+use tokio_rustls::server::TlsStream;
+
+use super::{Ahead, Output, PIECE_BYTES, TURN_BYTES, prepare};
+
+/// Bytes that are collected from pieces in memory before they are sealed: four of TLS's records.
+const COLLECTED_BYTES: usize = 64 << 10;
+
+impl Output {
+    /// As [`Output::poll_write`].
+    pub(super) fn poll_seal(
+        &mut self,
+        stream: &mut TlsStream<BufReader<TcpStream>>,
+        context: &mut Context<'_>,
+        rounds: u64,
+        written: &mut u64,
+    ) -> Poll<io::Result<()>> {
+        let mut turn = TURN_BYTES;
+        while !self.pieces.is_empty() {
+            if turn == 0 {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            if self.collected.is_empty() {
+                self.collected = ready!(self.poll_collect(context, rounds))?;
+            }
+            let most = turn.min(self.collected.len());
+            let sent = ready!(Pin::new(&mut *stream).poll_write(context, &self.collected[..most]))?;
+            if sent == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.unflushed = true;
+            self.collected.advance(sent);
+            turn -= sent;
+            *written += sent as u64;
+            self.advance(sent);
+        }
+        if self.unflushed {
+            ready!(Pin::new(stream).poll_flush(context))?;
+            self.unflushed = false;
+        }
+        self.settle();
+        Poll::Ready(Ok(()))
+    }
+
+    /// The next bytes of the queue.
+    fn poll_collect(&mut self, context: &mut Context<'_>, rounds: u64) -> Poll<io::Result<Bytes>> {
+        if let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() {
+            let (file, position, len) = (Arc::clone(file), *position, *len);
+            if self.reading.is_none() {
+                let ahead = self.ahead(&file, rounds);
+                let len = len.min(PIECE_BYTES as usize);
+                self.reading = Some(tokio::task::spawn_blocking(move || {
+                    prepare(&*file, position..position + len as u64, ahead);
+                    if ahead != Ahead::System {
+                        _ = file.advise(position..position + len as u64, Advice::WillNeed);
+                    }
+                    let mut buffer = vec![0; len];
+                    let read = file.read_at(&mut buffer, position)?;
+                    buffer.truncate(read);
+                    if buffer.is_empty() {
+                        Err(io::ErrorKind::UnexpectedEof.into())
+                    } else {
+                        Ok(buffer.into())
+                    }
+                }));
+            }
+            let Some(reading) = &mut self.reading else { return Poll::Pending };
+            let read = ready!(Pin::new(reading).poll(context));
+            self.reading = None;
+            return Poll::Ready(read.map_err(io::Error::other)?);
+        }
+        let mut collected = Vec::with_capacity(self.bytes.min(COLLECTED_BYTES));
+        for piece in &self.pieces {
+            let room = COLLECTED_BYTES - collected.len();
+            match piece {
+                Piece::Encoded(bytes) => collected.extend_from_slice(&bytes[..bytes.len().min(room)]),
+                Piece::Slice(LogSlice::Bytes(bytes)) => {
+                    copy_mapped(&bytes[..bytes.len().min(room)], &mut collected)?;
+                }
+                Piece::Slice(LogSlice::File { .. }) => break,
+            }
+            if collected.len() == COLLECTED_BYTES {
+                break;
+            }
+        }
+        Poll::Ready(Ok(collected.into()))
+    }
+}

@@ -1,0 +1,75 @@
+//! Rate limits for log lines that clients can trigger.
+
+use std::{
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
+    time::Duration,
+};
+
+/// Lets a warning through once in ten seconds at most and counts the others, so that a repeated warning does not fill the log.
+#[derive(Debug, Default)]
+pub struct Seldom {
+    /// When the next warning passes, in milliseconds on the caller's clock.
+    next_ms: AtomicU64,
+    passed_over: AtomicU64,
+}
+
+impl Seldom {
+    const INTERVAL: Duration = Duration::from_secs(10);
+
+    /// Whether a warning passes at this time; if so, how many were left out since the last one.
+    pub fn pass(&self, now: Duration) -> Option<u64> {
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let next_ms = self.next_ms.load(Ordering::Relaxed);
+        let after = now_ms.saturating_add(Self::INTERVAL.as_millis() as u64);
+        let is_ours = now_ms >= next_ms
+            && self.next_ms.compare_exchange(next_ms, after, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+        if !is_ours {
+            self.passed_over.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
+        Some(self.passed_over.swap(0, Ordering::Relaxed))
+    }
+}
+
+/// Lets so many log lines a second pass.
+pub struct LineLimit {
+    most: u64,
+    second: AtomicI64,
+    lines: AtomicU64,
+    suppressed: AtomicU64,
+}
+
+impl LineLimit {
+    pub const fn new(most: u64) -> Self {
+        Self { most, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
+    }
+
+    /// Whether a line may be written now; if so, how many were suppressed since the last one.
+    pub fn allow(&self, now_ms: i64) -> Option<u64> {
+        let second = now_ms / 1_000;
+        if self.second.swap(second, Ordering::Relaxed) != second {
+            self.lines.store(0, Ordering::Relaxed);
+        }
+        if self.lines.fetch_add(1, Ordering::Relaxed) < self.most {
+            Some(self.suppressed.swap(0, Ordering::Relaxed))
+        } else {
+            self.suppressed.fetch_add(1, Ordering::Relaxed);
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_pass_now_and_then() {
+        let seldom = Seldom::default();
+        let passes = |seconds| seldom.pass(Duration::from_secs(seconds));
+        assert_eq!(
+            (passes(3), passes(4), passes(12), passes(13), passes(14)),
+            (Some(0), None, None, Some(2), None)
+        );
+    }
+}

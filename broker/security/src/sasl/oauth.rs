@@ -1,0 +1,199 @@
+//! OAUTHBEARER (RFC 7628, KIP-768): the client sends a JWT, which one of the issuer's public keys has to have signed.
+//!
+//! The keys are a JWKS in a file or at a URL. They are read again at intervals, and when a token names a key that is not among them. If that
+//! fails, the old keys stay in use. An issuer that is down does not keep a broker from starting.
+
+mod keys;
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_formats::text_input::decode_text;
+use arc_swap::ArcSwap;
+use serde_json::Value;
+use tokio::time::Instant;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use self::keys::{Key, part_of};
+use super::{AS_ANOTHER, SignedIn, gs2_header};
+use crate::tls::provider;
+
+/// The answer to a token that is refused.
+pub const REFUSAL: &str = r#"{"status":"invalid_token"}"#;
+/// The keys are read at most this often, whatever tokens come.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long the issuer may take to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The settings `sasl.oauthbearer.*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OauthSettings {
+    /// `jwks.endpoint.url`.
+    pub url: String,
+    /// `jwks.endpoint.refresh.ms`.
+    pub refresh: Duration,
+    /// `expected.audience`.
+    pub audiences: Vec<String>,
+    /// `expected.issuer`.
+    pub issuer: Option<String>,
+    /// `sub.claim.name`.
+    pub user_claim: String,
+    /// `clock.skew.seconds`.
+    pub skew_seconds: u64,
+}
+
+/// Public keys by their ids, or why they cannot be used.
+type Keys = Vec<(Option<String>, Result<Key, String>)>;
+
+/// The issuer of tokens.
+pub(super) struct Issuer {
+    settings: OauthSettings,
+    keys: ArcSwap<Keys>,
+    /// When the keys were read last; locked while they are read.
+    read_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl Issuer {
+    pub(super) fn start(
+        settings: OauthSettings,
+        runtime: &tokio::runtime::Handle,
+    ) -> Result<Arc<Self>, String> {
+        let keys = if settings.url.starts_with("file:") { read(&settings.url)? } else { Vec::new() };
+        let issuer = Arc::new(Self {
+            settings,
+            keys: ArcSwap::from_pointee(keys),
+            read_at: tokio::sync::Mutex::default(),
+        });
+        let watched = Arc::clone(&issuer);
+        runtime.spawn(async move {
+            loop {
+                watched.refresh().await;
+                tokio::time::sleep(watched.settings.refresh.max(PAUSE)).await;
+            }
+        });
+        Ok(issuer)
+    }
+
+    async fn refresh(&self) {
+        let mut read_at = self.read_at.lock().await;
+        if read_at.is_some_and(|at| at.elapsed() < PAUSE) {
+            return;
+        }
+        // Set before, too, because the caller may give up meanwhile.
+        *read_at = Some(Instant::now());
+        let url = self.settings.url.clone();
+        match tokio::task::spawn_blocking(move || read(&url))
+            .await
+            .map_err(|error| error.to_string())
+            .flatten()
+        {
+            Ok(keys) => self.keys.store(Arc::new(keys)),
+            Err(why) => tracing::warn!("tokens are checked with the keys known so far: {why}"),
+        }
+        *read_at = Some(Instant::now());
+    }
+
+    /// Checks a client's message.
+    pub(super) async fn check(&self, message: &str) -> Result<SignedIn, String> {
+        let (acts_as, token) = token(message).ok_or("a malformed OAUTHBEARER message")?;
+        let header =
+            part_of(token, 0).filter(|it| it["alg"].is_string()).ok_or("the token is no signed JWT")?;
+        let is_meant = |(id, _): &&(Option<String>, _)| {
+            header["kid"].is_null() || id.as_deref() == header["kid"].as_str()
+        };
+        if !self.keys.load().iter().any(|key| is_meant(&key)) {
+            self.refresh().await;
+        }
+        let mut claims = Err("the issuer has no key with the token's id".to_owned());
+        for (_, key) in self.keys.load().iter().filter(is_meant) {
+            claims = claims.or_else(|_| {
+                let key = key.as_ref().map_err(|why| format!("the issuer's key cannot be used: {why}"))?;
+                key.claims_of(token).ok_or("the token is malformed, or not signed by the issuer".to_owned())
+            });
+        }
+        let (claims, claim) = (claims?, &self.settings.user_claim);
+        self.check_claims(&claims, jsonwebtoken::get_current_timestamp() as f64)?;
+        let user = claims[claim].as_str().filter(|user| !user.trim().is_empty());
+        let user = user.ok_or_else(|| format!("the token has no claim '{claim}'"))?;
+        if acts_as.is_some_and(|other| other != user) {
+            return Err(AS_ANOTHER.to_owned());
+        }
+        let expires_ms = claims["exp"].as_f64().map(|seconds| (seconds * 1e3) as i64);
+        Ok(SignedIn { user: user.into(), is_stored: false, expires_ms })
+    }
+
+    fn check_claims(&self, claims: &Value, now_seconds: f64) -> Result<(), String> {
+        let OauthSettings { audiences, issuer, skew_seconds, .. } = &self.settings;
+        let missing = |claim: &str| format!("the token has no claim '{claim}'");
+        let has = |claim: &str, wanted: &String| {
+            claims[claim] == **wanted
+                || claims[claim].as_array().is_some_and(|all| all.iter().any(|it| *it == **wanted))
+        };
+        let skew = *skew_seconds as f64;
+        let wrong = match claims["exp"].as_f64().ok_or_else(|| missing("exp"))? {
+            end if end < now_seconds - skew => "the token has expired",
+            _ if !claims["nbf"].is_null()
+                && claims["nbf"].as_f64().is_none_or(|it| it > now_seconds + skew) =>
+            {
+                "the token is not valid yet"
+            }
+            _ if claims["aud"].is_null() && !audiences.is_empty() => return Err(missing("aud")),
+            _ if !claims["aud"].is_null() && !audiences.iter().any(|it| has("aud", it)) => {
+                "the token is not for sasl.oauthbearer.expected.audience"
+            }
+            _ if claims["iss"].is_null() && issuer.is_some() => return Err(missing("iss")),
+            _ if issuer.as_ref().is_some_and(|it| !has("iss", it)) => {
+                "the token is not from sasl.oauthbearer.expected.issuer"
+            }
+            _ => return Ok(()),
+        };
+        Err(wrong.to_owned())
+    }
+}
+
+/// The user whom a client wants to act as, and its token.
+fn token(message: &str) -> Option<(Option<String>, &str)> {
+    let (acts_as, pairs) = gs2_header(message)?;
+    let (scheme, token) = pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some((acts_as, token.trim()))
+}
+
+/// Reads the keys. Those for encryption are left out.
+fn read(url: &str) -> Result<Keys, String> {
+    let failed = |why: String| format!("sasl.oauthbearer.jwks.endpoint.url: {why}");
+    let bytes = match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {
+        Some(path) => std::fs::read(path).map_err(|error| format!("{path}: {error}")),
+        None => download(url).map_err(|error| error.to_string()),
+    };
+    let text = bytes.and_then(|bytes| decode_text(&bytes)).map_err(failed)?;
+    let set: Value = serde_json::from_str(&text)
+        .map_err(|error| failed(alluvium_formats::records::json_errors::explain(&error)))?;
+    let keys = set["keys"].as_array().into_iter().flatten().filter(|key| key["use"] != "enc");
+    let keys: Keys = keys.map(|key| (key["kid"].as_str().map(str::to_owned), Key::read(key))).collect();
+    if keys.iter().any(|(_, key)| key.is_ok()) {
+        return Ok(keys);
+    }
+    let why = keys.into_iter().find_map(|(_, key)| key.err()).map(|why| format!(" ({why})"));
+    Err(failed(format!("it has no public key for signatures{}", why.unwrap_or_default())))
+}
+
+fn download(url: &str) -> Result<Vec<u8>, ureq::Error> {
+    let roots = rustls_native_certs::load_native_certs().certs;
+    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider())
+        .root_certs(RootCerts::new_with_certs(&roots));
+    let config = ureq::Agent::config_builder().tls_config(tls.build()).https_only(url.starts_with("https:"));
+    config.timeout_global(Some(PATIENCE)).build().new_agent().get(url).call()?.body_mut().read_to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    proptest::proptest! {
+        #[test]
+        fn a_token_is_found_among_any_pairs(noise in "([ny],|a=|=2C|auth=|Bearer |\x01|,|.){0,12}", other in "[b-z]+=[^\x01]*") {
+            assert!(super::token(&noise).is_none_or(|(_, token)| noise.contains(token)));
+            let message = format!("n,a=x=2Cy,\x01{other}\x01auth=Bearer t\x01\x01");
+            assert_eq!(super::token(&message), Some((Some("x,y".to_owned()), "t")));
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Keys and certificates in PEM files.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use alluvium_formats::text_input::decode_text;
+use rustls::{
+    RootCertStore,
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{self, PemObject},
+    },
+    sign::CertifiedKey,
+};
+use x509_cert::{
+    Certificate, Version,
+    der::{Decode, Encode},
+    ext::pkix::BasicConstraints,
+};
+
+use super::provider;
+
+/// The certificates and the key in some files, which together belong to one server or client.
+///
+/// # Errors
+/// One of them is missing or cannot be read.
+pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
+    let (mut chain, mut key) = (Vec::new(), None);
+    for path in files {
+        let bytes = contents(path)?;
+        chain.extend(certificates(path, &bytes)?);
+        if let Ok(found) = PrivateKeyDer::from_pem_slice(&bytes) {
+            key = Some(found);
+            let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
+            if mode & 0o007 != 0 {
+                tracing::warn!(
+                    "{}: everybody on this machine may use this private key (mode {:o})",
+                    path.display(),
+                    mode & 0o777
+                );
+            }
+        } else if String::from_utf8_lossy(&bytes).contains("BEGIN ENCRYPTED PRIVATE KEY") {
+            return Err(format!(
+                "{}: the private key is encrypted; `openssl pkcs8 -in KEY -out NEW` writes it in the clear",
+                path.display()
+            ));
+        }
+    }
+    match key {
+        Some(key) if !chain.is_empty() => {
+            certified(chain, key).map_err(|why| format!("{}: {why}", names(files)))
+        }
+        Some(_) => Err(format!("{}: there is no certificate", names(files))),
+        None => Err(format!("{}: there is no private key", names(files))),
+    }
+}
+
+/// Begins the chain with the certificate of the key. A converted Java keystore has its certificates in any order.
+fn certified(
+    mut rest: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, String> {
+    let key = provider()
+        .key_provider
+        .load_private_key(key)
+        .map_err(|_| "the private key is none of RSA (2048 to 8192 bits), ECDSA and Ed25519: issue another with openssl req -newkey rsa:2048")?;
+    let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
+    let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
+    let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
+    // a certificate that only clients can read stays where it is
+    let own = own
+        .or(public(&rest[0]).is_none().then_some(0))
+        .ok_or("none of the certificates belongs to the private key")?;
+    let mut chain = vec![rest.remove(own)];
+    while let Some(last) = chain.last().and_then(parsed)
+        && let Some(issuer) = rest
+            .iter()
+            .position(|it| !chain.contains(it) && parsed(it).is_some_and(|it| it.subject == last.issuer))
+    {
+        chain.push(rest.remove(issuer));
+    }
+    rest.retain(|it| !chain.contains(it));
+    Ok(CertifiedKey::new([chain, rest].concat(), key))
+}
+
+/// The certificates in some files, as issuers and as they are.
+///
+/// # Errors
+/// There is none, or a file cannot be read.
+pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
+    let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
+    for path in files {
+        for certificate in certificates(path, &contents(path)?)? {
+            roots
+                .add(certificate.clone())
+                .map_err(|_| format!("{}: a certificate is malformed", path.display()))?;
+            if !may_issue(&certificate)
+                && let Some(anchor) = roots.roots.last_mut()
+            {
+                // Without a key it verifies no other certificate. Its name stays, because Java's clients choose their certificate by it.
+                anchor.subject_public_key_info = Vec::new().into();
+            }
+            listed.push(certificate);
+        }
+    }
+    if roots.is_empty() {
+        Err(format!("{}: there is no certificate", names(files)))
+    } else {
+        Ok((roots, listed))
+    }
+}
+
+/// Whether a certificate is a CA's. One of version 1 cannot say so, and has to be self-issued.
+fn may_issue(certificate: &[u8]) -> bool {
+    Certificate::from_der(certificate).is_ok_and(|Certificate { tbs_certificate: it, .. }| match it.version {
+        Version::V3 => matches!(it.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))),
+        _ => it.subject == it.issuer,
+    })
+}
+
+fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
+    // The error itself may quote a line, which may be the private key.
+    found.map_err(|_: pem::Error| format!("{}: a block between BEGIN and END is malformed", path.display()))
+}
+
+fn contents(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let kind = match bytes.as_slice() {
+        [0xfe, 0xed, 0xfe, 0xed, ..] => "a Java KeyStore",
+        [0x30, 0x80..=0x84, ..] => "a PKCS #12 store or DER",
+        // Text around the blocks may be in any encoding.
+        _ => return Ok(decode_text(&bytes).map_or(bytes, String::into_bytes)),
+    };
+    Err(format!(
+        "{}: this is {kind}, and only PEM is read. `keytool -importkeystore -srckeystore FILE -destkeystore NEW.p12 -deststoretype \
+         pkcs12` and `openssl pkcs12 -in NEW.p12 -nodes -out NEW.pem` convert it",
+        path.display()
+    ))
+}
+
+pub(super) fn names(files: &[PathBuf]) -> String {
+    files.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,219 @@
+//! The settings of TLS, sign-in, ACLs and quotas, checked and typed.
+//!
+//! As in Kafka, `listener.name.NAME.` in front of a setting of TLS or sign-in makes it count for that listener alone.
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+use alluvium_security::{
+    authorizer::Authorizer,
+    sasl::{Mechanism, SaslSettings, oauth::OauthSettings, plain::FixedUsers},
+    tls::{ClientCertificates, TlsSettings, principal::MappingRules},
+};
+use rustls::version::{TLS12, TLS13};
+
+use super::{ConfigError, Origin, Values, find, invalid};
+
+/// The values that single listeners have, by the listeners' names.
+pub(super) type OfListeners = BTreeMap<String, Values>;
+
+/// What counts for all listeners, and for the other ports.
+#[derive(Clone, Debug, Default)]
+pub struct Security {
+    /// `authorizer.class.name`, with its settings.
+    pub authorizer: Option<Authorizer>,
+    /// `peer.ssl.*`.
+    pub peer_tls: Option<TlsSettings>,
+    /// `peer.ssl.required`.
+    pub is_peer_tls_required: bool,
+    /// `admin.ssl.*`.
+    pub admin_tls: Option<TlsSettings>,
+    /// For how long a client can save up its quota.
+    pub quota_burst: Duration,
+    /// `max.connection.creation.rate`.
+    pub connection_rate: Option<f64>,
+}
+
+/// How the clients of one listener show who they are.
+#[derive(Clone, Debug, Default)]
+pub struct ListenerSecurity {
+    /// `ssl.*`, for SSL and SASL_SSL.
+    pub tls: Option<TlsSettings>,
+    /// `ssl.principal.mapping.rules`, for SSL.
+    pub principals: MappingRules,
+    /// `sasl.*`, for SASL_PLAINTEXT and SASL_SSL.
+    pub sasl: Option<SaslSettings>,
+}
+
+/// The listener and the setting in a name such as `listener.name.outside.plain.sasl.jaas.config`, if a listener can have that setting.
+pub(super) fn of_listener(name: &str) -> Option<(String, &'static str)> {
+    let (listener, rest) = name.strip_prefix("listener.name.")?.split_once('.')?;
+    let setting =
+        match rest.split_once('.').map(|(mechanism, setting)| (Mechanism::parse(mechanism), setting)) {
+            // The JAAS lines of the other mechanisms name no users.
+            Some((Ok(mechanism), "sasl.jaas.config")) if mechanism != Mechanism::Plain => return None,
+            Some((Ok(_), setting)) => setting,
+            _ => rest,
+        };
+    let is_its_own =
+        ["ssl.", "sasl.", "connections.max.reauth."].iter().any(|start| setting.starts_with(start));
+    Some((listener.to_ascii_uppercase(), find(setting).filter(|_| is_its_own)?.name))
+}
+
+/// Values whose kinds were checked.
+#[derive(Clone, Copy)]
+struct Checked<'a>(&'a Values);
+
+impl<'a> Checked<'a> {
+    fn text(self, name: &str) -> &'a str {
+        &self.0[name].0
+    }
+
+    fn list(self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty())
+    }
+
+    fn number(self, name: &str) -> u64 {
+        self.text(name).parse().unwrap_or_else(|_| unreachable!("{name} was checked to be a number"))
+    }
+
+    fn flag(self, name: &str) -> bool {
+        self.text(name).eq_ignore_ascii_case("true")
+    }
+
+    fn wrong(self, name: &'static str, reason: impl Into<String>) -> ConfigError {
+        invalid(self.0, name, self.text(name), reason.into())
+    }
+
+    fn parse<T>(
+        self,
+        name: &'static str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<T, ConfigError> {
+        parse(self.text(name)).map_err(|reason| self.wrong(name, reason))
+    }
+
+    /// The TLS of a port whose settings begin with `prefix`.
+    fn tls(self, port: &str, prefix: &str, clients: ClientCertificates) -> Result<TlsSettings, ConfigError> {
+        let [keystore, truststore] = ["keystore", "truststore"].map(|store| {
+            self.list(&format!("{prefix}ssl.{store}.location")).map(PathBuf::from).collect::<Vec<_>>()
+        });
+        let lacks =
+            |what| Err(ConfigError::Contradiction(format!("{port} speaks SSL, and {prefix}ssl.{what}")));
+        if keystore.is_empty() {
+            return lacks("keystore.location names no certificate for it");
+        }
+        if clients != ClientCertificates::None && truststore.is_empty() {
+            return lacks("truststore.location does not say who may issue the certificates of its callers");
+        }
+        let enabled = [("TLSv1.3", &TLS13), ("TLSv1.2", &TLS12)]
+            .into_iter()
+            .filter(|(name, _)| self.list("ssl.enabled.protocols").any(|it| it == *name));
+        let versions: Vec<_> = enabled.map(|(_, version)| version).collect();
+        if versions.is_empty() {
+            return Err(self.wrong("ssl.enabled.protocols", "it takes TLSv1.2, TLSv1.3 or both"));
+        }
+        Ok(TlsSettings { keystore, truststore, clients, versions })
+    }
+
+    fn sasl(self) -> Result<SaslSettings, ConfigError> {
+        let parse = |text: &str| text.split(',').map(|name| Mechanism::parse(name.trim())).collect();
+        let mechanisms: Vec<Mechanism> = self.parse("sasl.enabled.mechanisms", parse)?;
+        Ok(SaslSettings {
+            fixed_users: self.parse("sasl.jaas.config", FixedUsers::parse)?,
+            oauth: mechanisms.contains(&Mechanism::OauthBearer).then(|| self.oauth()).transpose()?,
+            session: Some(Duration::from_millis(self.number("connections.max.reauth.ms")))
+                .filter(|it| !it.is_zero()),
+            failure_delay: Duration::from_millis(self.number("connection.failed.authentication.delay.ms")),
+            frame_bytes: self.number("sasl.server.max.receive.size") as usize,
+            mechanisms,
+        })
+    }
+
+    fn oauth(self) -> Result<OauthSettings, ConfigError> {
+        const URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
+        if !["file:", "https://", "http://"].iter().any(|scheme| self.text(URL).starts_with(scheme)) {
+            return Err(self.wrong(URL, "OAUTHBEARER needs the issuer's keys: file:PATH or https://.."));
+        }
+        Ok(OauthSettings {
+            url: self.text(URL).to_owned(),
+            refresh: Duration::from_millis(self.number("sasl.oauthbearer.jwks.endpoint.refresh.ms")),
+            audiences: self.list("sasl.oauthbearer.expected.audience").map(str::to_owned).collect(),
+            issuer: Some(self.text("sasl.oauthbearer.expected.issuer").to_owned())
+                .filter(|it| !it.is_empty()),
+            user_claim: self.text("sasl.oauthbearer.sub.claim.name").to_owned(),
+            skew_seconds: self.number("sasl.oauthbearer.clock.skew.seconds"),
+        })
+    }
+}
+
+impl Security {
+    pub(super) fn new(values: &Values) -> Result<Self, ConfigError> {
+        let checked = Checked(values);
+        let is_set = |name: &str| !checked.text(name).is_empty();
+        let authorizer = match checked.text("authorizer.class.name") {
+            "" => None,
+            "StandardAuthorizer"
+            | "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+            | "kafka.security.authorizer.AclAuthorizer" => {
+                let is_open = checked.flag("allow.everyone.if.no.acl.found");
+                Some(checked.parse("super.users", |users| Authorizer::new(users, is_open))?)
+            }
+            _ => return Err(checked.wrong("authorizer.class.name", "StandardAuthorizer is the one there is")),
+        };
+        let tls = |port, prefix, clients| {
+            let is_wanted = ["keystore", "truststore"]
+                .iter()
+                .any(|store| is_set(&format!("{prefix}ssl.{store}.location")));
+            let is_demanded = prefix == "peer." && checked.flag("peer.ssl.required");
+            (is_wanted || is_demanded).then(|| checked.tls(port, prefix, clients)).transpose()
+        };
+        let scrapers = if is_set("admin.ssl.truststore.location") {
+            ClientCertificates::Required
+        } else {
+            ClientCertificates::None
+        };
+        let windows = (checked.number("quota.window.num") - 1).max(1);
+        const RATE: &str = "max.connection.creation.rate";
+        Ok(Self {
+            authorizer,
+            peer_tls: tls("the peers' port", "peer.", ClientCertificates::Required)?,
+            is_peer_tls_required: !is_set("peer.ssl.required") || checked.flag("peer.ssl.required"),
+            admin_tls: tls("the admin port", "admin.", scrapers)?,
+            quota_burst: Duration::from_secs(windows * checked.number("quota.window.size.seconds")),
+            connection_rate: (values[RATE].1 != Origin::Default).then(|| checked.number(RATE).max(1) as f64),
+        })
+    }
+}
+
+impl ListenerSecurity {
+    /// Whether the listener is PLAINTEXT.
+    pub fn is_open(&self) -> bool {
+        self.tls.is_none() && self.sasl.is_none()
+    }
+
+    pub(super) fn new(
+        name: &str,
+        protocol: &str,
+        values: &Values,
+        of_listeners: &OfListeners,
+    ) -> Result<Self, ConfigError> {
+        let own = of_listeners.get(name).cloned().unwrap_or_default();
+        let has_sasl = protocol.starts_with("SASL");
+        // As in Kafka (KIP-684), a listener with SASL asks for certificates only by a setting of its own.
+        let may_ask = !has_sasl || own.contains_key("ssl.client.auth");
+        let mut values = values.clone();
+        values.extend(own);
+        let checked = Checked(&values);
+        let mut security = Self { sasl: has_sasl.then(|| checked.sasl()).transpose()?, ..Self::default() };
+        if protocol.ends_with("SSL") {
+            let clients = match checked.text("ssl.client.auth") {
+                "required" if may_ask => ClientCertificates::Required,
+                "requested" if may_ask => ClientCertificates::Requested,
+                _ => ClientCertificates::None,
+            };
+            security.tls = Some(checked.tls(name, "", clients)?);
+            security.principals = checked.parse("ssl.principal.mapping.rules", MappingRules::parse)?;
+        }
+        Ok(security)
+    }
+}

@@ -1,0 +1,520 @@
+//! Consumer groups: hosts their state machine over each partition of `__consumer_offsets`, and answers the broker's questions
+//! about all groups.
+//!
+//! The state machine of `consumer-groups` knows neither the broker's topics nor its settings. This file adds what depends on
+//! them: it removes the offsets of deleted topics, and refuses a commit for a topic that was deleted in the meantime.
+
+pub mod settings;
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use alluvium_protocol::ErrorCode;
+use consumer_groups::{
+    Coordinator, GroupConfig, GroupError, Outcome, Record, Request, Response, Token,
+    request::{OffsetCommit, Rebalance},
+};
+use log_store::config::LogConfig;
+use replication::{
+    Node,
+    metadata::{MetadataError, MetadataImage},
+};
+use uuid::Uuid;
+
+use crate::{
+    broker::{Broker, Context},
+    clock::{Clock, entropy},
+    config::Config,
+    coordinators::{Coordinators, Refusal, StateMachine},
+    error::HasErrorCode,
+    lag::{Ends, GroupLag},
+    topics::CONSUMER_OFFSETS,
+    transactions::markers::End,
+};
+
+/// How long after the beginning of a load requests wait for its end; after that they are answered that the coordinator is loading.
+/// Shorter than any client waits for an answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Most bytes that a batch adds to the key and value of its only record.
+const AROUND_A_RECORD: usize = 80;
+/// Most bytes that a file of the write-ahead log adds to a batch.
+const AROUND_A_BATCH: u64 = 8 << 10;
+
+/// The consumer groups that this node coordinates.
+#[derive(Debug)]
+pub struct Groups {
+    config: GroupConfig,
+    patience: Duration,
+    /// Whether it was logged already that the offsets topic cannot be created.
+    cannot_begin: AtomicBool,
+    coordinators: Coordinators<PartitionGroups>,
+    /// For the age of what groups have not read.
+    pub ends: Ends,
+}
+
+impl Groups {
+    /// The groups of a broker with these settings, over the topics of `node`.
+    pub fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
+        let max_batch_bytes = config.wal_file_bytes.saturating_sub(AROUND_A_BATCH);
+        let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
+        let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
+        let config = group_config(config);
+        let (of_each, clock, node) = (config.clone(), clock.clone(), Arc::downgrade(node));
+        let empty = move || PartitionGroups {
+            coordinator: Coordinator::with_catalog(of_each.clone(), catalog.clone()),
+            clock: clock.clone(),
+            node: Weak::clone(&node),
+            node_id,
+            log_defaults: log_defaults.clone(),
+            max_batch_bytes: usize::try_from(max_batch_bytes).unwrap_or(usize::MAX),
+            unknown_topics: BTreeSet::new(),
+        };
+        Self {
+            config,
+            patience: PATIENCE,
+            cannot_begin: AtomicBool::new(false),
+            coordinators: Coordinators::new(CONSUMER_OFFSETS, empty),
+            ends: Ends::default(),
+        }
+    }
+
+    /// Asks the coordinator of a group.
+    ///
+    /// # Errors
+    /// This node does not coordinate the group, or is still loading it.
+    pub async fn ask(
+        &self,
+        broker: &Broker,
+        group_id: &str,
+        request: Request,
+    ) -> Result<Response, GroupError> {
+        if let Some(refusal) = request.refusal(&self.config) {
+            return Ok(refusal);
+        }
+        let host = self.coordinators.of(broker, group_id)?;
+        host.wait_until_loaded(self.patience).await;
+        if matches!(request, Request::OffsetFetch(_)) {
+            // A consumer that got an older offset would read records twice.
+            host.confirm().await?;
+        }
+        let answer = host.ask(request)?;
+        // The sender is dropped when the state is thrown away.
+        answer.await.map_err(|_| GroupError::NotCoordinator)
+    }
+
+    /// [`Groups::ask`] for a request that may add members or offsets.
+    pub async fn ask_for(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        group_id: &str,
+        request: Request,
+    ) -> Result<Response, GroupError> {
+        self.coordinators.admit(broker, context, group_id, |it| it.coordinator.growth(&request))?;
+        self.ask(broker, group_id, request).await
+    }
+
+    /// Decides whether a client may position a group's queue in so many partitions.
+    pub fn admit_queue(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        group_id: &str,
+        partitions: usize,
+    ) -> Result<(), GroupError> {
+        let bytes = consumer_groups::MEMORY_PER_BYTE
+            * (consumer_groups::ENTRY_BYTES + group_id.len())
+            * partitions.max(1);
+        Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
+    }
+
+    /// About how much memory all groups take.
+    pub fn memory(&self) -> usize {
+        self.coordinators.sum(|it| it.coordinator.memory())
+    }
+
+    /// Calls `act` with the coordinator of a group and the time. Returns its result once that is committed.
+    pub async fn act<T>(
+        &self,
+        broker: &Broker,
+        group_id: &str,
+        act: impl FnOnce(&mut Coordinator, i64, &mut Outcome) -> Result<T, GroupError>,
+    ) -> Result<T, GroupError> {
+        let host = self.coordinators.of(broker, group_id)?;
+        host.wait_until_loaded(self.patience).await;
+        host.act(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
+    }
+
+    /// Has a group store offsets with the transaction of a producer. `join` asks the transaction's coordinator about the partition of
+    /// `__consumer_offsets`.
+    ///
+    /// # Errors
+    /// This node does not coordinate the group, or is still loading it; the error of `join`.
+    pub async fn commit_in_transaction(
+        &self,
+        broker: &Broker,
+        context: &Context,
+        commit: OffsetCommit,
+        producer: (i64, i16),
+        join: impl AsyncFnOnce(i32) -> Result<(), ErrorCode>,
+    ) -> Result<Vec<Result<(), GroupError>>, ErrorCode> {
+        let code = |error: GroupError| error.code();
+        let group_id = Arc::clone(&commit.group_id);
+        let request = Request::TransactionalCommit(commit, producer);
+        if let Some(Response::OffsetCommit(Err(refusal))) = request.refusal(&self.config) {
+            return Err(code(refusal));
+        }
+        let host = self.coordinators.of(broker, &group_id).map_err(|refusal| code(refusal.into()))?;
+        host.wait_until_loaded(self.patience).await;
+        let admitted =
+            self.coordinators.admit(broker, context, &group_id, |it| it.coordinator.growth(&request));
+        admitted.map_err(|refusal| code(refusal.into()))?;
+        let asked = host.question(producer);
+        if asked.is_some() {
+            join(host.index()).await?;
+        }
+        let answer = host.ask_in_transaction(request, asked).map_err(|refusal| code(refusal.into()))?;
+        match answer.await.map_err(|_| ErrorCode::NotCoordinator)? {
+            Response::OffsetCommit(results) => results.map_err(code),
+            other => unreachable!("{other:?} to TransactionalCommit"),
+        }
+    }
+
+    /// Ends the transaction of a producer in a partition of `__consumer_offsets`, if `check` passes right before the append.
+    ///
+    /// # Errors
+    /// Why there is no marker yet, or none is needed.
+    pub async fn end_transaction(
+        &self,
+        broker: &Broker,
+        index: i32,
+        end: End,
+        check: impl FnOnce() -> Result<(), ErrorCode>,
+    ) -> Result<(), ErrorCode> {
+        let host = self.coordinators.at(broker, index).map_err(|_| ErrorCode::NotLeaderOrFollower)?;
+        host.wait_until_loaded(self.patience).await;
+        check()?;
+        let ended = host.end_transaction(end.producer, end.marker, end.bumped);
+        ended.map_err(|error| error.code())?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
+    }
+
+    /// Asks all coordinators of this node, except those whose partition cannot be read. An error stands for a partition that is being
+    /// loaded.
+    pub async fn ask_all(&self, broker: &Broker, request: Request) -> Vec<Result<Response, GroupError>> {
+        let mut asked = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.wait_until_loaded(self.patience).await;
+            let answer = host.ask(request.clone());
+            if !matches!(answer, Err(Refusal::Unavailable)) {
+                asked.push(answer);
+            }
+        }
+        let mut answers = Vec::new();
+        for answer in asked {
+            answers.push(match answer {
+                Ok(answer) => answer.await.map_err(|_| GroupError::NotCoordinator),
+                Err(refusal) => Err(refusal.into()),
+            });
+        }
+        answers
+    }
+
+    /// Logs that the offsets topic cannot be created, and so no consumer group is served. It is logged once, because clients ask again
+    /// several times a second.
+    pub fn cannot_begin(&self, error: &MetadataError) {
+        if !self.cannot_begin.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "no consumer group can be served, for {CONSUMER_OFFSETS} cannot be created: {error}"
+            );
+        }
+    }
+
+    /// Begins to load every partition of the offsets topic, so that the first request of a group need not wait for it.
+    pub fn load(&self, broker: &Broker) {
+        self.cannot_begin.store(false, Ordering::Relaxed);
+        drop(self.coordinators.all(broker));
+    }
+
+    /// Removes the offsets committed for a deleted topic. A partition that is still being loaded does so at the end of its load. If the
+    /// offsets topic itself was deleted, its coordinators end.
+    pub fn topic_deleted(&self, broker: &Broker, name: &str, id: Uuid) {
+        self.coordinators.end_of(id);
+        for host in self.coordinators.all(broker) {
+            host.change(|groups, _| groups.coordinator.remove_topic(name, id));
+        }
+    }
+
+    /// What every group committed for every partition, without its lag.
+    pub fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
+        let mut commits = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.read(|groups| {
+                commits.extend(groups.coordinator.offsets().map(|stored| GroupLag {
+                    group: Arc::clone(stored.group_id),
+                    topic: Arc::clone(stored.topic),
+                    partition: stored.partition,
+                    committed: stored.committed.offset,
+                    lag: 0,
+                    behind_ms: 0,
+                }));
+            });
+        }
+        commits
+    }
+
+    /// The groups that have queues.
+    pub fn with_queues(&self, broker: &Broker) -> Vec<Arc<str>> {
+        let mut names = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.read(|groups| names.extend(groups.coordinator.ledger().groups().cloned()));
+        }
+        names
+    }
+
+    /// The last rebalances of every group.
+    pub fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
+        let mut rebalances = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.read(|groups| {
+                let of_each = groups.coordinator.rebalances();
+                rebalances.extend(of_each.map(|(group, rebalance)| (Arc::clone(group), rebalance.clone())));
+            });
+        }
+        rebalances
+    }
+
+    /// The number of members of every group.
+    pub fn members(&self, broker: &Broker) -> Vec<(Arc<str>, usize)> {
+        let mut members = Vec::new();
+        for host in self.coordinators.all(broker) {
+            host.read(|groups| {
+                let of_each = groups.coordinator.members();
+                members.extend(of_each.map(|(group, count)| (Arc::clone(group), count)));
+            });
+        }
+        members
+    }
+}
+
+/// A client's reason for a rebalance, which its group keeps. It is cut where Kafka's clients cut it (KIP-800).
+pub fn kept_reason(reason: &str) -> Arc<str> {
+    format!("{reason:.255}").into()
+}
+
+/// How soon coordinators follow what other brokers decide.
+const FOLLOW: Duration = Duration::from_millis(200);
+
+/// Begins the coordinators of partitions that this broker comes to lead, and removes the offsets of topics that another broker deletes.
+pub async fn follow_cluster(broker: Weak<Broker>) {
+    let mut seen = (0, Arc::<MetadataImage>::default());
+    while let Some(broker) = broker.upgrade() {
+        let now = (broker.node.leaders_version(), broker.node.metadata());
+        if !Arc::ptr_eq(&seen.1, &now.1) {
+            let gone =
+                seen.1.topics_by_id.values().filter(|topic| !now.1.topics_by_id.contains_key(&topic.id));
+            gone.for_each(|topic| {
+                broker.groups.topic_deleted(&broker, &topic.name, topic.id);
+                broker.transactions.topic_deleted(topic.id);
+            });
+        }
+        if now.0 != seen.0 {
+            broker.groups.load(&broker);
+            broker.transactions.load(&broker);
+        }
+        seen = now;
+        drop(broker);
+        tokio::time::sleep(FOLLOW).await;
+    }
+}
+
+/// Removes the offsets of topics that coordinators did not know at their load, once the controller has confirmed that they are deleted.
+pub async fn forget_deleted_topics(broker: Weak<Broker>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let mut asked = Vec::new();
+        for host in broker.groups.coordinators.all(&broker) {
+            let mut unknown = BTreeSet::new();
+            host.read(|groups| unknown.clone_from(&groups.unknown_topics));
+            asked.extend((!unknown.is_empty()).then_some((host, unknown)));
+        }
+        if asked.is_empty() {
+            continue;
+        }
+        let Ok(image) = broker.node.confirmed_metadata().await else { continue };
+        for (host, unknown) in asked {
+            host.change(|groups, _| {
+                groups.unknown_topics.retain(|id| !unknown.contains(id));
+                groups
+                    .coordinator
+                    .remove_topics(|id| unknown.contains(&id) && !image.topics_by_id.contains_key(&id))
+            });
+        }
+    }
+}
+
+fn group_config(config: &Config) -> GroupConfig {
+    let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    let short_ms = |duration: Duration| i32::try_from(duration.as_millis()).unwrap_or(i32::MAX);
+    GroupConfig {
+        min_session_timeout_ms: short_ms(config.group_min_session_timeout),
+        max_session_timeout_ms: short_ms(config.group_max_session_timeout),
+        initial_rebalance_delay_ms: short_ms(config.group_initial_rebalance_delay),
+        max_size: config.group_max_size,
+        offset_metadata_max_bytes: config.offset_metadata_max_bytes,
+        offsets_retention_ms: ms(config.offsets_retention),
+        offsets_retention_check_interval_ms: ms(config.offsets_retention_check_interval),
+        ..GroupConfig::default()
+    }
+}
+
+impl From<Refusal> for GroupError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Elsewhere => Self::NotCoordinator,
+            Refusal::Loading => Self::Loading,
+            Refusal::Unavailable => Self::NotAvailable,
+        }
+    }
+}
+
+/// The state machine of one partition of `__consumer_offsets`, with access to the broker's topics.
+struct PartitionGroups {
+    coordinator: Coordinator,
+    clock: Clock,
+    /// Weak, so that a coordinator does not keep a node that has stopped.
+    node: Weak<Node>,
+    node_id: i32,
+    /// The settings that this broker was started with for topics that set nothing themselves.
+    log_defaults: LogConfig,
+    /// No file of the write-ahead log can hold a larger batch.
+    max_batch_bytes: usize,
+    /// Topics with offsets here that this node did not know when the state was loaded.
+    unknown_topics: BTreeSet<Uuid>,
+}
+
+impl PartitionGroups {
+    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster a topic that this node does not know may
+    /// be new instead, so it is only noted, for [`forget_deleted_topics`].
+    fn forget_deleted(&mut self) -> Outcome<Response> {
+        let Some(node) = self.node.upgrade() else { return Outcome::default() };
+        if let Some(image) = node.complete_metadata() {
+            return self.coordinator.remove_topics(|id| !image.topics_by_id.contains_key(&id));
+        }
+        let image = node.metadata();
+        self.unknown_topics = self.coordinator.topic_ids();
+        self.unknown_topics.retain(|id| !image.topics_by_id.contains_key(id));
+        Outcome::default()
+    }
+
+    /// The largest record (key and value) that fits `max.message.bytes` of the offsets topic in a batch of its own. That setting may
+    /// change at any time, on the topic or as the broker's default.
+    fn max_record_bytes(&self) -> usize {
+        let image = self.node.upgrade().map(|node| node.metadata()).unwrap_or_default();
+        let defaults = image.log_defaults(self.node_id, &self.log_defaults);
+        let topic = image.topics.get(CONSUMER_OFFSETS);
+        let own = topic.and_then(|topic| LogConfig::from_settings(&topic.configs, &defaults).ok());
+        let max_message_bytes = own.unwrap_or(defaults).max_message_bytes as usize;
+        max_message_bytes.min(self.max_batch_bytes).saturating_sub(AROUND_A_RECORD)
+    }
+
+    /// Whether a request commits offsets of a topic that was deleted while the request was on its way here.
+    fn is_late(&self, request: &Request) -> bool {
+        let (Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _), Some(node)) =
+            (request, self.node.upgrade())
+        else {
+            return false;
+        };
+        let image = node.metadata();
+        commit.offsets.iter().any(|offset| !image.topics_by_id.contains_key(&offset.topic_id))
+    }
+}
+
+impl StateMachine for PartitionGroups {
+    type Request = Request;
+    type Response = Response;
+
+    fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
+        self.coordinator.replay(key, value).map_err(|error| error.to_string())
+    }
+
+    fn replay_in_transaction(
+        &mut self,
+        producer: (i64, i16),
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), String> {
+        self.coordinator.replay_in_transaction(producer, key, value).map_err(|error| error.to_string())
+    }
+
+    fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
+        self.coordinator.end_transaction(producer_id, commits, now_ms);
+    }
+
+    /// Also removes the offsets of topics that were deleted since they were stored: [`Groups::topic_deleted`] reaches only the
+    /// coordinators that are loaded, and the broker may crash before they have appended the removal.
+    fn loaded(&mut self, now_ms: i64) -> Outcome<Response> {
+        let mut outcome = self.coordinator.loaded(now_ms);
+        outcome.records.extend(self.forget_deleted().records);
+        outcome
+    }
+
+    fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
+        if self.is_late(&request) {
+            // `Loading` makes the client try again. Then the handler finds no such topic, and the answer says so.
+            let refused = Response::OffsetCommit(Err(GroupError::Loading));
+            return Outcome { replies: vec![(token, refused)], ..Outcome::default() };
+        }
+        if matches!(request, Request::JoinGroup(_) | Request::SyncGroup(_)) {
+            self.coordinator.limit_records(self.max_record_bytes());
+        }
+        if matches!(request, Request::ListGroups(_)) {
+            self.coordinator.expire_consumers(now_ms);
+        }
+        let entropy = u128::from(entropy()) << 64 | u128::from(entropy());
+        self.coordinator.handle(request, token, entropy, now_ms)
+    }
+
+    fn next_deadline(&self) -> Option<i64> {
+        self.coordinator.next_deadline()
+    }
+
+    fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
+        self.coordinator.doubt_clock(self.clock.doubt_ms());
+        self.coordinator.tick(now_ms)
+    }
+
+    fn clock_was_set(&mut self, by_ms: i64) {
+        self.coordinator.clock_was_set(by_ms);
+    }
+
+    fn live_bytes(&self) -> usize {
+        self.coordinator.live_bytes()
+    }
+
+    fn snapshot_records(&self) -> Vec<Record> {
+        self.coordinator.snapshot_records().collect()
+    }
+}
+
+pub async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
+    if broker.partitions.topic(CONSUMER_OFFSETS).is_some() {
+        return Ok(());
+    }
+    match crate::topics::create_with_defaults(broker, CONSUMER_OFFSETS).await {
+        Ok(_) => {
+            broker.groups.load(broker);
+            Ok(())
+        }
+        Err(error) => {
+            broker.groups.cannot_begin(&error);
+            Err((ErrorCode::CoordinatorNotAvailable, error.to_string()))
+        }
+    }
+}

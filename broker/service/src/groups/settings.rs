@@ -1,0 +1,253 @@
+//! The settings of single groups. Where a broker has a setting `group.NAME`, that is the default of `NAME`, and two more bound it.
+
+use std::sync::{Arc, Weak};
+
+use alluvium_formats::time::parse_duration;
+use alluvium_protocol::ErrorCode;
+use consumer_groups::assigned::{Catalog, Kind, Rules};
+use log_store::config::{SettingKind, TopicSetting, closest};
+use replication::{
+    Node,
+    metadata::{Configs, MetadataImage},
+};
+use uuid::Uuid;
+
+use crate::{config::Config, error::Refused};
+
+/// The topic of a group's dead letters (KIP-1191).
+pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
+/// Whether dead letters have their records.
+pub const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
+/// Where a new queue begins.
+pub const RESET: &str = "share.auto.offset.reset";
+
+const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
+
+/// A setting whose default, bounds and meaning stand among those of brokers.
+const fn bounded(name: &'static str) -> TopicSetting {
+    TopicSetting::new(name, NUMBER, "", "")
+}
+
+pub const GROUP_SETTINGS: &[TopicSetting] = &[
+    bounded("consumer.session.timeout.ms"),
+    bounded("consumer.heartbeat.interval.ms"),
+    bounded("consumer.assignment.interval.ms"),
+    bounded("share.session.timeout.ms"),
+    bounded("share.heartbeat.interval.ms"),
+    bounded("share.assignment.interval.ms"),
+    bounded("share.record.lock.duration.ms"),
+    bounded("share.delivery.count.limit"),
+    bounded("share.partition.max.record.locks"),
+    TopicSetting::new(
+        RESET,
+        SettingKind::Text,
+        "latest",
+        "Where a new queue begins: latest, earliest, or by_duration:PT1H.",
+    ),
+    TopicSetting::new(
+        "share.isolation.level",
+        SettingKind::OneOf(&["read_uncommitted", "read_committed"]),
+        "read_uncommitted",
+        "Whether records of open and aborted transactions are delivered.",
+    ),
+    TopicSetting::new(
+        "share.renew.acknowledge.enable",
+        SettingKind::Boolean,
+        "true",
+        "Whether readers may renew their locks.",
+    ),
+    TopicSetting::new(
+        "share.retry.backoff.ms",
+        NUMBER,
+        "0",
+        "Milliseconds before a record's second delivery; twice as many before each further one.",
+    ),
+    TopicSetting::new("share.retry.backoff.max.ms", NUMBER, "3600000", "The longest of these pauses."),
+    TopicSetting::new(
+        "share.delivery.delay.ms",
+        SettingKind::Long { min: -1 },
+        "-1",
+        "Takes the place of the topics' delivery.delay.ms, unless it is -1.",
+    ),
+    TopicSetting::new(
+        "share.lookahead.records",
+        SettingKind::Int { min: 1, max: 1_000_000 },
+        "2000",
+        "Among how many ready records of a partition priority counts at least.",
+    ),
+    TopicSetting::new(
+        DEAD_LETTERS,
+        SettingKind::Text,
+        "",
+        "The topic for records that were rejected or delivered too often; without one they are dropped.",
+    ),
+    TopicSetting::new(
+        COPIES_RECORDS,
+        SettingKind::Boolean,
+        "true",
+        "Whether a dead letter has the key, value and headers of its record.",
+    ),
+];
+
+/// The setting of this name.
+pub fn find(name: &str) -> Result<&'static TopicSetting, Refused> {
+    GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
+        let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
+        let near =
+            near.map(|near| format!("; {}", log_store::config::did_you_mean(name, near))).unwrap_or_default();
+        invalid(format!("groups have no setting '{name}'{near}"))
+    })
+}
+
+fn invalid(reason: String) -> Refused {
+    Refused::new(ErrorCode::InvalidConfig, reason)
+}
+
+/// The settings of one group.
+#[derive(Clone, Copy)]
+pub struct GroupSettings<'a> {
+    config: &'a Config,
+    own: Option<&'a Configs>,
+}
+
+impl<'a> GroupSettings<'a> {
+    pub fn of(config: &'a Config, image: &'a MetadataImage, group: &str) -> Self {
+        Self { config, own: image.group_configs.get(group) }
+    }
+
+    pub fn is_set(self, name: &str) -> bool {
+        self.own.is_some_and(|own| own.contains_key(name))
+    }
+
+    pub fn text(self, name: &str) -> &'a str {
+        let of_broker = || self.config.values.get(format!("group.{name}").as_str()).map(|(value, _)| value);
+        let value = self.own.and_then(|own| own.get(name)).or_else(of_broker);
+        value.map_or_else(|| find(name).map_or("", |setting| setting.default), String::as_str)
+    }
+
+    /// A value that was checked to be such a number.
+    pub fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
+        self.text(name).trim().parse().unwrap_or_default()
+    }
+}
+
+/// Checks the settings of a group that differ from those `before`, and returns all in their normal form.
+pub fn checked(
+    config: &Config,
+    image: &MetadataImage,
+    before: &Configs,
+    mut next: Configs,
+) -> Result<Configs, Refused> {
+    for (name, value) in next.iter_mut().filter(|(name, value)| before.get(*name) != Some(value)) {
+        let mut setting = *find(name)?;
+        if setting.meaning.is_empty() {
+            let [min, max] = [".min.", ".max."]
+                .map(|bound| GroupSettings { config, own: None }.number(&name.replacen('.', bound, 1)));
+            setting.kind = SettingKind::Int { min, max };
+        }
+        let wrong =
+            |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': it takes {expected}"));
+        let normal = setting.normalize(value).map_err(|_| wrong(&setting.expected()))?;
+        if name == RESET && Reset::parse(&normal).is_none() {
+            return Err(wrong("latest, earliest, or a duration such as by_duration:P1DT12H"));
+        }
+        if name == DEAD_LETTERS && !normal.is_empty() && !takes_dead_letters(image, &normal) {
+            return Err(wrong(
+                "a topic that exists, is not compacted and has errors.deadletterqueue.group.enable=true",
+            ));
+        }
+        *value = normal;
+    }
+    let settings = GroupSettings { config, own: Some(&next) };
+    for kind in ["consumer", "share"] {
+        let (session, heartbeat) =
+            (format!("{kind}.session.timeout.ms"), format!("{kind}.heartbeat.interval.ms"));
+        if settings.number::<i32>(&session) <= settings.number(&heartbeat) {
+            return Err(invalid(format!("'{session}' has to be longer than '{heartbeat}'")));
+        }
+    }
+    Ok(next)
+}
+
+/// Whether a topic's owner lets groups write to it. Brokers write dead letters, so no ACL would keep them out.
+/// A compacted topic would refuse letters without a key, and lose others.
+pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
+    let has = |name, word| {
+        image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
+    };
+    !topic.starts_with("__")
+        && has("errors.deadletterqueue.group.enable", "true")
+        && !has("cleanup.policy", "compact")
+}
+
+/// Where a new queue begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reset {
+    Earliest,
+    Latest,
+    /// At the records of so many milliseconds ago.
+    Back(i64),
+}
+
+impl Reset {
+    pub fn parse(text: &str) -> Option<Self> {
+        match text.to_ascii_lowercase().as_str() {
+            "earliest" => Some(Self::Earliest),
+            "latest" => Some(Self::Latest),
+            // ISO 8601, in which an M before the T would be months
+            other => {
+                let duration = other.strip_prefix("by_duration:p")?;
+                let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
+                parse_duration(&format!("{days}{time}"))
+                    .filter(|_| !days.contains(['h', 'm', 's']))
+                    .map(Self::Back)
+            }
+        }
+    }
+}
+
+/// What coordinators know of the cluster.
+#[derive(Debug)]
+pub(super) struct NodeCatalog {
+    pub(super) node: Weak<Node>,
+    pub(super) config: Config,
+}
+
+impl NodeCatalog {
+    fn image(&self) -> Arc<MetadataImage> {
+        self.node.upgrade().map(|node| node.metadata()).unwrap_or_default()
+    }
+}
+
+impl Catalog for NodeCatalog {
+    fn version(&self) -> i64 {
+        self.image().next_offset
+    }
+
+    fn topic(&self, name: &str) -> Option<(Uuid, i32)> {
+        self.image().topics.get(name).map(|topic| (topic.id, topic.partitions.len() as i32))
+    }
+
+    fn name(&self, topic: Uuid) -> Option<Arc<str>> {
+        self.image().topics_by_id.get(&topic).map(|topic| Arc::clone(&topic.name))
+    }
+
+    fn rules(&self, group: &str, kind: Kind) -> Rules {
+        let image = self.image();
+        let settings = GroupSettings::of(&self.config, &image, group);
+        let number = |name: &str| settings.number::<i32>(&format!("{}.{name}", kind.name()));
+        let migrates = |way| {
+            [way, "bidirectional"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(settings.text("consumer.migration.policy")))
+        };
+        Rules {
+            session_timeout_ms: number("session.timeout.ms"),
+            heartbeat_interval_ms: number("heartbeat.interval.ms"),
+            assignment_interval_ms: number("assignment.interval.ms"),
+            max_size: number("max.size") as usize,
+            upgrades: migrates("upgrade"),
+            downgrades: migrates("downgrade"),
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! What the operating system allows this process. At start the limits are raised as far as possible and divided up, so that
+//! creating a topic fails with a clear message, and nothing fails for a limit at run time.
+
+use std::path::Path;
+
+use log_store::{segment::MAP_WINDOWS, sys};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::config::{Config, Origin};
+
+/// A smaller memory budget would reject the largest HTTP body.
+const LEAST_BUDGET: usize = 64 << 20;
+/// Descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written, segments that are being
+/// closed, the admin port. A quarter of all descriptors, within these bounds.
+const OWN_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
+/// Maps reserved for the process itself.
+const OWN_MAPS: u64 = 4_096;
+/// Most closed segments that are kept open for reading, where there are many descriptors.
+const OPEN_SEGMENTS: u64 = 4_096;
+
+/// What one process may have open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Open descriptors.
+    pub descriptors: u64,
+    /// Maps.
+    pub maps: u64,
+}
+
+impl Limits {
+    /// Raises the soft limit of descriptors as far as the platform allows, and reads what results.
+    pub fn raise() -> Self {
+        let limit = getrlimit(Resource::Nofile);
+        let raised = Rlimit { current: sys::descriptor_ceiling(limit), maximum: limit.maximum };
+        let current = match setrlimit(Resource::Nofile, raised) {
+            Ok(()) => raised.current,
+            Err(_) => limit.current,
+        };
+        let maps = sys::max_map_count().unwrap_or(65_530);
+        Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
+    }
+
+    /// Most partitions that may be open. Each has one segment open for writing, beside the closed segments that are read; a quarter of
+    /// the descriptors is reserved for clients.
+    pub fn partitions(&self) -> u64 {
+        let by_descriptors = (self.descriptors / 4 * 3).saturating_sub(self.own_descriptors());
+        let by_maps = self.maps.saturating_sub(OWN_MAPS) / MAP_WINDOWS as u64;
+        by_descriptors.min(by_maps).saturating_sub(self.open_segments())
+    }
+
+    fn own_descriptors(&self) -> u64 {
+        (self.descriptors / 4).clamp(*OWN_DESCRIPTORS.start(), *OWN_DESCRIPTORS.end())
+    }
+
+    /// How many partitions users' topics must leave free for the offsets topic, which has `partitions` of them and is created when the
+    /// first group comes. 0 if the offsets topic could never be created.
+    pub fn kept_for_offsets(&self, partitions: u64) -> u64 {
+        if partitions <= self.partitions() { partitions } else { 0 }
+    }
+
+    /// Closed segments that are kept open for reading, at most.
+    pub fn open_segments(&self) -> u64 {
+        (self.descriptors / 8).min(OPEN_SEGMENTS)
+    }
+
+    /// Most connections of clients.
+    pub fn connections(&self) -> u64 {
+        (self.descriptors / 4).max(16)
+    }
+
+    /// Most connections of the admin port.
+    pub fn admin_connections(&self) -> usize {
+        (self.own_descriptors() / 4) as usize
+    }
+
+    /// Whether `more` partitions may join `open` ones; if not, why, and what to raise.
+    ///
+    /// # Errors
+    /// The message for the user.
+    pub fn allow_partitions(&self, open: u64, more: u64) -> Result<(), String> {
+        let most = self.partitions();
+        if open.saturating_add(more) <= most {
+            return Ok(());
+        }
+        Err(format!(
+            "{more} more partitions beside {open} would need more than the {} descriptors and {} maps of this process \
+             ({most} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
+            self.descriptors, self.maps
+        ))
+    }
+}
+
+/// The memory budget for clients: `queued.max.request.bytes` if that is set, else at most a quarter of what the process may use.
+pub fn memory_budget(config: &Config) -> usize {
+    match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
+        Some(quarter) => quarter.max(LEAST_BUDGET).min(config.queued_max_bytes),
+        None => config.queued_max_bytes,
+    }
+}
+
+/// The limit for the state of groups and transactional IDs: 16 times the budget, and at most a quarter of what the process may use.
+pub fn coordinator_memory(config: &Config) -> usize {
+    memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(LEAST_BUDGET)
+}
+
+/// `None` if the process has no memory limit.
+fn quarter_of_memory() -> Option<usize> {
+    let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits =
+        cgroup_memory(Path::new("/sys/fs/cgroup"), &own).into_iter().chain(getrlimit(Resource::Data).current);
+    limits.min().and_then(|limit| usize::try_from(limit / 4).ok())
+}
+
+/// The lowest memory limit of this process's cgroups and their parents, in version 1 or 2. `own` is `/proc/self/cgroup`.
+fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let read = |group: &Path| {
+            std::fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse::<u64>().ok()
+        };
+        Path::new(path).ancestors().filter_map(read).min()
+    };
+    own.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_stop_at_the_nearer_limit_and_say_what_to_raise() {
+        let limits = Limits { descriptors: 20_000, maps: 65_530 };
+        assert_eq!(limits.partitions(), 11_988);
+        assert!(limits.allow_partitions(10_000, 1_988).is_ok());
+        let words = limits.allow_partitions(10_000, 1_989).unwrap_err();
+        assert!(words.contains("ulimit -n") && words.contains("11988 partitions at most"), "{words}");
+        assert_eq!(Limits { descriptors: 1 << 20, maps: 65_530 }.partitions(), 26_621);
+        assert!(limits.allow_partitions(u64::MAX, 1).is_err());
+    }
+
+    /// Proves: fault D23.
+    #[test]
+    fn the_offsets_topic_finds_room_behind_topics_of_users() {
+        for descriptors in [256, 512, 1_024, 4_096] {
+            let limits = Limits { descriptors, maps: 65_530 };
+            let kept = limits.kept_for_offsets(50);
+            assert_eq!(kept, 50, "{limits:?}");
+            let most = limits.partitions() - kept;
+            assert!(most >= 10, "{limits:?} leaves {most} partitions to users");
+            assert!(limits.allow_partitions(kept, most).is_ok());
+            assert!(limits.allow_partitions(kept + most, 1).is_err());
+            assert!(limits.allow_partitions(most, 50).is_ok(), "the first group comes");
+        }
+        assert!(Limits { descriptors: 1_024, maps: 65_530 }.partitions() >= 12 * 10 + 50);
+        assert_eq!(Limits { descriptors: 1_024, maps: 65_530 }.kept_for_offsets(5_000), 0, "it never fits");
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (group, file, limit) in [
+            ("pod", "memory.max", "1000\n"),
+            ("pod/broker", "memory.max", "max\n"),
+            ("memory", "memory.limit_in_bytes", "2000\n"),
+        ] {
+            std::fs::create_dir_all(root.path().join(group)).unwrap();
+            std::fs::write(root.path().join(group).join(file), limit).unwrap();
+        }
+        let limits = ["0::/pod/broker\n", "0::/\n", "3:cpu:/pod\n2:memory:/docker/a\n", ""]
+            .map(|own| cgroup_memory(root.path(), own));
+        assert_eq!(limits, [Some(1000), None, Some(2000), None]);
+    }
+
+    #[test]
+    fn all_that_may_be_open_keeps_within_the_limits() {
+        for descriptors in [64, 256, 1_024, 20_000, 1 << 20] {
+            for maps in [1_000, 65_530, 1 << 20] {
+                let limits = Limits { descriptors, maps };
+                let files = limits.partitions() + limits.open_segments();
+                let own = if limits.partitions() > 0 { limits.own_descriptors() } else { 0 };
+                assert!(files + limits.connections() + own <= descriptors, "{limits:?}");
+                assert!(limits.partitions() == 0 || 2 * files + OWN_MAPS <= maps, "{limits:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn raising_reaches_the_ceiling() {
+        let limits = Limits::raise();
+        let limit = getrlimit(Resource::Nofile);
+        assert_eq!(limit.current, sys::descriptor_ceiling(limit));
+        assert!(limits.descriptors > 0 && limits.maps > 0);
+    }
+}

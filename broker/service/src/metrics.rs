@@ -1,0 +1,677 @@
+//! What the broker counts about itself.
+//!
+//! Scalars and histograms live in a `prometheus` registry. Metrics of topics and partitions are written straight from the
+//! counters and watermarks at the time of the scrape, so that counting costs one relaxed atomic. A scrape of ten thousand
+//! partitions locks each one while its watermarks are copied, and each coordinator while its commits are copied; nothing is
+//! computed or written under any of these locks.
+
+mod queues;
+
+use std::{
+    collections::BTreeMap,
+    fmt::{Display, Write as _},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    time::Duration,
+};
+
+use prometheus::{
+    CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    Opts, Registry, TextEncoder,
+};
+use replication::{Assessment, Offsets};
+use tokio::time::Instant;
+
+use crate::{
+    broker::Broker,
+    config::{Config, PartitionLevel},
+    health,
+    lag::{GroupLag, lags},
+    partitions::Lookup,
+};
+
+/// How long requests spend in each phase.
+#[derive(Clone, Debug)]
+pub struct Phases {
+    /// From the frame's last byte to the start of its handler: the wait for earlier requests of the connection.
+    pub queue: Histogram,
+    /// In the handler, waiting for watermarks included.
+    pub local: Histogram,
+    /// Of Produce and Fetch: the part of `local` in which the request waited for disks, replicas or records.
+    pub remote: Option<Histogram>,
+    /// From the finished answer to its last byte handed to the kernel.
+    pub send: Histogram,
+}
+
+/// The broker's own metrics.
+#[derive(Debug)]
+pub struct Metrics {
+    registry: Registry,
+    phases: Vec<Phases>,
+    requests: HistogramVec,
+    /// Open connections of clients.
+    pub connections: IntGauge,
+    /// Connections accepted.
+    pub connections_accepted: IntCounter,
+    /// Records given to members of share groups.
+    pub queue_deliveries: IntCounter,
+    /// Dead letters written.
+    pub dead_letters: IntCounter,
+    /// Offsets that retention removed before a share group had finished them.
+    pub queue_expired: IntCounter,
+    /// Records that failed for good in a share group without a dead-letter topic.
+    pub queue_dropped: IntCounter,
+    /// Requests by HTTP, by the status of their answers.
+    pub http_requests: IntCounterVec,
+    /// Connections closed by us, by reason.
+    pub connections_closed: IntCounterVec,
+    /// Sign-ins, by mechanism and result.
+    pub sign_ins: IntCounterVec,
+    /// Operations that the ACLs denied, by the kind of resource.
+    pub denied: IntCounterVec,
+    /// Seconds for which quotas delayed clients, by API.
+    throttled: CounterVec,
+    /// When the certificate of each port expires.
+    pub certificate_expiry: IntGaugeVec,
+    /// Bytes read from clients.
+    pub bytes_received: IntCounter,
+    /// Bytes written to clients.
+    pub bytes_sent: IntCounter,
+    /// Bytes of requests in memory.
+    pub budget_bytes: IntGauge,
+    /// When the last scrape was, and how long the thread that serves clients had been busy until then.
+    last_scrape: Mutex<(Instant, Duration)>,
+}
+
+const SECONDS: &[f64] = &[
+    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    5.0, 10.0, 30.0,
+];
+
+/// The histogram of how long syncs of the write-ahead log take.
+///
+/// # Errors
+/// Only by a mistake in this file.
+pub fn fsync_seconds() -> prometheus::Result<Histogram> {
+    Histogram::with_opts(
+        HistogramOpts::new(
+            "alluvium_fsync_seconds",
+            "Time of each sync of the write-ahead log, or of a segment for it",
+        )
+        .buckets(SECONDS.to_vec()),
+    )
+}
+
+impl Metrics {
+    /// All metrics at zero. `apis` are the names under which requests are counted; [`Metrics::phases`] takes their position.
+    /// `fsync_seconds` comes from the function of that name.
+    ///
+    /// # Errors
+    /// Two metrics of one name: a mistake in this file.
+    pub fn new(apis: &[&'static str], fsync_seconds: Histogram) -> prometheus::Result<Self> {
+        let registry = Registry::new();
+        // The prometheus crate has this collector only on Linux.
+        #[cfg(target_os = "linux")]
+        registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))?;
+        let requests = HistogramVec::new(
+            HistogramOpts::new("alluvium_request_seconds", "Time of requests by API and phase")
+                .buckets(SECONDS.to_vec()),
+            &["api", "phase"],
+        )?;
+        registry.register(Box::new(requests.clone()))?;
+        let phases = apis
+            .iter()
+            .map(|api| Phases {
+                queue: requests.with_label_values(&[api, "queue"]),
+                local: requests.with_label_values(&[api, "local"]),
+                remote: ["Produce", "Fetch"]
+                    .contains(api)
+                    .then(|| requests.with_label_values(&[api, "remote"])),
+                send: requests.with_label_values(&[api, "send"]),
+            })
+            .collect();
+        let gauge = |name: &str, help: &str| -> prometheus::Result<IntGauge> {
+            let gauge = IntGauge::new(name, help)?;
+            registry.register(Box::new(gauge.clone()))?;
+            Ok(gauge)
+        };
+        let counter = |name: &str, help: &str| -> prometheus::Result<IntCounter> {
+            let counter = IntCounter::new(name, help)?;
+            registry.register(Box::new(counter.clone()))?;
+            Ok(counter)
+        };
+        let counters = |name: &str, help: &str, labels: &[&str]| -> prometheus::Result<IntCounterVec> {
+            let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
+            registry.register(Box::new(counters.clone()))?;
+            Ok(counters)
+        };
+        let throttled = CounterVec::new(
+            Opts::new("alluvium_quota_throttle_seconds_total", "Time for which quotas delayed clients"),
+            &["api"],
+        )?;
+        registry.register(Box::new(throttled.clone()))?;
+        let certificate_expiry = IntGaugeVec::new(
+            Opts::new("alluvium_certificate_expiry_timestamp_seconds", "When a port's certificate expires"),
+            &["port"],
+        )?;
+        registry.register(Box::new(certificate_expiry.clone()))?;
+        registry.register(Box::new(fsync_seconds))?;
+        let build_info = IntGauge::with_opts(
+            Opts::new("alluvium_build_info", "Always 1; the labels tell the build")
+                .const_label("version", env!("CARGO_PKG_VERSION")),
+        )?;
+        build_info.set(1);
+        registry.register(Box::new(build_info))?;
+        Ok(Self {
+            phases,
+            requests,
+            connections: gauge(
+                "kafka_server_socket_server_metrics_connection_count",
+                "Open connections of clients",
+            )?,
+            connections_accepted: counter(
+                "alluvium_connections_accepted_total",
+                "Connections accepted from clients",
+            )?,
+            queue_deliveries: counter(
+                "alluvium_queue_deliveries_total",
+                "Records given to members of share groups",
+            )?,
+            dead_letters: counter(
+                "alluvium_dead_letters_total",
+                "Records that share groups wrote to their dead letters",
+            )?,
+            queue_expired: counter(
+                "alluvium_queue_expired_total",
+                "Offsets that retention removed before a share group had finished them",
+            )?,
+            queue_dropped: counter(
+                "alluvium_queue_dropped_total",
+                "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
+            )?,
+            http_requests: counters("alluvium_http_requests_total", "Requests at http.listen", &["status"])?,
+            connections_closed: counters(
+                "alluvium_connections_closed_total",
+                "Connections closed by the broker",
+                &["reason"],
+            )?,
+            sign_ins: counters("alluvium_sign_ins_total", "Sign-ins of clients", &["mechanism", "result"])?,
+            denied: counters("alluvium_denied_total", "Operations that the ACLs denied", &["resource"])?,
+            throttled,
+            certificate_expiry,
+            bytes_received: counter("alluvium_received_bytes_total", "Bytes read from clients")?,
+            bytes_sent: counter("alluvium_sent_bytes_total", "Bytes written to clients")?,
+            budget_bytes: gauge(
+                "alluvium_request_memory_bytes",
+                "Bytes of the memory budget that requests and responses take",
+            )?,
+            last_scrape: Mutex::new((Instant::now(), Duration::ZERO)),
+            registry,
+        })
+    }
+
+    /// Counts that a quota delays a client after a request of this API.
+    pub fn throttle(&self, api: &str, delay: std::time::Duration) {
+        self.throttled.with_label_values(&[api]).inc_by(delay.as_secs_f64());
+        self.requests.with_label_values(&[api, "throttle"]).observe(delay.as_secs_f64());
+    }
+
+    /// The phases of the API at this position.
+    pub fn phases(&self, api: usize) -> &Phases {
+        &self.phases[api]
+    }
+}
+
+/// Metrics that are computed at scrape time, by name.
+#[derive(Default)]
+struct Families(BTreeMap<&'static str, Family>);
+
+struct Family {
+    kind: &'static str,
+    help: &'static str,
+    /// One line for each sample.
+    samples: String,
+}
+
+impl Families {
+    fn add(
+        &mut self,
+        name: &'static str,
+        kind: &'static str,
+        help: &'static str,
+        labels: &[(&str, &str)],
+        value: impl Display,
+    ) {
+        let family = self.0.entry(name).or_insert_with(|| Family { kind, help, samples: String::new() });
+        let out = &mut family.samples;
+        out.push_str(name);
+        for (index, (label, value)) in labels.iter().enumerate() {
+            out.push(if index == 0 { '{' } else { ',' });
+            out.push_str(label);
+            out.push_str("=\"");
+            match value.contains(['\\', '"', '\n']) {
+                true => out.push_str(&escape(value)),
+                false => out.push_str(value),
+            }
+            out.push('"');
+        }
+        if !labels.is_empty() {
+            out.push('}');
+        }
+        let _ = writeln!(out, " {value}");
+    }
+
+    fn write(self, out: &mut String) {
+        for (name, Family { kind, help, samples }) in self.0 {
+            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+            out.push_str(&samples);
+        }
+    }
+}
+
+/// The format has no escapes for control characters but the line feed, so a label has them as the text `\u{1b}`. A name that has that text
+/// itself gets its backslash written alike, which keeps the two series apart.
+fn escape(value: &str) -> String {
+    let value = value.replace("\\u{", "\\u{5c}u{").replace('\r', "\\u{d}");
+    alluvium_formats::printable::lines(&value).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+/// How many more series of partitions may be written. A topic or a group gets all of its series or none: sums over half of them
+/// would be wrong.
+struct Room {
+    left: usize,
+    left_out: usize,
+}
+
+impl Room {
+    fn new(config: &Config) -> Self {
+        let left = match config.metrics_partition_level {
+            PartitionLevel::Auto => config.metrics_partition_series_max,
+            // With a single node every replica here leads, so `leaders` means the same as `all`.
+            PartitionLevel::All | PartitionLevel::Leaders => usize::MAX,
+            PartitionLevel::Off => 0,
+        };
+        Self { left, left_out: 0 }
+    }
+
+    fn take(&mut self, series: usize) -> bool {
+        match self.left.checked_sub(series) {
+            Some(left) => {
+                self.left = left;
+                true
+            }
+            None => {
+                self.left_out += series;
+                false
+            }
+        }
+    }
+}
+
+/// The whole text of `/metrics`.
+pub async fn render(broker: &Arc<Broker>) -> String {
+    let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
+    broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
+    let mut out = TextEncoder::new().encode_to_string(&broker.metrics.registry.gather()).unwrap_or_default();
+    let mut families = Families::default();
+    storage(broker, &mut families);
+    idleness(broker, &mut families);
+    brokers(broker, &mut families);
+    metadata(broker, &mut families);
+    moves(broker, &mut families);
+    cluster_health(broker, &assessment, &mut families);
+    let mut room = Room::new(&broker.config);
+    // Groups come first, so that their lag, which people watch, is the last thing left out.
+    groups(broker, &lags, &mut families, &mut room);
+    queues::add(broker, &mut families).await;
+    topics(broker, &mut families, &mut room);
+    if broker.config.metrics_partition_level == PartitionLevel::Auto {
+        families.add(
+            "alluvium_metrics_series_left_out",
+            "gauge",
+            "Series of partitions that are not here because of metrics.partition.series.max",
+            &[],
+            room.left_out,
+        );
+    }
+    families.write(&mut out);
+    out
+}
+
+fn storage(broker: &Broker, families: &mut Families) {
+    let bytes = broker.node.flusher_stats().bytes;
+    families.add(
+        "alluvium_append_bytes_total",
+        "counter",
+        "Bytes written to the write-ahead log",
+        &[],
+        bytes,
+    );
+    let help = "How much of its limit producer state takes; from 0.75 new producers can be rejected";
+    families.add(
+        "alluvium_producer_state_usage_ratio",
+        "gauge",
+        help,
+        &[],
+        crate::producer_memory::usage(broker),
+    );
+    let compacted = broker.node.compaction_stats();
+    for (name, help, value) in [
+        ("alluvium_compaction_runs_total", "Compactions of a log", compacted.runs),
+        (
+            "alluvium_compaction_read_bytes_total",
+            "Bytes of segments that compactions went through",
+            compacted.read_bytes,
+        ),
+        (
+            "alluvium_compaction_removed_bytes_total",
+            "Bytes that compactions left out",
+            compacted.removed_bytes,
+        ),
+    ] {
+        families.add(name, "counter", help, &[], value);
+    }
+    let help = "Logs whose last compaction failed";
+    families.add("alluvium_compaction_failing_logs", "gauge", help, &[], compacted.failing_logs);
+    // If the disk does not answer, its metrics are left out.
+    let space = broker.node.disk_space();
+    if let Ok(space) = &space {
+        let help = "Bytes that may still be written to the data disk";
+        families.add("alluvium_storage_free_bytes", "gauge", help, &[], space.free_bytes);
+    }
+    let name = "kafka_log_logmanager_offlinelogdirectorycount";
+    families.add(name, "gauge", "Data directories that do not answer", &[], u8::from(space.is_err()));
+    if let Some((read, written)) = log_store::sys::disk_bytes() {
+        let name = "kafka_server_kafkaserver_linux_disk_read_bytes";
+        families.add(name, "gauge", "Bytes read from disks by this process", &[], read);
+        let name = "kafka_server_kafkaserver_linux_disk_write_bytes";
+        families.add(name, "gauge", "Bytes written to disks by this process", &[], written);
+    }
+}
+
+/// How idle the thread that reads and handles requests was since the last scrape. Kafka has a pool of threads for each, and a metric
+/// for each pool.
+fn idleness(broker: &Broker, families: &mut Families) {
+    let now = broker.clock.instant();
+    let runtime = broker.runtime.metrics();
+    let busy: Duration =
+        (0..runtime.num_workers()).map(|worker| runtime.worker_total_busy_duration(worker)).sum();
+    let last = std::mem::replace(
+        &mut *broker.metrics.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),
+        (now, busy),
+    );
+    let passed = (now - last.0).as_secs_f64().max(f64::EPSILON);
+    let idle = (1.0 - busy.saturating_sub(last.1).as_secs_f64() / passed).clamp(0.0, 1.0);
+    for name in [
+        "kafka_network_socketserver_networkprocessoravgidle_percent",
+        "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
+    ] {
+        let help =
+            "Part of the time since the last scrape in which the thread that serves clients was idle, 0 to 1";
+        families.add(name, "gauge", help, &[], idle);
+    }
+}
+
+/// Number of series for each offset that a group committed.
+const OF_AN_OFFSET: usize = 2;
+
+fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mut Room) {
+    for of_group in lags.chunk_by(|a, b| a.group == b.group) {
+        let group = &*of_group[0].group;
+        if room.take(of_group.len() * OF_AN_OFFSET) {
+            for lag in of_group {
+                let number = lag.partition.to_string();
+                let labels = [("consumergroup", group), ("topic", &*lag.topic), ("partition", &*number)];
+                let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
+                add("kafka_consumergroup_current_offset", "Committed offset", lag.committed);
+                add("kafka_consumergroup_lag", "Messages not read so far", lag.lag);
+            }
+        }
+        let sum =
+            |lags: &[GroupLag], of: fn(&GroupLag) -> i64| lags.iter().map(of).fold(0, i64::saturating_add);
+        for of_topic in of_group.chunk_by(|a, b| a.topic == b.topic) {
+            let labels = [("consumergroup", group), ("topic", &*of_topic[0].topic)];
+            let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
+            let committed = sum(of_topic, |lag| lag.committed);
+            add("kafka_consumergroup_current_offset_sum", "Committed offsets of a topic", committed);
+            let lag = sum(of_topic, |lag| lag.lag);
+            add("kafka_consumergroup_lag_sum", "Messages of a topic not read so far", lag);
+        }
+        let labels = [("group", group)];
+        let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
+        let max = of_group.iter().map(|lag| lag.lag).max().unwrap_or(0);
+        add("alluvium_consumer_group_lag_max", "Largest lag of a partition, messages", max);
+        let lag = sum(of_group, |lag| lag.lag);
+        add("alluvium_consumer_group_lag_sum", "Lag over all partitions, messages", lag);
+        let behind_ms = of_group.iter().map(|lag| lag.behind_ms).max().unwrap_or(0);
+        let help = "For how long the oldest message that the group has not read has been there, at least";
+        families.add("alluvium_consumer_group_lag_seconds", "gauge", help, &labels, behind_ms / 1000);
+    }
+    for (group, members) in broker.groups.members(broker) {
+        let labels = [("consumergroup", &*group)];
+        families.add("kafka_consumergroup_members", "gauge", "Members of a group", &labels, members);
+    }
+}
+
+/// Metrics of the metadata's log, which dashboards made for KRaft show.
+fn metadata(broker: &Broker, families: &mut Families) {
+    let mut add = |name, help, value: i64| families.add(name, "gauge", help, &[], value);
+    let leader = i64::from(broker.node.active_controller().unwrap_or(-1));
+    add("kafka_server_raftmetrics_current_leader", "Node that leads the metadata", leader);
+    let Ok(offsets) = broker.node.metadata_offsets() else { return };
+    add("kafka_server_raftmetrics_current_epoch", "Its leader epoch", i64::from(offsets.epoch));
+    add("kafka_server_raftmetrics_high_watermark", "Committed end of its log", offsets.high_watermark);
+    add("kafka_server_raftmetrics_log_end_offset", "End of its log", offsets.log_end);
+    let latency = broker.node.commit_latency().as_secs_f64() * 1000.0;
+    let help =
+        "Time until a change that this broker decided was committed, milliseconds, average of the last ones";
+    families.add("kafka_server_raftmetrics_commit_latency_avg", "gauge", help, &[], latency);
+}
+
+fn moves(broker: &Broker, families: &mut Families) {
+    let stats = broker.node.group_stats();
+    let mut add = |name, help, value| families.add(name, "gauge", help, &[], value);
+    add("alluvium_raft_moving_groups", "Partitions led here whose replicas come or go", stats.moving);
+    add("alluvium_raft_joint_groups", "Partitions led here that are between two sets of voters", stats.joint);
+    add(
+        "alluvium_raft_resting_followers",
+        "Followers of idle partitions, which take less memory",
+        stats.resting,
+    );
+    let help = "Corrupt replicas that were replaced, reported by the controller";
+    families.add("alluvium_raft_repaired_replicas_total", "counter", help, &[], stats.repaired);
+    let name = "kafka_controller_controllerstats_uncleanleaderelections_total";
+    let help = "Unclean leader elections that operators requested, reported by the controller";
+    families.add(name, "counter", help, &[], stats.unclean_elections);
+}
+
+fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Families) {
+    for check in health::checks(assessment, |_| false) {
+        let help = "What fails a check of `alluvium cluster health`, as this broker sees it";
+        families.add(
+            "alluvium_cluster_check_failures",
+            "gauge",
+            help,
+            &[("check", check.label)],
+            check.failures,
+        );
+    }
+    let mut add = |name, help, value: usize| families.add(name, "gauge", help, &[], value);
+    add("alluvium_cluster_healthy", "Whether the cluster passes all checks", assessment.is_healthy().into());
+    let is_controller = broker.node.is_active_controller();
+    let name = "kafka_controller_kafkacontroller_activecontrollercount";
+    add(name, "Whether this broker is the controller, and has its quorum", is_controller.into());
+    // As in Kafka, only the controller reports, so that sums are right. Without one, every broker does.
+    let reports = usize::from(is_controller || assessment.controller.is_none());
+    let name = "kafka_controller_kafkacontroller_offlinepartitionscount";
+    add(
+        name,
+        "Partitions without a leader, reported by the controller, or by all if there is none",
+        assessment.offline.len() * reports,
+    );
+    let name = "kafka_controller_kafkacontroller_fencedbrokercount";
+    add(
+        name,
+        "Brokers that are down, reported by the controller, or by all if there is none",
+        assessment.down_nodes.len() * reports,
+    );
+}
+
+fn brokers(broker: &Broker, families: &mut Families) {
+    let image = broker.node.metadata();
+    families.add("kafka_brokers", "gauge", "Brokers of the cluster", &[], image.brokers.len());
+    for info in image.brokers.values() {
+        let address =
+            info.endpoints.first().map(|(_, host, port)| format!("{host}:{port}")).unwrap_or_default();
+        let labels = [("id", info.id.to_string()), ("address", address)];
+        let labels = [(labels[0].0, labels[0].1.as_str()), (labels[1].0, labels[1].1.as_str())];
+        families.add("kafka_broker_info", "gauge", "A broker and its address", &labels, 1);
+    }
+}
+
+/// Number of series for each partition.
+const OF_A_PARTITION: usize = 8;
+
+fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
+    let (mut held, mut led, mut behind, mut too_few) = (0, 0, 0, 0);
+    let own = broker.config.node_id;
+    let image = broker.node.metadata();
+    let mut missing: BTreeMap<i32, u64> =
+        image.brokers.keys().filter(|node| **node != own).map(|node| (*node, 0)).collect();
+    let mut topics = broker.partitions.topics();
+    topics.sort_unstable_by(|a, b| a.info.name.cmp(&b.info.name));
+    for topic in topics {
+        let labels = [("topic", &*topic.info.name)];
+        let count = topic.info.partitions.len();
+        families.add("kafka_topic_partitions", "gauge", "Partitions of a topic", &labels, count);
+        let by_partition = room.take(count * OF_A_PARTITION);
+        let (mut under_fewest, mut at_fewest) = (0, 0);
+        for (index, replicas) in (0..).zip(&topic.info.partitions) {
+            let leader = broker.node.leader(&topic.info, index);
+            let Lookup::Here(partition) = broker.partitions.partition(&topic, index) else { continue };
+            held += 1;
+            let (Ok(offsets), Some(leader)) = (partition.offsets(), leader) else {
+                // A replica that can neither lead nor follow.
+                let is_broken = !partition.is_led_elsewhere();
+                behind += i64::from(is_broken);
+                under_fewest += i64::from(is_broken);
+                continue;
+            };
+            led += 1;
+            for (node, bytes) in broker.node.bytes_behind(&topic.info, &partition) {
+                *missing.entry(node).or_default() += bytes;
+            }
+            let in_sync = leader.in_sync.len();
+            let factor = replicas.len().max(topic.info.former_factor(index));
+            let fewest = (topic.config.min_insync_replicas as usize).min(factor);
+            behind += i64::from(in_sync < topic.info.full_replication(index, image.brokers.len(), || fewest));
+            under_fewest += i64::from(in_sync < fewest);
+            at_fewest += i64::from(in_sync == fewest);
+            if by_partition {
+                let place = (&*topic.info.name, index);
+                of_partition(broker, families, place, (replicas, in_sync), &offsets, partition.size());
+            }
+        }
+        too_few += under_fewest;
+        // Kafka has a series for each partition; sums are the same.
+        let name = "kafka_cluster_partition_underminisr";
+        let help = "Partitions led here with fewer replicas in sync than min.insync.replicas";
+        families.add(name, "gauge", help, &labels, under_fewest);
+        let help = "Partitions led here with just min.insync.replicas in sync";
+        families.add("kafka_cluster_partition_atminisr", "gauge", help, &labels, at_fewest);
+        let counters = &topic.counters;
+        for (name, help, counter) in [
+            ("kafka_server_brokertopicmetrics_messagesin_total", "Records appended", &counters.messages_in),
+            (
+                "kafka_server_brokertopicmetrics_bytesin_total",
+                "Bytes of record batches appended",
+                &counters.bytes_in,
+            ),
+            (
+                "kafka_server_brokertopicmetrics_bytesout_total",
+                "Bytes of record batches sent",
+                &counters.bytes_out,
+            ),
+            (
+                "kafka_server_brokertopicmetrics_totalproducerequests_total",
+                "Partitions in produce requests",
+                &counters.produce_requests,
+            ),
+            (
+                "kafka_server_brokertopicmetrics_failedproducerequests_total",
+                "Partitions in produce requests answered by an error",
+                &counters.failed_produce_requests,
+            ),
+            (
+                "kafka_server_brokertopicmetrics_totalfetchrequests_total",
+                "Partitions in fetch requests",
+                &counters.fetch_requests,
+            ),
+            (
+                "kafka_server_brokertopicmetrics_failedfetchrequests_total",
+                "Partitions in fetch requests answered by an error",
+                &counters.failed_fetch_requests,
+            ),
+        ] {
+            families.add(name, "counter", help, &labels, counter.load(Ordering::Relaxed));
+        }
+    }
+    for (node, bytes) in missing {
+        let help = "Bytes that the replicas on another node lack of the partitions that this one leads";
+        let labels = [("node", &*node.to_string())];
+        families.add("alluvium_replication_bytes_behind", "gauge", help, &labels, bytes);
+    }
+    let mut add = |name, help, value| families.add(name, "gauge", help, &[], value);
+    add("kafka_server_replicamanager_partitioncount", "Replicas held by this broker", held);
+    add("kafka_server_replicamanager_leadercount", "Partitions led by this broker", led);
+    let name = "kafka_server_replicamanager_underreplicatedpartitions";
+    add(name, "Partitions led here with replicas that are not in sync", behind);
+    let name = "kafka_server_replicamanager_underminisrpartitioncount";
+    add(name, "Partitions led here with fewer replicas in sync than min.insync.replicas", too_few);
+}
+
+fn of_partition(
+    broker: &Broker,
+    families: &mut Families,
+    (topic, index): (&str, i32),
+    (replicas, in_sync): (&[i32], usize),
+    offsets: &Offsets,
+    size: u64,
+) {
+    let number = index.to_string();
+    let labels = [("topic", topic), ("partition", &*number)];
+    let node_id = broker.config.node_id;
+    let is_preferred = i64::from(replicas.first() == Some(&node_id));
+    let [replicas, in_sync] = [replicas.len(), in_sync].map(|count| i64::try_from(count).unwrap_or(i64::MAX));
+    let mut add = |name, help, value: i64| families.add(name, "gauge", help, &labels, value);
+    add("kafka_topic_partition_current_offset", "High watermark", offsets.high_watermark);
+    add("kafka_topic_partition_oldest_offset", "Log start", offsets.log_start);
+    add("kafka_topic_partition_leader", "Node id of the leader", i64::from(node_id));
+    add("kafka_topic_partition_leader_is_preferred", "Whether the first replica leads", is_preferred);
+    add("kafka_topic_partition_replicas", "Replicas", replicas);
+    add("kafka_topic_partition_in_sync_replica", "In-sync replicas", in_sync);
+    add(
+        "kafka_topic_partition_under_replicated_partition",
+        "Whether replicas are missing",
+        i64::from(in_sync < replicas),
+    );
+    add("kafka_log_log_size", "Bytes in segments", i64::try_from(size).unwrap_or(i64::MAX));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_printable_and_stay_distinct() {
+        assert_eq!(escape("a\"ä\\\n\u{1b}[2J\r"), r#"a\"ä\\\n\\u{1b}[2J\\u{d}"#);
+        assert_ne!(escape("\u{1b}"), escape(r"\u{1b}"));
+    }
+
+    #[test]
+    fn a_delay_by_a_quota_is_a_phase_of_its_request() {
+        let metrics = Metrics::new(&["Produce"], fsync_seconds().unwrap()).unwrap();
+        metrics.throttle("Produce", std::time::Duration::from_millis(250));
+        assert_eq!(metrics.requests.with_label_values(&["Produce", "throttle"]).get_sample_sum(), 0.25);
+        assert_eq!(metrics.throttled.with_label_values(&["Produce"]).get(), 0.25);
+    }
+}

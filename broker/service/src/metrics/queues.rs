@@ -1,0 +1,53 @@
+//! The records of each queue by state, reported by its group's coordinator.
+
+use std::{sync::Arc, time::Duration};
+
+use alluvium_protocol::messages::describe_share_group_offsets::ResponsePartition;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::Families;
+use crate::{broker::Broker, queues::offsets::standings};
+
+/// A queue whose leaders take longer is left out of the scrape.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
+    let groups = broker.groups.with_queues(broker);
+    let asked: Vec<_> =
+        groups.iter().map(|group| timeout(TIMEOUT, standings(broker, group, None, true))).collect();
+    for (group, topics) in groups.iter().zip(join_all(asked).await) {
+        // a sum over some of the partitions would be wrong
+        for topic in
+            topics.into_iter().flatten().flatten().filter(|it| it.partitions.iter().all(|it| it.ready >= 0))
+        {
+            let sum = |of: fn(&ResponsePartition) -> i64| topic.partitions.iter().map(of).sum::<i64>();
+            let labels = [("group", &**group), ("topic", &*topic.topic_name)];
+            for (state, count) in [
+                ("ready", sum(|it| it.ready)),
+                ("in_flight", sum(|it| it.in_flight)),
+                ("delayed", sum(|it| it.delayed)),
+            ] {
+                let labels = [labels[0], labels[1], ("state", state)];
+                families.add(
+                    "alluvium_queue_records",
+                    "gauge",
+                    "Unfinished records of a queue",
+                    &labels,
+                    count,
+                );
+            }
+            let help = "Records of a queue that went to its dead-letter topic";
+            families.add(
+                "alluvium_queue_dead_lettered_total",
+                "counter",
+                help,
+                &labels,
+                sum(|it| it.dead_lettered),
+            );
+            let oldest_ms = topic.partitions.iter().map(|it| it.oldest_age_ms).fold(0, i64::max);
+            let help = "Age of a queue's oldest unfinished record";
+            families.add("alluvium_queue_oldest_age_seconds", "gauge", help, &labels, oldest_ms as f64 / 1e3);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Bounds the state that replicas keep of idempotent and transactional producers: one entry for each producer and partition.
+//!
+//! Only a leader can reject a producer, but its followers keep the entry too. So each preferred leader has a quota on each node: a third of
+//! the limit on its own, and an equal part of the rest on every other. A failover changes no quota.
+//!
+//! When memory is short, idle producers expire early, first in the partitions that have the most. If that frees too little, new producers
+//! are rejected by the rules of `coordinators::memory`.
+//!
+//! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition. Such entries are
+//! removed, whatever their age, once they fill a quarter of a pool that is half full.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use alluvium_security::log_limit::LineLimit;
+use replication::Partition;
+
+use crate::broker::{Broker, Context};
+
+/// An entry, its part of a half-empty hash table, and its rows in a snapshot.
+const ENTRY_BYTES: usize = 512;
+/// Producers expire after the longest of these idle times that frees enough. The last is twice the longest default delivery timeout.
+const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub const EXHAUSTED: &str = "the broker's memory for producer state, or this user's part of it, is in use: reuse producers, or try again later";
+
+/// Replicas of this node that share a limit.
+struct Pool {
+    replicas: Vec<Arc<Partition>>,
+    /// Most entries.
+    limit: usize,
+}
+
+impl Pool {
+    fn entries(&self) -> usize {
+        self.replicas.iter().map(|it| it.producer_count()).sum()
+    }
+
+    fn shed_marker_only(&self) {
+        if self.entries() > self.limit / 2 {
+            let replicas = self.replicas.iter().collect();
+            shed(
+                replicas,
+                self.limit / 4,
+                |it| it.marker_only_producers(),
+                |it, _| it.expire_marker_only_producers(),
+            );
+        }
+    }
+}
+
+/// The entries that the partitions of one preferred leader may have on one node.
+fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
+    let own = limit / nodes.clamp(1, 3);
+    if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
+}
+
+/// The quotas that this node enforces as a leader, and the pool of all its replicas.
+fn pools(broker: &Broker) -> Vec<Pool> {
+    let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
+    let mut partitions = broker.node.partitions();
+    partitions.retain(|(.., it)| it.producer_count() > 0);
+    let mut placed: BTreeMap<(i32, i32), Vec<Arc<Partition>>> = BTreeMap::new();
+    for (topic, index, partition) in partitions.iter().filter(|_| nodes > 1) {
+        let assigned = topic.partitions.get(*index as usize).map_or(&[][..], Vec::as_slice);
+        assigned
+            .iter()
+            .for_each(|node| placed.entry((assigned[0], *node)).or_default().push(Arc::clone(partition)));
+    }
+    placed.retain(|_, replicas| replicas.iter().any(|it| !it.is_led_elsewhere()));
+    let quotas = placed
+        .into_iter()
+        .map(|((leader, node), replicas)| Pool { replicas, limit: quota(limit, nodes, leader == node) });
+    quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
+}
+
+/// How full the fullest pool is; 1 at its limit.
+pub fn usage(broker: &Broker) -> f64 {
+    pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
+}
+
+/// Decides whether a client's producer may write to a partition. One that is known there always may.
+pub fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
+    static LINES: LineLimit = LineLimit::new(5);
+    if producer < 0 || partition.knows_producer(producer) {
+        return true;
+    }
+    let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
+    // until the next count, the entry is taken to be in the smallest pool
+    let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
+    let count = || {
+        pools(broker).iter().for_each(Pool::shed_marker_only);
+        (usage(broker) * limit as f64) as usize
+    };
+    if broker.producer_memory.try_add(&context.user_or_address(), weight, count) {
+        return true;
+    }
+    if let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+        let fullest =
+            broker.node.partitions().into_iter().map(|(.., it)| it).max_by_key(|it| it.producer_count());
+        tracing::warn!(
+            user = ?context.user_or_address(),
+            ?partition,
+            fullest = ?fullest.as_deref().unwrap_or(partition),
+            suppressed,
+            "a new producer is rejected: {EXHAUSTED}. To allow more, raise queued.max.request.bytes and the memory limit"
+        );
+    }
+    false
+}
+
+/// Expires producers until at most `limit` are left, or none is idle. Returns how many expired.
+fn shed<P>(
+    mut partitions: Vec<P>,
+    limit: usize,
+    count: impl Fn(&P) -> usize,
+    expire: impl Fn(&P, i64),
+) -> usize {
+    let excess = partitions.iter().map(&count).sum::<usize>().saturating_sub(limit);
+    if excess > 0 {
+        partitions.sort_by_cached_key(|it| Reverse(count(it)));
+    }
+    let mut expired = 0;
+    for (partition, minutes) in partitions.iter().flat_map(|it| IDLE_MINUTES.map(|minutes| (it, minutes))) {
+        if expired >= excess {
+            break;
+        }
+        let before = count(partition);
+        // a flood of producers in some partitions takes nothing from those within their share
+        if before > limit / partitions.len() {
+            expire(partition, minutes);
+            expired += before.saturating_sub(count(partition));
+        }
+    }
+    expired
+}
+
+/// Expires idle producers early while they take more than half of a pool.
+pub async fn watch(broker: Weak<Broker>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(broker) = broker.upgrade() else { return };
+        let now_ms = broker.clock.now_ms() - broker.clock.doubt_ms();
+        let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
+        let expired: usize = pools(&broker)
+            .into_iter()
+            .inspect(Pool::shed_marker_only)
+            .map(|pool| shed(pool.replicas, pool.limit / 2, |it| it.producer_count(), expire))
+            .sum();
+        if expired > 0 {
+            tracing::warn!(
+                expired,
+                "idle producers expired before producer.id.expiration.ms, because memory is short"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn the_quotas_on_a_node_add_up_to_its_limit() {
+        for nodes in 1..=7 {
+            assert_eq!(quota(900, nodes, true) + (nodes - 1) * quota(900, nodes, false), 900);
+        }
+    }
+
+    /// Each producer is the minutes for which it has been idle.
+    #[test]
+    fn the_fullest_partition_loses_its_idlest_producers_first() {
+        for (limit, left) in [(7, 6), (6, 5), (5, 4), (2, 3)] {
+            let partitions = [RefCell::new(vec![900]), RefCell::new(vec![0, 1, 9, 30, 100, 900])];
+            let expired = shed(
+                partitions.iter().collect(),
+                limit,
+                |it| it.borrow().len(),
+                |it, minutes| it.borrow_mut().retain(|idle| *idle < minutes),
+            );
+            assert_eq!(
+                (partitions.map(|it| it.borrow().len()), expired),
+                ([1, left], 6 - left),
+                "limit {limit}"
+            );
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! What queues read of their logs: when records are due, and the batches of those that are delivered.
+
+use std::{
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
+
+use alluvium_formats::{
+    records,
+    records::{bounded, bounded::Bounded},
+    time::{Instant, parse_duration},
+};
+use alluvium_protocol::ErrorCode;
+use consumer_groups::share::queue::Sighting;
+use log_store::{RecordBatch, log::Waiting};
+use replication::{Isolation, Partition, ReplicationError};
+
+use super::hosted::Settings;
+use crate::error::Refused;
+
+/// The headers that queues heed.
+pub(super) const DELAY: &[u8] = b"alluvium-delay";
+pub(super) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
+pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
+const PRIORITY: &[u8] = b"alluvium-priority";
+
+/// Bytes of one read.
+pub(super) const READ_BYTES: usize = 256 << 10;
+/// Most offsets of one scan: a compressed batch may have millions.
+pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
+
+/// Runs `read` on a thread that may wait for the disk.
+pub(super) async fn aside<T: Send + 'static>(
+    partition: &Arc<Partition>,
+    read: impl FnOnce(&Arc<Partition>) -> Result<T, Refused> + Send + 'static,
+) -> Result<T, Refused> {
+    let partition = Arc::clone(partition);
+    tokio::task::spawn_blocking(move || read(&partition)).await.map_err(|_| ReplicationError::Stopping)?
+}
+
+/// The error of records that cannot be decoded.
+pub fn damaged(reason: impl ToString) -> Refused {
+    Refused::new(ErrorCode::KafkaStorageError, reason.to_string())
+}
+
+/// The batches from an offset on that readers see, and the offset after what was read or is no longer in the log.
+pub(super) fn read(
+    partition: &Arc<Partition>,
+    offset: i64,
+    bytes: usize,
+    isolation: Isolation,
+) -> Result<(Vec<RecordBatch>, i64), Refused> {
+    let read = match partition.read(offset, bytes, true, isolation, Waiting::ForDisk) {
+        Err(ReplicationError::OffsetOutOfRange { start, .. }) if offset < start => {
+            return Ok((Vec::new(), start));
+        }
+        read => read?,
+    };
+    let corrupt = |reason: String| {
+        partition.check_read(offset, read.bytes);
+        damaged(reason)
+    };
+    let joined = records::joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
+    let batches = records::batches(joined, read.aborted.unwrap_or_default()).map_err(corrupt)?;
+    let next = batches.last().map(|(batch, _)| batch.next_offset()).filter(|next| *next > offset);
+    let next = next.ok_or_else(|| corrupt(format!("nothing can be read at offset {offset}")))?;
+    Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
+}
+
+/// A look at the records in a range.
+pub(super) struct Scan {
+    pub(super) range: Range<i64>,
+    /// If the range was read before, its unfinished offsets. All of them are read, up to an open transaction.
+    pub(super) unfinished: Option<Vec<i64>>,
+    pub(super) group: String,
+    pub(super) settings: Settings,
+}
+
+impl Scan {
+    /// The part of the range that was read, and its records for the group.
+    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), Refused> {
+        let Range { start, mut end } = self.range;
+        let isolation = self.settings.isolation;
+        end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
+        let needed_from = |offset| match &self.unfinished {
+            Some(all) => all.get(all.partition_point(|it| *it < offset)).copied().unwrap_or(i64::MAX),
+            None => offset,
+        };
+        let (mut offset, mut seen) = (needed_from(start), Vec::new());
+        while offset < end {
+            let (batches, next) = read(partition, offset, READ_BYTES, isolation)?;
+            if self.unfinished.is_none() {
+                end = end.min(if batches.is_empty() { next } else { next.min(start + SCAN_OFFSETS) });
+            }
+            for batch in batches.iter().take_while(|batch| batch.base_offset() < end) {
+                bounded::for_each(batch, |record| {
+                    let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
+                    if (offset..end).contains(&at) {
+                        seen.extend(self.sight(batch, record));
+                    }
+                    if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                })
+                .map_err(damaged)?;
+            }
+            offset = needed_from(next);
+        }
+        Ok((start..end, seen))
+    }
+
+    /// `None` for a record that is for another group. A header that cannot be read counts as absent, as do those of a record that is too
+    /// large for memory.
+    fn sight(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<Sighting> {
+        let (offset, timestamp) =
+            record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
+        let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
+        for (name, value) in record.into_iter().flat_map(|it| it.headers) {
+            match wish(name, value.unwrap_or_default()) {
+                Ok(Some(Wish::Delay(ms))) => delay_ms = ms,
+                Ok(Some(Wish::At(ms))) => at_ms = Some(ms),
+                Ok(Some(Wish::Priority(level))) => priority = level,
+                _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {
+                    return None;
+                }
+                _ => {}
+            }
+        }
+        // Without a delay, a producer's clock that is ahead holds nothing back.
+        let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
+        Some(Sighting {
+            offset,
+            due_ms,
+            priority,
+            batch: batch.base_offset(),
+            batch_bytes: batch.size() as u32,
+        })
+    }
+}
+
+/// What a header asks of queues.
+pub enum Wish {
+    Delay(i64),
+    At(i64),
+    Priority(u8),
+}
+
+/// Reads a header. The error says what it takes.
+pub fn wish(name: &[u8], value: &[u8]) -> Result<Option<Wish>, &'static str> {
+    let text = || str::from_utf8(value).unwrap_or_default().trim();
+    match name {
+        DELAY => text()
+            .parse()
+            .ok()
+            .or_else(|| parse_duration(text()))
+            .map(Wish::Delay)
+            .ok_or("the header alluvium-delay takes milliseconds, or a duration such as 1h30m"),
+        DELIVER_AT => Instant::parse(text())
+            .map(|time| Wish::At(time.ms))
+            .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z"),
+        PRIORITY => {
+            text().parse().map(Wish::Priority).map_err(|_| "the header alluvium-priority takes 0 to 255")
+        }
+        _ => return Ok(None),
+    }
+    .map(Some)
+}
+
+/// The batches that have these records, and the offsets of those that retention or compaction has removed with their batches.
+pub(super) fn batches_of(
+    partition: &Arc<Partition>,
+    mut wanted: &[Sighting],
+) -> Result<(Vec<u8>, Vec<i64>), Refused> {
+    let (mut bytes, mut gone) = (Vec::new(), Vec::new());
+    while let Some(run) =
+        wanted.chunk_by(|one, next| one.batch == next.batch || one.offset + 1 == next.offset).next()
+    {
+        let size = run
+            .chunk_by(|one, next| one.batch == next.batch)
+            .map(|batch| batch[0].batch_bytes as usize)
+            .sum();
+        let (batches, next) = read(partition, run[0].offset, size, Isolation::ReadUncommitted)?;
+        let mut below = |end: i64| {
+            wanted
+                .split_off(..wanted.partition_point(|it| it.offset < end))
+                .unwrap_or_default()
+                .iter()
+                .map(|it| it.offset)
+        };
+        for batch in batches.iter().filter(|batch| batch.record_count() > 0) {
+            gone.extend(below(batch.base_offset()));
+            if below(batch.next_offset()).len() > 0 {
+                bytes.extend_from_slice(&batch.to_bytes());
+            }
+        }
+        gone.extend(below(next));
+    }
+    Ok((bytes, gone))
+}

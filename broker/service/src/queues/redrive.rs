@@ -1,0 +1,163 @@
+//! Which dead letters a redrive sends back, and how it remembers them.
+//!
+//! The group `GROUP.redrive` commits, for each partition of the dead letters, the offset below which all were sent. The commit's metadata lists
+//! the later ones that a selection has sent, such as `7,10-12`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use alluvium_formats::records::json::ConsumedRecord;
+
+/// The default of `offset.metadata.max.bytes`.
+const METADATA_BYTES: usize = 4096;
+
+/// The letters that a user asks for; all, if it is empty.
+#[derive(Debug, Default)]
+pub struct Selection {
+    /// Partitions and offsets in the dead-letter topic.
+    letters: BTreeSet<(i32, i64)>,
+    /// A text in the key, the value or a header.
+    filter: Option<String>,
+}
+
+impl Selection {
+    /// `letters` are written `PARTITION:OFFSET`.
+    pub fn parse(letters: &[String], filter: Option<String>) -> Result<Self, String> {
+        let place = |text: &String| {
+            let place = text
+                .split_once(':')
+                .and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
+            place.filter(|(index, offset)| *index >= 0 && (0..i64::MAX).contains(offset)).ok_or_else(|| {
+                format!("'{text:.100}' names no dead letter: write its PARTITION:OFFSET in the dead-letter topic, such as 0:12")
+            })
+        };
+        if filter.as_deref() == Some("") {
+            return Err("the filter is empty: leave it out to send all dead letters back".to_owned());
+        }
+        Ok(Self { letters: letters.iter().map(place).collect::<Result<_, _>>()?, filter })
+    }
+
+    fn is_all(&self) -> bool {
+        self.letters.is_empty() && self.filter.is_none()
+    }
+
+    /// Fails if a letter is named that was never written. `ends` has the end offset of each partition.
+    pub fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
+        match self.letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end)) {
+            Some((index, offset)) => Err(format!("there is no dead letter {index}:{offset}")),
+            None => Ok(()),
+        }
+    }
+
+    /// The part of a partition's unsent offsets that has to be read.
+    pub fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
+        if self.letters.is_empty() {
+            return unsent;
+        }
+        let named =
+            self.letters.iter().filter(|(index, offset)| *index == partition && unsent.contains(offset));
+        let named: Vec<i64> = named.map(|(_, offset)| *offset).collect();
+        named.first().zip(named.last()).map_or(0..0, |(first, last)| *first..last + 1)
+    }
+
+    fn has(&self, letter: &ConsumedRecord) -> bool {
+        let headers = letter.headers.iter().map(|(_, value)| value);
+        let mut parts = headers.chain([&letter.key, &letter.value]).flatten();
+        (self.letters.is_empty() || self.letters.contains(&(letter.partition, letter.offset)))
+            && self
+                .filter
+                .as_ref()
+                .is_none_or(|text| parts.any(|part| alluvium_formats::records::has_text(part, text)))
+    }
+}
+
+/// What was sent back of one partition.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Sent {
+    /// All below this offset.
+    pub below: i64,
+    /// Runs of later ones, in order.
+    runs: Vec<Range<i64>>,
+}
+
+impl Sent {
+    /// Of a commit. Metadata that another tool wrote lists nothing.
+    pub fn of(below: i64, metadata: &str) -> Self {
+        let run = |text: &str| {
+            let (first, last) = text.split_once('-').unwrap_or((text, text));
+            Some(first.parse().ok()?..last.parse::<i64>().ok()?.checked_add(1)?)
+        };
+        let mut runs: Vec<Range<i64>> =
+            metadata.split(',').map(run).collect::<Option<_>>().unwrap_or_default();
+        runs.sort_by_key(|run| run.start);
+        Self { below, runs }
+    }
+
+    /// Keeps the letters that are selected and were not sent, and counts them as sent. The log was read up to `next`.
+    ///
+    /// # Errors
+    /// The selection is too scattered to be remembered.
+    pub fn choose(
+        &mut self,
+        selection: &Selection,
+        letters: &mut Vec<ConsumedRecord>,
+        next: i64,
+    ) -> Result<(), String> {
+        letters.retain(|it| {
+            it.offset < next && selection.has(it) && !self.runs.iter().any(|run| run.contains(&it.offset))
+        });
+        if selection.is_all() {
+            self.below = next;
+            self.runs.retain(|run| run.end > next);
+            return Ok(());
+        }
+        self.runs.extend(letters.iter().map(|it| it.offset..it.offset + 1));
+        self.runs.sort_by_key(|run| run.start);
+        self.runs.dedup_by(|later, run| {
+            later.start <= run.end && {
+                run.end = run.end.max(later.end);
+                true
+            }
+        });
+        match self.metadata().len() <= METADATA_BYTES {
+            true => Ok(()),
+            false => Err("too many separate dead letters were selected to remember them: select fewer, or send all back".to_owned()),
+        }
+    }
+
+    pub fn metadata(&self) -> String {
+        let run = |run: &Range<i64>| match run.end - run.start {
+            1 => run.start.to_string(),
+            _ => format!("{}-{}", run.start, run.end - 1),
+        };
+        self.runs.iter().map(run).collect::<Vec<_>>().join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn each_letter_is_sent_once(selections in vec(vec(0..20_i64, 1..8), 0..5), noise in "[0-9,-]{0,12}") {
+            Sent::of(0, &noise).metadata();
+            let letter = |offset| ConsumedRecord { topic: "dead".into(), partition: 0, offset, timestamp: 0, key: None, value: None, headers: Vec::new() };
+            let (mut sent, mut all) = (Sent::default(), Vec::new());
+            for offsets in selections.into_iter().chain([Vec::new()]) {
+                let selection = Selection::parse(&Vec::from_iter(offsets.iter().map(|it| format!("0:{it}"))), None).unwrap();
+                let mut letters = selection.within(0, sent.below..20).map(letter).collect();
+                sent.choose(&selection, &mut letters, 20).unwrap();
+                prop_assert!(offsets.is_empty() || letters.iter().all(|it| offsets.contains(&it.offset)));
+                all.extend(letters.iter().map(|it| it.offset));
+                sent = Sent::of(sent.below, &sent.metadata());
+            }
+            all.sort_unstable();
+            prop_assert_eq!((all, sent), (Vec::from_iter(0..20), Sent::of(20, "")));
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Markers: what ends a transaction in each of its partitions.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use alluvium_protocol::{
+    ErrorCode, Str,
+    messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest},
+};
+use consumer_groups::transactions::{Decision, Partitions, Producer};
+use futures_util::future::join_all;
+use log_store::Marker;
+use replication::{Completion, Partition, metadata::MetadataImage};
+use tokio::sync::oneshot;
+
+use crate::{
+    broker::Broker, error::HasErrorCode, partitions::Lookup, routing::ask_node, topics::CONSUMER_OFFSETS,
+};
+
+/// How soon partitions are tried again, first and at most.
+const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// How long a leader may take to write its markers.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The transaction's version in requests, where its markers have a later epoch than its batches.
+const BUMPS: i8 = 2;
+
+/// The end of a producer's transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct End {
+    /// The producer, with the marker's epoch.
+    pub producer: Producer,
+    /// What the marker says.
+    pub marker: Marker,
+    /// Whether its epoch is later than that of the batches.
+    pub bumped: bool,
+    /// See [`super::fence`]. It is 0 if the epoch tells the transactions apart, and from an operator or an older version.
+    pub number: i64,
+    /// No coordinator has sent this marker before, so no duplicate of it is in flight.
+    pub is_first_attempt: bool,
+}
+
+/// The partitions that get a marker, by topic, each with the leader epoch that the coordinator knows.
+pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, i32>>;
+
+/// Writes the markers of a transaction into all its partitions, and tries again until each has one. `false`: this node coordinates it no
+/// longer.
+pub async fn write_all(
+    broker: &Arc<Broker>,
+    decision: &Decision,
+    coordinator_epoch: i32,
+    is_inherited: bool,
+    coordinates: impl Fn() -> bool,
+) -> bool {
+    let marker = Marker { commits: decision.commits, coordinator_epoch };
+    let number = if decision.bumps { 0 } else { broker.transactions.fence.next_number() };
+    let mut end = End {
+        producer: decision.producer,
+        marker,
+        bumped: decision.bumps,
+        number,
+        is_first_attempt: !is_inherited,
+    };
+    let mut left = decision.partitions.clone();
+    let mut wait = AGAIN.0;
+    loop {
+        let by_leader = leaders(broker, &left);
+        let asked = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
+        for (topic, index, code) in join_all(asked).await.into_iter().flatten() {
+            let is_over = match code {
+                ErrorCode::None => true,
+                // an earlier request or another coordinator has ended it, or a later epoch of the producer wrote there
+                ErrorCode::TransactionCoordinatorFenced | ErrorCode::InvalidProducerEpoch => {
+                    tracing::info!(id = &*decision.id, %topic, index, "a marker is not needed any more: {}", code.name());
+                    true
+                }
+                _ => false,
+            };
+            if is_over && let Some(indexes) = left.get_mut(&topic) {
+                indexes.remove(&index);
+            }
+        }
+        end.is_first_attempt = false;
+        forget_deleted(broker, &mut left).await;
+        left.retain(|_, indexes| !indexes.is_empty());
+        if left.is_empty() {
+            return true;
+        }
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(AGAIN.1);
+        if !coordinates() {
+            return false;
+        }
+    }
+}
+
+/// Drops the partitions that were deleted and need no marker. This node's metadata may be older than a partition, so the controller has to
+/// confirm that it is gone: without its commit marker a transaction would end with the producer's next abort.
+async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
+    // a topic may have been created again with fewer partitions
+    let exists = |image: &MetadataImage, name: &str, index: i32| {
+        let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
+        usize::try_from(index).is_ok_and(|index| index < count)
+    };
+    let image = broker.node.metadata();
+    if left.iter().all(|(name, indexes)| indexes.iter().all(|index| exists(&image, name, *index))) {
+        return;
+    }
+    let Ok(image) = broker.node.confirmed_metadata().await else { return };
+    for (name, indexes) in left {
+        indexes.retain(|index| exists(&image, name, *index));
+    }
+}
+
+/// The partitions by the nodes that lead them.
+fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
+    let image = broker.node.metadata();
+    let mut by_leader: BTreeMap<i32, Targets> = BTreeMap::new();
+    for (name, indexes) in left {
+        let Some(topic) = image.topics.get(name) else { continue };
+        for index in indexes {
+            if let Some(leader) = broker.node.leader(topic, *index) {
+                by_leader
+                    .entry(leader.node)
+                    .or_default()
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(*index, leader.epoch);
+            }
+        }
+    }
+    by_leader
+}
+
+async fn write_at(
+    broker: &Arc<Broker>,
+    node: i32,
+    end: End,
+    partitions: Targets,
+) -> Vec<(Arc<str>, i32, ErrorCode)> {
+    if node == broker.config.node_id {
+        return write_here(broker, end, partitions).await;
+    }
+    let topics = partitions.iter().map(|(name, indexes)| WritableTxnMarkerTopic {
+        name: Str::from(&**name),
+        partition_indexes: indexes.keys().copied().collect(),
+        leader_epochs: indexes.values().copied().collect(),
+    });
+    let marker = WritableTxnMarker {
+        producer_id: end.producer.0,
+        producer_epoch: end.producer.1,
+        transaction_result: end.marker.commits,
+        topics: topics.collect(),
+        coordinator_epoch: end.marker.coordinator_epoch,
+        transaction_version: if end.bumped { BUMPS } else { 0 },
+        decision_number: end.number,
+        is_first_attempt: end.is_first_attempt,
+    };
+    let request = WriteTxnMarkersRequest { markers: vec![marker] };
+    let Ok(answer) = ask_node(broker, node, &request, 2, PATIENCE).await else { return Vec::new() };
+    let topics = answer.markers.into_iter().flat_map(|marker| marker.topics);
+    let written = topics.flat_map(|topic| {
+        let name: Arc<str> = Arc::from(&*topic.name);
+        topic.partitions.into_iter().map(move |it| (Arc::clone(&name), it.partition_index, it.error_code))
+    });
+    let code = |number| ErrorCode::from_number(number).unwrap_or(ErrorCode::UnknownServerError);
+    written.map(|(name, index, number)| (name, index, code(number))).collect()
+}
+
+/// Writes markers into partitions that this node leads.
+pub async fn write_here(
+    broker: &Arc<Broker>,
+    end: End,
+    partitions: Targets,
+) -> Vec<(Arc<str>, i32, ErrorCode)> {
+    let all = partitions
+        .into_iter()
+        .flat_map(|(topic, indexes)| indexes.into_iter().map(move |index| (Arc::clone(&topic), index)));
+    let written = all.map(async |(topic, (index, leader_epoch))| {
+        let code = write(broker, end, &topic, index, leader_epoch).await.err().unwrap_or(ErrorCode::None);
+        (topic, index, code)
+    });
+    join_all(written).await
+}
+
+async fn write(
+    broker: &Broker,
+    end: End,
+    name: &str,
+    index: i32,
+    leader_epoch: i32,
+) -> Result<(), ErrorCode> {
+    let topic = broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = match broker.partitions.partition(&topic, index) {
+        Lookup::Here(partition) => partition,
+        Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
+        Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
+    };
+    let fence = &broker.transactions.fence;
+    let check = || fence.check(&partition, end, leader_epoch);
+    if name == CONSUMER_OFFSETS {
+        broker.groups.end_transaction(broker, index, end, check).await?;
+    } else {
+        check()?;
+        append(&partition, end).await?;
+    }
+    fence.note_committed(&partition, end);
+    Ok(())
+}
+
+async fn append(partition: &Arc<Partition>, end: End) -> Result<(), ErrorCode> {
+    let (sender, written) = oneshot::channel();
+    let submitted = partition.end_transaction(end.producer, end.marker, end.bumped, Completion::Once(sender));
+    submitted.map_err(|error| error.code())?;
+    match written.await {
+        Ok(result) => result.map(drop).map_err(|error| error.code()),
+        Err(_) => Err(ErrorCode::NotLeaderOrFollower),
+    }
+}
