@@ -1,4 +1,5 @@
-//! Temporary data directories of `--ephemeral`: the server removes its own when it stops; if it was killed, the next start does.
+//! Temporary data directories for `--ephemeral`. A server removes its directory on shutdown. If it is killed, the next
+//! ephemeral server cleans up.
 //!
 //! ```text
 //! <tmp>/alluvium-ephemeral-<random>/lock    locked (flock) while the server runs; a process that gets the lock may remove the directory
@@ -17,7 +18,7 @@ use rustix::fs::{FlockOperation, flock};
 
 const PREFIX: &str = "alluvium-ephemeral-";
 
-/// A temporary data directory; dropping it removes it.
+/// A temporary data directory that is removed on drop.
 #[derive(Debug)]
 pub struct Ephemeral {
     directory: PathBuf,
@@ -25,10 +26,7 @@ pub struct Ephemeral {
 }
 
 impl Ephemeral {
-    /// Makes a directory in `parent`, after removing those of servers that no longer run.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Creates a directory in `parent`, after removing any left by servers that are no longer running.
     pub fn create(parent: &Path) -> io::Result<Self> {
         remove_leftovers(parent);
         loop {
@@ -36,7 +34,7 @@ impl Ephemeral {
             std::fs::create_dir_all(&directory)?;
             let path = directory.join("lock");
             let lock = File::create(&path)?;
-            // Another process that cleans up may have locked the file or removed the directory before us.
+            // Another process's cleanup may have locked the file or removed the directory first.
             let ours = flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
                 && std::fs::metadata(&path).is_ok_and(|named| {
                     lock.metadata().is_ok_and(|held| (held.dev(), held.ino()) == (named.dev(), named.ino()))
@@ -48,7 +46,6 @@ impl Ephemeral {
         }
     }
 
-    /// The data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
@@ -62,7 +59,8 @@ impl Drop for Ephemeral {
     }
 }
 
-/// Removes the directories of killed servers. One that cannot be removed is in use, or left to the next start.
+/// Removes the directories left by killed servers. Those that are in use or cannot be removed are left for the next
+/// startup.
 fn remove_leftovers(parent: &Path) {
     let Ok(entries) = std::fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
@@ -73,7 +71,8 @@ fn remove_leftovers(parent: &Path) {
         if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
             continue;
         }
-        // The brokers of a killed demo may still be writing. The lock file goes last, because a directory without one is skipped.
+        // The brokers of a killed demo may still be writing. The lock file is removed last, because a directory without
+        // one is skipped.
         let data = entry.path().join("data");
         if std::fs::remove_dir_all(&data).is_ok() || !data.exists() {
             let _ = std::fs::remove_dir_all(entry.path());
@@ -86,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_living_directory_stays_and_an_abandoned_one_goes() {
+    fn only_abandoned_directories_are_removed() {
         let parent = tempfile::tempdir().unwrap();
         let living = Ephemeral::create(parent.path()).unwrap();
         std::fs::write(living.data_dir().join("x"), "x").unwrap();

@@ -1,4 +1,4 @@
-//! The parsers of what clients and other nodes send, each as a function that must survive any bytes. `tests/fuzz/run` drives them.
+//! Fuzz targets for the parsers of client and peer input. None may panic on any input. Run them with `tests/fuzz/run`.
 
 use std::io::Cursor;
 
@@ -12,17 +12,15 @@ use alluvium_security::sasl::scram;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-/// A parser, and inputs that it accepts.
+/// A fuzz target: a parser and its seed inputs.
 pub struct Target {
-    /// Its name on the command line.
+    /// The target's name on the command line.
     pub name: &'static str,
-    /// Parses an input.
     pub parse: fn(&[u8]),
-    /// What a fuzzer begins with.
+    /// Valid inputs that form the initial corpus.
     pub seeds: &'static [&'static [u8]],
 }
 
-/// All of them.
 pub const TARGETS: [Target; 4] = [
     Target { name: "kafka", parse: kafka_request, seeds: &[b"\0\x03\0\x01\0\0\0\x01\0\0\0\0\0\x01\0\x01t"] },
     Target { name: "peers", parse: replication::fuzz_peer_frames, seeds: &[&[4; 64]] },
@@ -34,7 +32,7 @@ pub const TARGETS: [Target; 4] = [
     Target { name: "scram", parse: scram::fuzz, seeds: &[b"n,a=u=2C,n=u=2C,r=a\nc=bixhPXU9MkMs,r=ab,p=AAAA"] },
 ];
 
-/// Decodes a request, and encodes a response of the same shape.
+/// Decodes a request and encodes the matching error response.
 fn kafka_request(frame: &[u8]) {
     drop(api::refusal(Bytes::copy_from_slice(frame), ErrorCode::InvalidRequest));
 }
@@ -50,7 +48,7 @@ fn json_records(input: &[u8]) {
         assert_eq!(
             serde_json::from_str(&canonical_with_numbers(json)).ok(),
             Some(value),
-            "a key keeps its meaning"
+            "canonicalization must preserve the JSON value"
         );
     }
 }

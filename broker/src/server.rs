@@ -1,15 +1,16 @@
 //! Starting, running and stopping a broker.
 //!
 //! ```text
-//! thread "main"    one runtime: sockets of clients, Raft cores, request handlers
-//! thread "admin"   one runtime: metrics, signals, the clock's correction, housekeeping
-//! thread "http"    one runtime: `gateway`, if it is served
-//! thread "sign-in" one runtime: handshakes of TLS and SASL, if a listener has them
-//! threads of `replication`: the flusher's        threads of tokio: reads that wait for the disk
+//! thread "main"      runtime for client sockets, Raft tasks and request handlers
+//! thread "admin"     runtime for metrics, signals, clock correction and housekeeping
+//! thread "http"      runtime for the HTTP gateway, if enabled
+//! thread "sign-in"   runtime for TLS and SASL handshakes, if a listener uses them
+//! other threads      the flusher in `replication`; Tokio's blocking pool for disk reads
 //! ```
-//! Order of a start: raise the limits, bind the listeners (so that a taken port is reported before a long recovery), serve
-//! the admin port, recover the node, accept clients, print the ready line. Order of a stop: leaders move to other
-//! nodes while clients can still hear of it, connections finish their running requests, then the node writes a checkpoint.
+//! Startup order: raise the OS limits, bind the listeners (so that a port conflict is reported before a long
+//! recovery), serve the admin port, recover the node, accept clients, print the ready line. Shutdown order:
+//! transfer leadership while clients are still connected to learn of it, finish in-flight requests, then write a
+//! checkpoint.
 
 pub(crate) mod fault_switch;
 mod guards;
@@ -27,10 +28,10 @@ use std::{
 
 use alluvium_http::{
     Port, admin,
-    admin::{Admin, pages::Pages},
+    admin::{Admin, pages::OriginPolicy},
 };
 use alluvium_kafka::{KafkaBroker, api, connection};
-use alluvium_security::{log_limit::Seldom, socket::listen, tls::Tls};
+use alluvium_security::{log_limit::WarningLimiter, socket::listen, tls::Tls};
 use alluvium_service::{
     access::{
         connections::{Admission, ByAddress},
@@ -60,54 +61,53 @@ use tokio::{
 };
 use tracing_subscriber::{layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::guards::{Guards, say_who_gets_in};
+use self::guards::{Guards, warn_about_open_ports};
 pub(crate) use self::sockets::Sockets;
 use crate::ephemeral::Ephemeral;
 
-/// How long a stop waits for connections to finish.
+/// How long shutdown waits for connections to finish.
 const DRAIN: Duration = Duration::from_secs(5);
-/// Shortest interval between two retention checks, whatever the settings say.
+/// Lower bound on the configured retention check interval.
 const SHORTEST_CHECK: Duration = Duration::from_millis(50);
-/// Bytes of each file of the write-ahead log of an ephemeral server.
+/// The write-ahead log file size of an ephemeral server.
 const EPHEMERAL_WAL_FILE_BYTES: u64 = 4 << 20;
 
-/// What a server needs to start.
+/// Options for starting a server.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// The settings.
+    /// The server configuration.
     pub config: Config,
-    /// Whether data goes to a temporary directory that is removed at the end.
+    /// Whether to store data in a temporary directory that is removed on shutdown.
     pub ephemeral: bool,
     /// Whether the server prints its addresses as JSON, as the first line on stdout.
     pub print_ready: bool,
-    /// Where temporary directories are made.
+    /// The parent directory for ephemeral data directories.
     pub temporary: PathBuf,
-    /// The disk.
+    /// The file system implementation, real or simulated.
     pub disk: Arc<dyn Disk>,
 }
 
-/// Where a running server is reached.
+/// The addresses of a running server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// `host:port` that the first listener advertises to clients.
     pub bootstrap: String,
     /// The admin port, if there is one.
     pub admin: Option<String>,
-    /// The URL of HTTP and the console, if they are served.
+    /// The URL of the HTTP API and console, if enabled.
     pub http: Option<String>,
-    /// Node id.
     pub node_id: i32,
 }
 
 /// Runs a server until SIGTERM, SIGINT or SIGHUP stops it.
 ///
 /// # Errors
-/// It could not start.
+/// The server failed to start.
 pub fn run(options: ServerOptions) -> anyhow::Result<()> {
     run_on(None, options)
 }
 
-/// [`run`] on sockets that are bound already, if any are given.
+/// Like `run`, but uses the pre-bound sockets in `given`, if any.
 pub(crate) fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> anyhow::Result<()> {
     sys::keep_free_memory();
     log_to_stderr(&options.config)?;
@@ -117,18 +117,18 @@ pub(crate) fn run_on(given: Option<Arc<Sockets>>, options: ServerOptions) -> any
     loop {
         match run_on_until(given.clone(), options.clone(), None, |_| {}) {
             Err(error) if matches!(error.downcast_ref(), Some(ReplicationError::Suspect(_))) => {
-                tracing::warn!("this node starts again, to rejoin its cluster");
+                tracing::warn!("restarting this node to rejoin its cluster");
             }
             ended => return ended,
         }
     }
 }
 
-/// Runs a server until `stop` completes or, without `stop`, until a signal comes; calls `ready` once clients are served.
-/// For brokers inside another process: it sets up no logging.
+/// Runs a server until `stop` completes or, if it is `None`, until a signal arrives. Calls `ready` once clients are
+/// being served. Meant for embedded brokers, so it does not set up logging.
 ///
 /// # Errors
-/// It could not start.
+/// The server failed to start.
 pub fn run_until(
     options: ServerOptions,
     stop: Option<tokio::sync::oneshot::Receiver<()>>,
@@ -137,7 +137,7 @@ pub fn run_until(
     run_on_until(None, options, stop, ready)
 }
 
-/// [`run_until`] on sockets that are bound already, if any are given.
+/// Like `run_until`, but uses the pre-bound sockets in `given`, if any.
 pub(crate) fn run_on_until(
     given: Option<Arc<Sockets>>,
     options: ServerOptions,
@@ -162,15 +162,15 @@ pub(crate) fn run_on_until(
     let admin = SideThread::start("admin", READER_NICE).context("could not start the admin thread")?;
     let is_guarded = config.listeners.iter().any(|listener| !listener.security.is_open());
     if is_guarded {
-        // A core file would have passwords and private keys.
+        // Disable core dumps, which would contain passwords and private keys.
         let none = rustix::process::Rlimit { current: Some(0), maximum: Some(0) };
         rustix::process::setrlimit(rustix::process::Resource::Core, none)
-            .context("could not forbid core files")?;
+            .context("could not disable core dumps")?;
     }
-    let sign_in = is_guarded
+    let auth_thread = is_guarded
         .then(|| SideThread::start("sign-in", PASSWORD_NICE))
         .transpose()
-        .context("could not start the sign-in thread")?;
+        .context("could not start the authentication thread")?;
     let stopping = Arc::new(Stopping::default());
     match stop {
         None => {
@@ -180,29 +180,30 @@ pub(crate) fn run_on_until(
         Some(stop) => {
             let stopping = Arc::clone(&stopping);
             admin.runtime.spawn(async move {
-                // A dropped sender means the same as a message: stop.
+                // Dropping the sender also requests a shutdown.
                 let _ = stop.await;
                 stopping.set();
             });
         }
     }
-    let result = main.block_on(serve(config, disk, given, stopping, &admin, sign_in.as_ref(), |addresses| {
-        if print_ready {
-            let line = json!({
-                "bootstrap": addresses.bootstrap,
-                "admin": addresses.admin,
-                "http": addresses.http,
-                "pid": std::process::id(),
-                "node_id": addresses.node_id,
-            });
-            let mut stdout = std::io::stdout().lock();
-            // The server runs on if the process that started it has closed the pipe.
-            let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
-        }
-        ready(addresses);
-    }));
-    sign_in.into_iter().chain([admin]).for_each(SideThread::stop);
-    // Do not wait longer for threads that read from a slow disk.
+    let result =
+        main.block_on(serve(config, disk, given, stopping, &admin, auth_thread.as_ref(), |addresses| {
+            if print_ready {
+                let line = json!({
+                    "bootstrap": addresses.bootstrap,
+                    "admin": addresses.admin,
+                    "http": addresses.http,
+                    "pid": std::process::id(),
+                    "node_id": addresses.node_id,
+                });
+                let mut stdout = std::io::stdout().lock();
+                // Keep running even if the parent process has closed the pipe.
+                let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
+            }
+            ready(addresses);
+        }));
+    auth_thread.into_iter().chain([admin]).for_each(SideThread::stop);
+    // Limit the wait for threads that are blocked on a slow disk.
     main.shutdown_timeout(Duration::from_secs(1));
     drop(ephemeral);
     result
@@ -231,7 +232,7 @@ async fn serve(
     given: Option<Arc<Sockets>>,
     asked_to_stop: Arc<Stopping>,
     admin_thread: &SideThread,
-    sign_in: Option<&SideThread>,
+    auth_thread: Option<&SideThread>,
     ready: impl FnOnce(&Addresses),
 ) -> anyhow::Result<()> {
     let clock = Clock::system();
@@ -239,7 +240,7 @@ async fn serve(
     let fsync_seconds = metrics::fsync_seconds()?;
     let metrics = Metrics::new(&api::names(), fsync_seconds.clone())?;
     let Guards { entrances, peers: sealing, admin: admin_tls } =
-        Guards::start(&config, &metrics, admin_thread, sign_in).map_err(anyhow::Error::msg)?;
+        Guards::start(&config, &metrics, admin_thread, auth_thread).map_err(anyhow::Error::msg)?;
     let sockets = bind_listeners(&config, given.as_deref())?;
     let cluster = config.peers.as_ref();
     let cluster = cluster.map(|peers| bind_peers(&config, peers, given.as_deref(), sealing)).transpose()?;
@@ -256,7 +257,7 @@ async fn serve(
         None => None,
     };
     let http = Port::bind(&config, given.as_ref().map(|given| &given.http), &entrances)?;
-    // Otherwise the ports would stay open while the server stops.
+    // Drop the original sockets, or the ports would stay open during shutdown.
     drop(given);
     let options = node_options(&config, disk, &clock, &endpoints, &admin, &limits, fsync_seconds);
     let options = NodeOptions { cluster, ..options };
@@ -299,7 +300,7 @@ async fn serve(
         spawn_loop(&broker, "fault switch", fault_switch::watch);
     }
     if broker.config.peers.is_some() {
-        node.answer_clients(api::passed_on(&kafka));
+        node.answer_clients(api::forwarded_request_handler(&kafka));
         spawn_loop(&broker, "coordinator loading", groups::follow_cluster);
         spawn_loop(&broker, "offsets of deleted topics", groups::forget_deleted_topics);
     }
@@ -311,7 +312,7 @@ async fn serve(
             .insert(SideThread::start("http", READER_NICE).context("could not start the HTTP thread")?);
         accepting.push(thread.runtime.spawn(port.serve(Arc::clone(&broker), Arc::clone(&by_address))));
     }
-    let open_to = say_who_gets_in(&broker.config, &sockets);
+    let open_to = warn_about_open_ports(&broker.config, &sockets);
     for (index, ((socket, _), entrance)) in sockets.into_iter().zip(entrances).enumerate() {
         let listener = socket.listen(1_024).context("could not listen")?;
         let by_address = Arc::clone(&by_address);
@@ -325,10 +326,10 @@ async fn serve(
         }
     });
     let retained = Arc::clone(&broker);
-    admin_thread.runtime.spawn(supervise("retention", move || keep_retention(Arc::clone(&retained))));
+    admin_thread.runtime.spawn(supervise("retention", move || retention_loop(Arc::clone(&retained))));
     let wiped = Arc::downgrade(&broker);
-    admin_thread.runtime.spawn(supervise("wiping", move || keep_wiping(Weak::clone(&wiped))));
-    // `/livez` reports whether the clients' runtime still runs, so the tick runs on that one.
+    admin_thread.runtime.spawn(supervise("wiping", move || wal_wipe_loop(Weak::clone(&wiped))));
+    // Run the liveness tick on the main runtime, because that is the one `/livez` reports on.
     tokio::spawn(admin.clone().tick());
     admin.started(Arc::clone(&broker));
     tracing::info!(
@@ -347,17 +348,17 @@ async fn serve(
     tokio::select! {
         () = asked_to_stop.wait() => {}
         reason = node.disowned() => {
-            tracing::error!("this node stops: {reason}");
+            tracing::error!("stopping this node: {reason}");
             broker.stopping.set();
             disowned = Some(reason);
         }
         () = node.taken_out() => {
             match node.partition_count() {
-                0 => tracing::info!("this node was taken out of the cluster: it stops, and its data directory can be removed"),
+                0 => tracing::info!("this node was decommissioned and is stopping; its data directory can be removed"),
                 replicas => tracing::warn!(
                     replicas,
-                    "this node was taken out of the cluster while it was unreachable, and stops. Keep its data directory if the cluster may \
-                     lack its records"
+                    "this node was decommissioned while it was unreachable, and is stopping. Keep its data directory \
+                     if it may hold records that the cluster lacks"
                 ),
             }
             broker.stopping.set();
@@ -379,14 +380,15 @@ async fn serve(
     }
 }
 
-/// How long a start goes on after the signal to stop. A node of a cluster could wait for the others for ever.
+/// How long startup may continue after a shutdown signal. A cluster node could otherwise wait for its peers forever.
 const START_AFTER_STOP: Duration = Duration::from_secs(2);
 /// Niceness of the blocking threads, which read from the disk for consumers and followers. Commits get the CPU first.
 const READER_NICE: i32 = 10;
-/// Niceness of those that check passwords: anybody can keep them busy.
+/// Niceness of the password-checking threads. They get the lowest priority, because unauthenticated clients can keep
+/// them busy.
 const PASSWORD_NICE: i32 = 19;
 
-/// Runs one of the broker's loops, and restarts it after a panic.
+/// Spawns a background loop that is restarted if it panics.
 fn spawn_loop<F>(broker: &Arc<Broker>, name: &'static str, run: fn(Weak<Broker>) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -395,24 +397,24 @@ where
     tokio::spawn(supervise(name, move || run(Weak::clone(&broker))));
 }
 
-/// Deletes old segments and forgets idle producers, at intervals.
-async fn keep_retention(broker: Arc<Broker>) {
+/// Periodically enforces retention and expires idle producers.
+async fn retention_loop(broker: Arc<Broker>) {
     let producers = i64::try_from(broker.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
-    let often = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
+    let check_interval = broker.config.retention_check_interval.min(broker.config.producer_id_expiration);
     loop {
-        tokio::time::sleep(often.max(SHORTEST_CHECK)).await;
-        broker.node.retention(broker.clock.now_ms() - broker.clock.doubt_ms(), producers).await;
+        tokio::time::sleep(check_interval.max(SHORTEST_CHECK)).await;
+        broker.node.retention(broker.clock.now_ms() - broker.clock.untrusted_skew_ms(), producers).await;
     }
 }
 
-/// Wipes the write-ahead log at intervals.
-async fn keep_wiping(broker: Weak<Broker>) {
+/// Periodically overwrites old write-ahead log contents, so that deleted records do not remain on disk.
+async fn wal_wipe_loop(broker: Weak<Broker>) {
     let interval =
         broker.upgrade().and_then(|it| it.config.values["wal.wipe.interval.ms"].0.trim().parse().ok());
     while let Some(interval) = interval.map(Duration::from_millis) {
         tokio::time::sleep(interval).await;
         let Some(node) = broker.upgrade().map(|it| Arc::clone(&it.node)) else { return };
-        // a panic was logged where it happened
+        // Any panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || node.wipe_wal()).await;
     }
 }
@@ -460,7 +462,7 @@ pub(crate) fn node_options(
     }
 }
 
-/// The options of a node that is opened only to be recovered: it has no listeners and reaches nobody.
+/// Options for opening a node only for recovery, with no listeners or peer connections.
 pub(crate) fn offline_options(
     config: &Config,
     node_id: i32,
@@ -479,7 +481,7 @@ pub(crate) fn offline_options(
     Ok(NodeOptions { broker: BrokerInfo { id: node_id, ..options.broker }, cluster_id: None, ..options })
 }
 
-/// Binds the address where the other nodes connect.
+/// Binds the peer listener.
 fn bind_peers(
     config: &Config,
     peers: &Peers,
@@ -552,7 +554,7 @@ async fn accept(
     by_address: ByAddress,
 ) {
     let begun = broker.clock.instant();
-    let (failures, admission) = (Seldom::default(), Admission::new(&broker, by_address));
+    let (failures, admission) = (WarningLimiter::default(), Admission::new(&broker, by_address));
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -565,7 +567,7 @@ async fn accept(
             }
         };
         let Some((peer, place)) = admission.admit(peer) else { continue };
-        // A small answer must not wait for the acknowledgement of the one before.
+        // Disable Nagle's algorithm, so that a small response does not wait for the previous one's TCP ACK.
         let _ = stream.set_nodelay(true);
         let (broker, entrance) = (Arc::clone(&broker), entrance.clone());
         tokio::spawn(async move {
@@ -582,7 +584,7 @@ async fn drain(broker: &Broker) {
     }
 }
 
-/// The first signal stops the server in good order; a second one ends the process at once, which is as safe as any kill.
+/// The first signal starts a graceful shutdown. A second exits immediately, which is as safe as a crash.
 async fn watch_signals(stopping: &Stopping) {
     let (Ok(mut terminate), Ok(mut interrupt)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
@@ -595,7 +597,8 @@ async fn watch_signals(stopping: &Stopping) {
         true => None,
         false => signal(SignalKind::hangup()).ok(),
     };
-    // SIGXFSZ (25) is caught so that a write beyond the file size limit fails with EFBIG instead of ending the process.
+    // SIGXFSZ (25) is caught so that a write beyond the file size limit fails with EFBIG instead of killing the
+    // process.
     let mut file_size = signal(SignalKind::from_raw(25)).ok();
     sys::name_file_on_sigbus();
     loop {
@@ -606,14 +609,16 @@ async fn watch_signals(stopping: &Stopping) {
             Some(()) = async { file_size.as_mut()?.recv().await } => continue,
         }
         if stopping.is_set() {
-            tracing::warn!("second signal: ending at once; the next start recovers from the write-ahead log");
+            tracing::warn!(
+                "second signal: exiting immediately; the next startup will recover from the write-ahead log"
+            );
             std::process::exit(0);
         }
         stopping.set();
     }
 }
 
-/// A thread with a small runtime of its own, so that a scrape of the metrics or a sign-in never delays clients.
+/// A thread with its own runtime, so that work such as metrics scrapes and authentication never delays client requests.
 struct SideThread {
     runtime: runtime::Handle,
     stop: tokio::sync::oneshot::Sender<()>,
@@ -622,7 +627,7 @@ struct SideThread {
 
 impl SideThread {
     fn start(name: &str, blocking_nice: i32) -> std::io::Result<Self> {
-        let (told, handle) = mpsc::channel();
+        let (handle_sender, handle) = mpsc::channel();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             match runtime::Builder::new_current_thread()
@@ -631,13 +636,13 @@ impl SideThread {
                 .build()
             {
                 Ok(runtime) => {
-                    let _ = told.send(Ok(runtime.handle().clone()));
-                    // A dropped sender means the same as a message: stop.
+                    let _ = handle_sender.send(Ok(runtime.handle().clone()));
+                    // Dropping the sender also stops the thread.
                     let _ = runtime.block_on(stopped);
                     runtime.shutdown_timeout(Duration::from_millis(100));
                 }
                 Err(error) => {
-                    let _ = told.send(Err(error));
+                    let _ = handle_sender.send(Err(error));
                 }
             }
         })?;
@@ -663,7 +668,7 @@ impl SideThread {
             listener,
             admin::router(admin),
             tls,
-            Pages::new(config),
+            OriginPolicy::new(config),
             limits.admin_connections(),
         ));
         Ok(bound)
@@ -675,7 +680,7 @@ impl SideThread {
     }
 }
 
-/// Log lines go to stderr, as text or as JSON.
+/// Sets up logging to stderr, as text or JSON.
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
     let filter = log_filter(&config.log_level).map_err(anyhow::Error::msg)?;
     let is_json = config.log_json;
@@ -696,7 +701,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_ephemeral_server_describes_is_in_force() {
+    fn ephemeral_overrides_are_applied_and_reported() {
         let parent = tempfile::tempdir().unwrap();
         let set = [("wal.dir", "/elsewhere"), ("num.partitions", "3")];
         let (config, ephemeral) = make_ephemeral(Config::with(&set).unwrap(), parent.path()).unwrap();
@@ -721,7 +726,7 @@ mod tests {
             let (accepted, _) = listener.accept().await.unwrap();
             rustix::net::sockopt::socket_send_buffer_size(&accepted).unwrap()
         };
-        // Linux adds as much again for its own accounting.
+        // Linux doubles the requested size to allow for its own bookkeeping.
         assert_eq!((buffer("65536").await, buffer("102400").await), (131_072, 204_800));
         assert_ne!(buffer("-1").await, 204_800);
     }

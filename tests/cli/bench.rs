@@ -1,4 +1,4 @@
-//! `bench`: what it measures, what it leaves behind, and what it says when it fails.
+//! Tests of `bench`: measurements, cleanup and error output.
 
 use std::{
     io::{self, Read, Write},
@@ -7,14 +7,15 @@ use std::{
     time::Duration,
 };
 
-use super::{Broker, document, rows, run, run_with, topic, well};
+use super::{Broker, document, rows, run, run_ok, run_with, topic};
 
-/// `consume` counts what the topic has; without a topic it fills one, and deletes it.
+/// `bench consume` counts the topic's records. If no topic is given, it fills a temporary one and deletes it
+/// afterwards.
 #[test]
 fn consume_counts_the_records_of_the_topic() {
     topic("counted", 1000);
     for line in ["bench consume counted --json", "bench consume counted --clients 3 -O json"] {
-        let row = rows(&well(line)).remove(0);
+        let row = rows(&run_ok(line)).remove(0);
         assert_eq!((&row["records"], &row["in_topic"]), (&1000.into(), &1000.into()), "{line}: {row}");
         assert!(row["mb_per_second"].as_f64().expect("a figure") > 0.0, "{row}");
     }
@@ -26,7 +27,7 @@ fn consume_counts_the_records_of_the_topic() {
     assert!(rows(&left).is_empty(), "{left:?}");
 }
 
-/// `e2e` reads each record that was acknowledged, and gives the time from due to read.
+/// `bench e2e` reads every acknowledged record and reports the latency from its scheduled send time.
 #[test]
 fn e2e_reads_what_it_writes() {
     let broker = Broker::ephemeral();
@@ -46,9 +47,8 @@ fn e2e_reads_what_it_writes() {
     assert!(rows(&left).is_empty(), "{left:?}");
 }
 
-/// `--json` holds for failures, too.
 #[test]
-fn failures_are_json_where_json_is_asked_for() {
+fn json_flag_applies_to_errors() {
     for (line, code) in [("bench produce no-such-topic --json", 3), ("bench e2e --duration never --json", 2)]
     {
         let ran = run(line);
@@ -57,8 +57,9 @@ fn failures_are_json_where_json_is_asked_for() {
     }
 }
 
-/// A proxy before `broker`: holds back frames of CreateTopics and DeleteTopics for a while. Ends with this process.
-fn hold_back_admin_requests(broker: String, hold: Duration) -> String {
+/// Starts a proxy for `broker` that delays CreateTopics and DeleteTopics requests by `hold`. It runs until the test
+/// process exits.
+fn delay_admin_requests(broker: String, hold: Duration) -> String {
     fn pass(mut client: TcpStream, mut broker: TcpStream, hold: Duration) -> io::Result<()> {
         let (mut answers, mut back) = (broker.try_clone()?, client.try_clone()?);
         thread::spawn(move || io::copy(&mut answers, &mut back));
@@ -78,19 +79,19 @@ fn hold_back_admin_requests(broker: String, hold: Duration) -> String {
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let broker = TcpStream::connect(&broker).expect("the broker");
-            // Ends with its connection.
+            // The thread exits when its connection closes.
             thread::spawn(move || pass(client, broker, hold));
         }
     });
     address
 }
 
-/// A broker may take longer over changes of topics than over other answers.
+/// Creating or deleting a topic may take longer than the normal request timeout.
 #[test]
-fn slow_changes_of_topics_are_waited_for() {
+fn waits_for_slow_topic_changes() {
     let broker = Broker::ephemeral();
-    // The default time-out of answers is 4 s.
-    let slow = hold_back_admin_requests(broker.bootstrap.clone(), Duration::from_secs(5));
+    // The default request timeout is 4 s.
+    let slow = delay_admin_requests(broker.bootstrap.clone(), Duration::from_secs(5));
     let ran = run_with(&slow, "bench produce --duration 1s --rate 100 -O json", "");
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(rows(&ran)[0]["records"], 100);

@@ -1,50 +1,50 @@
-//! `consume`: members of groups that come and go, and brokers that go away.
+//! Tests of `consume`: group membership changes and broker failures.
 
 use alluvium::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 
-use super::{Broker, Running, document, rows, run, run_with, shared, topic, well};
+use super::{Broker, Running, document, rows, run, run_ok, run_with, shared, topic};
 use crate::support::{wait::eventually, wire::Wire};
 
-/// The value of a line of JSONL.
+/// The record value in a line of JSONL output.
 fn value(line: &str) -> String {
     let record: serde_json::Value = serde_json::from_str(line).expect("JSON");
     record["value"].as_str().expect("a value").to_owned()
 }
 
-/// What a group committed in all.
+/// The sum of a group's committed offsets.
 fn committed(group: &str) -> i64 {
-    rows(&well(&format!("group lag {group} -O json")))
+    rows(&run_ok(&format!("group lag {group} -O json")))
         .iter()
         .filter_map(|row| row["committed"].as_i64())
         .sum()
 }
 
-/// A broker that ends and does not come back ends a read with exit code 4, with a whole document of what was read.
+/// If the broker stays down, `consume` exits with status 4 and still completes its JSON document.
 #[test]
-fn a_broker_that_goes_away_ends_a_read() {
+fn consume_fails_if_the_broker_stays_down() {
     let mut broker = Broker::ephemeral();
     assert_eq!(run_with(&broker.bootstrap, "topic create gone --partitions 1", "").code, 0);
     assert_eq!(run_with(&broker.bootstrap, "produce gone first second", "").code, 0);
     let mut running = Running::start(&broker.bootstrap, "consume gone -O json");
-    // The beginning of the document and a record, which ends where the next begins.
+    // Read the document header and one record. A record's line is terminated only when the next record is printed.
     let printed = format!("{}\n{}\n", running.line(), running.line());
     broker.kill();
     let mut ran = running.end();
     assert_eq!(ran.code, 4, "{ran:?}");
-    assert!(ran.stderr.contains("trying on for"), "it says that it waits for a lost broker: {ran:?}");
+    assert!(ran.stderr.contains("retrying for"), "it says that it waits for a lost broker: {ran:?}");
     ran.stdout = printed + &ran.stdout;
     let document = document(&ran);
     assert_eq!(document["data"][0]["value"], "first");
     assert_eq!(document["errors"][0]["item"], broker.bootstrap.as_str(), "{document}");
 }
 
-/// A group whose commit is outside of the log goes on from where -o says, and says so.
+/// If the committed offset is out of range, `consume` reports it and starts at the position given by `-o`.
 #[test]
-fn a_group_outside_of_the_log_begins_where_the_option_says() {
+fn out_of_range_commit_falls_back_to_the_offset_option() {
     topic("outside", 10);
-    // No command commits there, but any client may.
+    // The CLI never commits an out-of-range offset, so send the request directly.
     let commit = || {
         let partition = |partition_index| OffsetCommitRequestPartition {
             partition_index,
@@ -62,18 +62,18 @@ fn a_group_outside_of_the_log_begins_where_the_option_says() {
         let answer = Wire::open(shared()).call(&request, 8);
         assert!(answer.topics[0].partitions.iter().all(|partition| partition.error_code == 0), "{answer:?}");
     };
-    well("group seek outsiders --to start --topics outside");
+    run_ok("group seek outsiders --to start --topics outside");
     commit();
-    let ran = well("consume outside -g outsiders -n 10 --jsonl");
+    let ran = run_ok("consume outside -g outsiders -n 10 --jsonl");
     assert_eq!(ran.stdout.lines().count(), 10);
     assert!(ran.stderr.contains("offset 1000 of outside-0"), "{}", ran.stderr);
     assert_eq!(committed("outsiders"), 10);
     commit();
-    assert_eq!(well("consume outside -g outsiders -o -1 -n 2 --jsonl").stdout.lines().count(), 2);
+    assert_eq!(run_ok("consume outside -g outsiders -o -1 -n 2 --jsonl").stdout.lines().count(), 2);
     assert_eq!(committed("outsiders"), 10);
 }
 
-/// After a rebalance a member does not print again the records of partitions that it keeps, though nothing is committed.
+/// After a rebalance, a member does not reprint records from partitions it keeps, even without committed offsets.
 #[test]
 fn a_rebalance_repeats_nothing() {
     topic("shared-out", 20);
@@ -84,7 +84,7 @@ fn a_rebalance_repeats_nothing() {
     for _ in 0..10 {
         value(&second.line());
     }
-    // The second member has its half, so the first has been through the rebalance, or is in it.
+    // The second member has its assignment, so the first has at least started rebalancing.
     let ran = run_with(
         shared(),
         "produce shared-out --jsonl",
@@ -93,7 +93,7 @@ fn a_rebalance_repeats_nothing() {
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(value(&second.line()), "new");
     assert_eq!(value(&first.line()), "new");
-    // And back again.
+    // Stop the second member, so that its partition returns to the first.
     second.interrupt();
     assert_eq!(second.end().code, 130);
     assert_eq!(value(&first.line()), "new", "of the partition that came back, what it had not printed");
@@ -105,7 +105,7 @@ fn a_rebalance_repeats_nothing() {
     assert_eq!(seen.len(), 20);
 }
 
-/// A read that fails commits what it printed before it leaves the group.
+/// When `consume` fails, it commits the offsets of the printed records before leaving the group.
 #[test]
 fn a_failed_read_commits_what_it_printed() {
     topic("stays", 2);
@@ -115,33 +115,34 @@ fn a_failed_read_commits_what_it_printed() {
         running.line();
     }
     eventually("the first commit", || run("group describe failing").code == 0 && committed("failing") == 4);
-    well("produce stays one-more -k k0");
+    run_ok("produce stays one-more -k k0");
     assert_eq!(value(&running.line()), "one-more");
-    well("topic delete goes --yes");
+    run_ok("topic delete goes --yes");
     let ran = running.end();
     assert_eq!(ran.code, 3, "{ran:?}");
-    let lag = rows(&well("group lag failing -O json"));
+    let lag = rows(&run_ok("group lag failing -O json"));
     let behind: i64 =
         lag.iter().filter(|row| row["topic"] == "stays").filter_map(|row| row["lag"].as_i64()).sum();
     assert_eq!(behind, 0, "{lag:?}");
-    well("group delete failing --yes");
+    run_ok("group delete failing --yes");
 }
 
-/// An offset that no partition has come to yet is refused, also by a read that ends.
+/// An offset beyond the end of every partition is rejected, even with `-e`.
 #[test]
 fn an_offset_beyond_every_end_is_refused() {
-    well("topic create ahead --partitions 2");
+    run_ok("topic create ahead --partitions 2");
     assert_eq!(run_with(shared(), "produce ahead", "a\n").code, 0);
     let ran = run("consume ahead -o 500 -e");
     assert_eq!(ran.code, 1, "{ran:?}");
     assert!(ran.stderr.contains("OFFSET_OUT_OF_RANGE"), "{ran:?}");
-    assert_eq!(well("consume ahead -o 0 -e -f %v\\n").stdout, "a\n");
+    assert_eq!(run_ok("consume ahead -o 0 -e -f %v\\n").stdout, "a\n");
 }
 
-/// With a range each partition gives the records that it has, none if it ends before the range; with `-e` the command does not wait.
+/// An offset range returns the existing records of each partition, or none if the partition ends before it. With `-e`,
+/// the command does not wait for more.
 #[test]
-fn a_range_takes_what_each_partition_has() {
-    well("topic create uneven --partitions 2");
+fn a_range_returns_the_existing_records() {
+    run_ok("topic create uneven --partitions 2");
     let line = |n, partition| format!("{{\"value\":\"{n}\",\"partition\":{partition}}}\n");
     let input: String = (0..30).map(|n| line(n, i32::from(n >= 10))).collect();
     assert_eq!(run_with(shared(), "produce uneven --jsonl", &input).code, 0);
@@ -158,21 +159,22 @@ fn a_range_takes_what_each_partition_has() {
         let expected: String = expected.map(|n| format!("{n}\n")).collect();
         assert_eq!(ran.stdout, expected, "{range}");
     }
-    let group = well("consume uneven -g uneven -o 15 -e -f %v\\n");
+    let group = run_ok("consume uneven -g uneven -o 15 -e -f %v\\n");
     assert_eq!(group.stdout, (25..30).map(|n| format!("{n}\n")).collect::<String>());
 }
 
-/// A read that goes on begins where each partition has the offset, and waits in those that do not have it yet.
+/// Without `-e`, `consume` reads the partitions that have reached the start offset and waits for the others to reach
+/// it.
 #[test]
-fn an_offset_that_one_partition_lacks_stops_nobody() {
-    well("topic create partly --partitions 2");
+fn a_short_partition_does_not_block_the_others() {
+    run_ok("topic create partly --partitions 2");
     let line = |n, partition| format!("{{\"value\":\"{n}\",\"partition\":{partition}}}\n");
     let input: String = (0..30).map(|n| line(n, i32::from(n >= 10))).collect();
     assert_eq!(run_with(shared(), "produce partly --jsonl", &input).code, 0);
     let mut running = Running::start(shared(), "consume partly -o 15 -f %p:%o\\n");
     let read: Vec<String> = (0..5).map(|_| running.line()).collect();
     assert_eq!(read, (15..20).map(|offset| format!("1:{offset}")).collect::<Vec<_>>());
-    // what partition 0 has below 15 was not asked for
+    // Records of partition 0 below the start offset, 15, must be skipped.
     let input: String = (0..6).map(|n| line(n, 0)).collect();
     assert_eq!(run_with(shared(), "produce partly --jsonl", &input).code, 0);
     assert_eq!(running.line(), "0:15");
@@ -181,39 +183,43 @@ fn an_offset_that_one_partition_lacks_stops_nobody() {
     assert_eq!((ran.code, ran.stdout.as_str()), (130, ""), "{ran:?}");
 }
 
-/// The words of other tools are understood, and one that may mean something else is not guessed.
+/// Other tools' names for offsets are accepted. Ambiguous values are not guessed.
 #[test]
-fn places_have_the_names_of_other_tools() {
+fn accepts_offset_names_of_other_tools() {
     topic("named", 4);
     for place in ["-o start", "-o earliest", "-o beginning", "--from-beginning"] {
-        assert_eq!(well(&format!("consume named {place} -e -f %v\\n")).stdout.lines().count(), 4, "{place}");
+        assert_eq!(
+            run_ok(&format!("consume named {place} -e -f %v\\n")).stdout.lines().count(),
+            4,
+            "{place}"
+        );
     }
     for place in ["end", "latest"] {
-        assert_eq!(well(&format!("consume named -o {place} -e")).stdout.lines().count(), 1, "{place}");
+        assert_eq!(run_ok(&format!("consume named -o {place} -e")).stdout.lines().count(), 1, "{place}");
     }
-    // seconds since 1970, meant as a time
+    // A Unix timestamp in seconds, mistakenly given as an offset.
     let ran = run("consume named -o 1358244000 -e");
     assert_eq!(ran.code, 1, "{ran:?}");
     assert!(ran.stderr.contains("-o @1358244000, which is the time 2013-01-15T10:00:00.000Z"), "{ran:?}");
-    let ran = well("consume named -o @2013-01-15 -e");
+    let ran = run_ok("consume named -o @2013-01-15 -e");
     assert!(ran.stderr.contains("taken as UTC"), "{ran:?}");
-    assert_eq!(well("consume named -o @2013-01-15T00:00Z -e").stderr, "");
+    assert_eq!(run_ok("consume named -o @2013-01-15T00:00Z -e").stderr, "");
 }
 
-/// A group goes on where it committed, whatever `-o` says, and says so once.
+/// Committed offsets take precedence over `-o`, and `consume` reports this once.
 #[test]
-fn a_group_says_that_its_commits_win() {
+fn committed_offsets_override_the_offset_option() {
     topic("won", 10);
-    assert_eq!(well("consume won -g winners -o start -n 10 -f %v\\n").stderr, "");
-    let ran = well("consume won -g winners -o start -e -f %v\\n");
+    assert_eq!(run_ok("consume won -g winners -o start -n 10 -f %v\\n").stderr, "");
+    let ran = run_ok("consume won -g winners -o start -e -f %v\\n");
     assert_eq!(ran.stdout, "");
     assert!(ran.stderr.contains("group seek winners"), "{ran:?}");
-    assert_eq!(well("consume won -g winners -e -f %v\\n").stderr, "", "without -o there is nothing to say");
+    assert_eq!(run_ok("consume won -g winners -e -f %v\\n").stderr, "", "without -o there is nothing to say");
 }
 
-/// A second member that joins while the first is stuck tells the user what it waits for.
+/// A member whose join is blocked by a stalled member reports that it is waiting for the group.
 #[test]
-fn a_member_says_what_it_waits_for() {
+fn a_member_reports_a_blocked_join() {
     topic("stuck", 2);
     let mut first = Running::start(shared(), "consume stuck -g stuck --jsonl");
     first.line();
@@ -226,7 +232,7 @@ fn a_member_says_what_it_waits_for() {
     assert!(ran.stderr.contains("waiting for group 'stuck'"), "{ran:?}");
 }
 
-/// A member of a group goes on where it was, when its broker comes back.
+/// A group member resumes at its position after the broker restarts.
 #[test]
 fn a_member_outlives_a_restart_of_the_broker() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -240,7 +246,7 @@ fn a_member_outlives_a_restart_of_the_broker() {
         assert_eq!(self::value(&running.line()), value);
     }
     broker.kill();
-    // Longer than the interval of commits, so one of them finds no broker.
+    // Sleep longer than the commit interval, so that a commit is attempted while the broker is down.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let _broker = Broker::again(data.path(), &address, &[]);
     assert_eq!(run_with(&address, "produce lasting after", "").code, 0);
@@ -252,7 +258,7 @@ fn a_member_outlives_a_restart_of_the_broker() {
     assert_eq!(lag[0]["lag"], 0, "{lag:?}");
 }
 
-/// A partition that cannot be served is reported; the others are read, and the topic can be deleted.
+/// An offline partition is reported. The other partitions remain readable, and the topic can be deleted.
 #[test]
 fn an_offline_partition_does_not_hold_up_the_others() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -271,7 +277,8 @@ fn an_offline_partition_does_not_hold_up_the_others() {
 
     assert_eq!(run(&broker, "consume halved -p 1 -e -f %v\\n", "").stdout, "b\n");
     assert_eq!(run(&broker, "produce halved -p 1 more", "").code, 0);
-    // The others are read: to the end, with a failure for the one that is offline; without an end; and by a group.
+    // The online partition is readable with `-e` (which reports an error for the offline one), without `-e`, and in a
+    // group.
     for line in ["consume halved -e -f %v\\n", "consume halved -g half -e -f %v\\n"] {
         let ran = run(&broker, line, "");
         assert_eq!((ran.code, ran.stdout.as_str()), (1, "b\nmore\n"), "{line}: {ran:?}");
@@ -297,9 +304,9 @@ fn an_offline_partition_does_not_hold_up_the_others() {
     assert!(!data.path().join("halved-0").exists(), "{deleted:?}");
 }
 
-/// The second record is held back for longer than a fetch may take.
+/// The quota delays the second record for longer than the fetch timeout.
 #[test]
-fn a_quota_is_waited_for() {
+fn consume_waits_while_throttled() {
     let broker = Broker::ephemeral();
     let record = "x".repeat(8500);
     for line in

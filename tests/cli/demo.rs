@@ -1,4 +1,4 @@
-//! `demo`: what its card promises works, and nothing is left behind.
+//! Tests of `demo`: the commands in its startup banner work, and it cleans up on exit.
 
 use std::{
     io::{self, Read, Write},
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Running, rows, run_with};
 use crate::support::wait::eventually;
 
-/// Spawns a demo with its temporary directories in `folder`, whose `bin` may have the program.
+/// Spawns a demo that keeps its temporary directories in `folder`. `folder/bin` may contain the binary.
 fn spawn(folder: &Path, arguments: &[&str]) -> Running {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
     spawn_in(folder, command.arg("demo").args(arguments))
@@ -34,7 +34,7 @@ fn spawn_in(folder: &Path, command: &mut Command) -> Running {
     Running::of(child)
 }
 
-/// Starts a demo on free ports. Returns it with the first line of its card, and its address.
+/// Starts a demo on free ports. Returns the process, the first line of its banner and its bootstrap address.
 pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
     let mut demo = spawn(folder, &[&["--port", "0"], more].concat());
     let first = demo.line();
@@ -44,8 +44,8 @@ pub(crate) fn start(folder: &Path, more: &[&str]) -> (Running, String, String) {
     (demo, first, bootstrap)
 }
 
-/// Reads the rest of the card that begins with `first`, and checks its width.
-fn read_card(demo: &mut Running, first: &str) -> String {
+/// Reads the rest of the startup banner, whose first line is `first`, and checks its width.
+fn read_banner(demo: &mut Running, first: &str) -> String {
     let mut card = first.to_owned();
     while !card.contains("Ctrl-C") {
         card = card + "\n" + &demo.line();
@@ -54,7 +54,7 @@ fn read_card(demo: &mut Running, first: &str) -> String {
     card
 }
 
-/// The card's commands for `program`, each with its continuation lines.
+/// The commands in the banner that run `program`, including continuation lines.
 pub(crate) fn commands(card: &str, program: &str) -> Vec<String> {
     let (mut commands, mut command) = (Vec::new(), String::new());
     for line in card.lines() {
@@ -67,7 +67,7 @@ pub(crate) fn commands(card: &str, program: &str) -> Vec<String> {
     commands
 }
 
-/// A directory whose `bin` has the program, so that the card does not depend on the path of the checkout.
+/// A temporary directory with the binary in `bin`, so that the banner does not depend on the checkout path.
 fn folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let bin = folder.path().join("bin");
@@ -105,15 +105,15 @@ fn assert_http_is_served(urls: &[&str]) {
     }
 }
 
-/// Waits until the worker has finished a job that does not exist yet, and all before it.
+/// Waits until the worker has finished all existing jobs and at least one new job.
 fn queue_advances(bootstrap: &str) {
     let mut end = None;
     eventually("the end of the queue", || {
-        end = ask(bootstrap, "topic offsets emails").first().and_then(|row| row["log_end"].as_i64());
+        end = query_rows(bootstrap, "topic offsets emails").first().and_then(|row| row["log_end"].as_i64());
         end.is_some()
     });
     eventually("the worker finishes a new job", || {
-        ask(bootstrap, "queue describe mailers").iter().any(|row| row["start"].as_i64() > end)
+        query_rows(bootstrap, "queue describe mailers").iter().any(|row| row["start"].as_i64() > end)
     });
 }
 
@@ -123,45 +123,46 @@ fn stop(demo: Running) {
     assert_eq!(ran.code, 130, "{ran:?}");
 }
 
-/// Waits until the group `dashboard` is complete: each of its two members has half of the partitions.
-pub(crate) fn settles(bootstrap: &str) {
+/// Waits until each of the two members of the group `dashboard` owns half of the partitions.
+pub(crate) fn wait_for_stable_group(bootstrap: &str) {
     eventually("both members of dashboard have their half", || {
-        let rows = ask(bootstrap, "group describe dashboard");
+        let rows = query_rows(bootstrap, "group describe dashboard");
         let of = |client: &str| rows.iter().filter(|row| row["client_id"] == client).count();
         rows.len() == 6 && of("dashboard-1") == 3 && of("dashboard-2") == 3
     });
 }
 
-/// Rows of a command against the demo; none as long as the command fails.
-fn ask(bootstrap: &str, line: &str) -> Vec<Value> {
+/// Runs a command against the demo and returns its rows, or no rows if it fails.
+fn query_rows(bootstrap: &str, line: &str) -> Vec<Value> {
     let ran = run_with(bootstrap, &format!("{line} -O json"), "");
     if ran.code == 0 { rows(&ran) } else { Vec::new() }
 }
 
 /// Events acknowledged so far, in all partitions.
 fn events(bootstrap: &str) -> i64 {
-    ask(bootstrap, "topic offsets orders").iter().filter_map(|row| row["log_end"].as_i64()).sum()
+    query_rows(bootstrap, "topic offsets orders").iter().filter_map(|row| row["log_end"].as_i64()).sum()
 }
 
-/// `demo` prints its card with lines to copy and a live line, runs the traffic that the card names, ends with 130 when it is
-/// interrupted, and leaves nothing behind.
+/// `demo` prints a banner with example commands and a status line, and generates the traffic the banner describes. On
+/// Ctrl-C it cleans up and exits with status 130.
 #[test]
 fn demo_runs_and_cleans_up() {
     let folder = tempfile::tempdir().expect("a folder");
     let (mut demo, _, bootstrap) = start(folder.path(), &[]);
     let read = run_with(&bootstrap, "consume orders -o start -n 20 --jsonl", "");
     assert_eq!(read.stdout.lines().count(), 20, "{read:?}");
-    assert_eq!(ask(&bootstrap, "topic describe orders").len(), 6, "six partitions");
+    assert_eq!(query_rows(&bootstrap, "topic describe orders").len(), 6, "six partitions");
 
-    // 200 events a second. The demo catches up with events that were late, so that a busy machine only blurs the ends.
+    // The rate is 200 events/s. The demo catches up after a delay, so a busy machine only skews the start and end of
+    // the measurement.
     let (before, began) = (events(&bootstrap), Instant::now());
     eventually("five seconds of events", || events(&bootstrap) >= before + 1000);
     let took = began.elapsed();
     assert!(took >= Duration::from_millis(2500), "1000 events within {took:?}: far more than 200 a second");
 
-    settles(&bootstrap);
+    wait_for_stable_group(&bootstrap);
     eventually("replay has been through", || {
-        let rows = ask(&bootstrap, "group describe replay");
+        let rows = query_rows(&bootstrap, "group describe replay");
         rows.len() == 6 && rows.iter().all(|row| row["client_id"] == "replay-1" && row["committed"].is_i64())
     });
 
@@ -183,12 +184,13 @@ fn demo_runs_and_cleans_up() {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// The card fits 80 columns with five-digit ports, its commands work in a shell, and the queue has a worker and a dead letter.
+/// The banner fits 80 columns with five-digit ports, its commands work in a shell, and the queue has a worker and a
+/// dead letter.
 #[test]
-fn demo_card_and_queue_work() {
+fn demo_banner_and_queue_work() {
     let folder = folder();
     let (mut demo, first, bootstrap) = start(folder.path(), &["--rate", "20"]);
-    let card = read_card(&mut demo, &first);
+    let card = read_banner(&mut demo, &first);
     assert!(card.contains("Console: http://") && card.contains("--chaos"), "{card}");
     assert_http_is_served(&http_urls(&card));
 
@@ -272,21 +274,21 @@ fn records_of_an_earlier_run_are_not_counted_as_duplicates() {
     stop(demo);
 }
 
-/// `demo --chaos` goes on when a broker dies and when it comes back, and counts nothing lost and nothing twice. Commands go on too: where
-/// a leader or a group's coordinator died, they wait for the next one. The broker keeps its ports, and the queue advances afterwards.
+/// `demo --chaos` survives a broker kill and restart with no lost or duplicated records. CLI commands wait for the new
+/// leader or group coordinator. The broker keeps its ports, and the queue advances afterwards.
 #[test]
 fn demo_survives_its_chaos() {
     let folder = folder();
     let (mut demo, first, _) = start(folder.path(), &["--chaos"]);
-    let card = read_card(&mut demo, &first);
+    let card = read_banner(&mut demo, &first);
     let urls = http_urls(&card);
     let words = first.split_whitespace().map(|word| word.trim_end_matches([',', '.']));
     let bootstrap = words.filter(|word| word.starts_with("127.0.0.1:")).collect::<Vec<_>>().join(",");
-    settles(&bootstrap);
+    wait_for_stable_group(&bootstrap);
     let mut commands = 0;
     let counted = loop {
         for line in ["group lag dashboard", "group list", "topic offsets orders"] {
-            // on a busy machine the next leader may come later than a user would wait
+            // On a busy machine, an election may take longer than the default timeout.
             let ran = run_with(&bootstrap, &format!("{line} --timeout 60s"), "");
             assert_eq!(ran.code, 0, "{line}, after {commands} others: {ran:?}");
             commands += 1;

@@ -1,10 +1,10 @@
-//! `dump segment --records`: what a record is made of, whatever bytes they are.
+//! Tests of `dump segment --records` with arbitrary bytes.
 
 use serde_json::json;
 
 use super::{Broker, rows, run, run_with};
 
-/// Keys, values and headers stand as `consume` prints them: strings where they are UTF-8, else base64; null is null.
+/// Keys, values and headers are printed as by `consume`: UTF-8 as strings, other bytes as base64, and null as null.
 #[test]
 fn records_are_dumped_as_they_are_consumed() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -1,10 +1,10 @@
-//! `alluvium generate`: what shells complete, and manual pages.
+//! Tests of `alluvium generate`: shell completions and man pages.
 
 use std::process::Command;
 
-use super::{rows, run, shared, topic, well};
+use super::{rows, run, run_ok, shared, topic};
 
-/// What `alluvium` answers to a shell that completes the last of these words.
+/// The shell completions that `alluvium` offers for the last of `words`.
 fn completed(words: &str) -> Vec<String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
     command.env("COMPLETE", "bash").env("ALLUVIUM_BROKERS", shared()).env("_CLAP_IFS", "\n");
@@ -14,11 +14,10 @@ fn completed(words: &str) -> Vec<String> {
     String::from_utf8(output.stdout).expect("UTF-8").lines().map(|line| line.trim().to_owned()).collect()
 }
 
-/// The script for bash works, and makes bash offer commands, options, the cluster's topics and its groups.
 #[test]
 fn bash_completes_commands_options_topics_and_groups() {
     topic("completed-topic", 2);
-    well("consume completed-topic -g completing-group -e -f %v\\n");
+    run_ok("consume completed-topic -g completing-group -e -f %v\\n");
     for (words, offered) in [
         ("alluvium top", "topic"),
         ("alluvium topic of", "offsets"),
@@ -31,10 +30,10 @@ fn bash_completes_commands_options_topics_and_groups() {
     }
     assert!(completed("alluvium topic create completed-").is_empty(), "that topic exists already");
 
-    // The script itself, as bash has it from the file: it calls the `alluvium` of the PATH.
+    // Load the generated script into bash. It calls the `alluvium` on the PATH.
     let folder = tempfile::tempdir().expect("a folder");
     let script = folder.path().join("alluvium.bash");
-    std::fs::write(&script, well("generate completions bash").stdout).expect("writing");
+    std::fs::write(&script, run_ok("generate completions bash").stdout).expect("writing");
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_alluvium"));
     let path = format!("{}:{}", program.parent().expect("a folder").display(), env!("PATH"));
     let ask = r#"source "$0" && COMP_WORDS=(alluvium topic des) COMP_CWORD=2 COMP_TYPE=9 &&
@@ -44,13 +43,13 @@ fn bash_completes_commands_options_topics_and_groups() {
     assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "describe", "{output:?}");
 }
 
-/// Each shell that is offered gets a script; any other is refused with the names of those.
+/// Every supported shell has a script. The error for an unknown shell lists the supported ones.
 #[test]
 fn each_shell_has_completions() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
-        let script = well(&format!("generate completions {shell}")).stdout;
+        let script = run_ok(&format!("generate completions {shell}")).stdout;
         assert!(script.contains("alluvium") && script.contains("COMPLETE"), "{shell}: {script}");
-        assert_eq!(rows(&well(&format!("generate completions {shell} -O json")))[0]["script"], script);
+        assert_eq!(rows(&run_ok(&format!("generate completions {shell} -O json")))[0]["script"], script);
     }
     let ran = run("generate completions cmd");
     assert_eq!(ran.code, 2, "{ran:?}");
@@ -62,13 +61,13 @@ fn each_shell_has_completions() {
 fn each_command_has_a_manual_page() {
     let folder = tempfile::tempdir().expect("a folder");
     let into = folder.path().join("man1");
-    let written = rows(&well(&format!("generate man {} -O json", into.display())));
+    let written = rows(&run_ok(&format!("generate man {} -O json", into.display())));
     assert_eq!(written.len(), std::fs::read_dir(&into).expect("the folder").count());
     let page = |name: &str| std::fs::read_to_string(into.join(name)).expect(name);
     assert!(page("alluvium.1").contains("alluvium\\-topic(1)"), "{}", page("alluvium.1"));
     let create = page("alluvium-topic-create.1");
     assert!(create.starts_with(".") && create.contains("if\\-not\\-exists"), "{create}");
-    assert_eq!(well("generate man").stdout, page("alluvium.1"));
+    assert_eq!(run_ok("generate man").stdout, page("alluvium.1"));
 
     let ran = run("generate man /dev/null/pages");
     assert_eq!(ran.code, 1, "{ran:?}");

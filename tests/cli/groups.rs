@@ -1,32 +1,32 @@
-//! `alluvium group`: all groups at a glance, and what they have committed as a file.
+//! Tests of `alluvium group`, including the lag summary and offset export.
 
-use super::{Broker, document, rows, run, run_with, topic, well};
+use super::{Broker, document, rows, run, run_ok, run_with, topic};
 use crate::support::wait::eventually;
 
-/// `group lag` without names has a row for each group, with the sum of its partitions, and the sum of all; `--max` applies to each group.
+/// Without group names, `group lag` prints each group's total lag and a grand total. `--max` applies per group.
 #[test]
 fn lag_of_all_groups_has_a_total() {
     let broker = Broker::ephemeral();
     let run = |line: &str, input: &str| run_with(&broker.bootstrap, line, input);
-    let well = |line: &str, input: &str| {
+    let run_ok = |line: &str, input: &str| {
         let ran = run(line, input);
         assert_eq!(ran.code, 0, "{line}: {ran:?}");
         ran
     };
     assert_eq!(
-        well("group lag", "").stdout,
+        run_ok("group lag", "").stdout,
         "GROUP  STATE  PARTITIONS  LAG\nTOTAL                  0    0\n"
     );
-    well("topic create one two --partitions 2", "");
+    run_ok("topic create one two --partitions 2", "");
     for topic in ["one", "two"] {
-        well(
+        run_ok(
             &format!("produce {topic} --jsonl"),
             "{\"value\":\"a\",\"partition\":0}\n{\"value\":\"b\",\"partition\":1}\n",
         );
     }
-    well("group seek behind --topics one,two --to start", "");
-    well("group seek ahead --topics one --to end", "");
-    let table = well("group lag", "").stdout;
+    run_ok("group seek behind --topics one,two --to start", "");
+    run_ok("group seek ahead --topics one --to end", "");
+    let table = run_ok("group lag", "").stdout;
     let expected = "\
 GROUP   STATE  PARTITIONS  LAG
 ahead   Empty           2    0
@@ -34,20 +34,20 @@ behind  Empty           4    4
 TOTAL                   6    4
 ";
     assert_eq!(table, expected);
-    let json = document(&well("group lag -O json", ""));
+    let json = document(&run_ok("group lag -O json", ""));
     assert_eq!(json["total"], serde_json::json!({"partitions": 6, "lag": 4}));
     assert_eq!(
         json["data"][1],
         serde_json::json!({"group": "behind", "state": "Empty", "partitions": 4, "lag": 4})
     );
-    assert_eq!(well("group lag -O csv", "").stdout.lines().count(), 3, "rows alone");
+    assert_eq!(run_ok("group lag -O csv", "").stdout.lines().count(), 3, "rows alone");
 
-    // A topic that was deleted adds to no group's lag.
-    well("topic delete two --yes", "");
+    // A deleted topic does not count towards lag.
+    run_ok("topic delete two --yes", "");
     eventually("its offsets are forgotten", || {
-        well("group lag behind -O csv", "").stdout.lines().count() == 3
+        run_ok("group lag behind -O csv", "").stdout.lines().count() == 3
     });
-    assert_eq!(document(&well("group lag -O json", ""))["total"]["lag"], 2);
+    assert_eq!(document(&run_ok("group lag -O json", ""))["total"]["lag"], 2);
 
     let over = run("group lag --max 1", "");
     assert_eq!(over.code, 6, "{over:?}");
@@ -55,27 +55,27 @@ TOTAL                   6    4
     assert_eq!(run("group lag --max 2", "").code, 0);
 }
 
-/// What `group export` prints, `group seek --to-file` reads: another group is then where the first was.
+/// `group seek --to-file` accepts the output of `group export`, which copies offsets between groups.
 #[test]
-fn an_export_is_what_seek_reads() {
+fn group_seek_reads_an_export() {
     topic("exported", 10);
-    well("group seek from --topics exported --to 3");
-    let exported = well("group export from").stdout;
+    run_ok("group seek from --topics exported --to 3");
+    let exported = run_ok("group export from").stdout;
     assert_eq!(exported, "exported 0 3\nexported 1 3\n");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("offsets.txt");
     std::fs::write(&file, &exported).expect("writing");
-    well(&format!("group seek onto --to-file {}", file.display()));
-    assert_eq!(well("group export onto").stdout, exported);
+    run_ok(&format!("group seek onto --to-file {}", file.display()));
+    assert_eq!(run_ok("group export onto").stdout, exported);
     let row = serde_json::json!({"topic": "exported", "partition": 0, "offset": 3});
-    assert_eq!(rows(&well("group export onto -O json"))[0], row);
-    assert_eq!(well("group export onto -O csv").stdout.lines().next(), Some("topic,partition,offset"));
+    assert_eq!(rows(&run_ok("group export onto -O json"))[0], row);
+    assert_eq!(run_ok("group export onto -O csv").stdout.lines().next(), Some("topic,partition,offset"));
     assert_eq!(run("group export nobody").code, 3);
 }
 
-/// A dry run of `group delete` refuses a group with members, as the broker does.
+/// Like the broker, `group delete --dry-run` rejects a non-empty group.
 #[test]
-fn a_dry_run_knows_that_a_group_has_members() {
+fn dry_run_rejects_a_non_empty_group() {
     topic("staffed", 2);
     let mut member = super::Running::start(super::shared(), "consume staffed -g staff --jsonl");
     member.line();
@@ -86,22 +86,22 @@ fn a_dry_run_knows_that_a_group_has_members() {
     }
 }
 
-/// `group delete-offsets` forgets offsets of topics that no member reads, and keeps the others.
+/// `group delete-offsets` deletes the offsets of topics that no member subscribes to, and keeps the others.
 #[test]
-fn group_delete_offsets_forgets_topics() {
+fn group_delete_offsets_removes_unsubscribed_topics() {
     for name in ["forget.a", "forget.b", "kept"] {
         topic(name, 4);
     }
-    well("group seek forgetful --topics forget.a,forget.b,kept --to 1");
-    let committed = || rows(&well("group export forgetful -O json")).len();
+    run_ok("group seek forgetful --topics forget.a,forget.b,kept --to 1");
+    let committed = || rows(&run_ok("group export forgetful -O json")).len();
     let refused = run("group delete-offsets forgetful --topics forget.*");
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.stderr.contains("Delete 4 committed offsets of group 'forgetful'?"), "{refused:?}");
-    let planned = rows(&well("group delete-offsets forgetful --topics forget.a --dry-run -O json"));
+    let planned = rows(&run_ok("group delete-offsets forgetful --topics forget.a --dry-run -O json"));
     let row = |partition: i64, result: &str| serde_json::json!({"topic": "forget.a", "partition": partition, "committed": 1, "result": result});
     assert_eq!(planned, [row(0, "would be deleted"), row(1, "would be deleted")]);
     assert_eq!(committed(), 6);
-    let done = rows(&well("group delete-offsets forgetful --topics forget.a --yes -O json"));
+    let done = rows(&run_ok("group delete-offsets forgetful --topics forget.a --yes -O json"));
     assert_eq!(done, [row(0, "deleted"), row(1, "deleted")]);
     assert_eq!(committed(), 4);
 
@@ -114,6 +114,6 @@ fn group_delete_offsets_forgets_topics() {
         assert_eq!(run(&format!("group delete-offsets forgetful --topics forget.a {how}")).code, 3, "{how}");
         assert_eq!(run(&format!("group delete-offsets nobody --topics kept {how}")).code, 3, "{how}");
     }
-    well("group delete-offsets forgetful --topics forget.b --yes");
+    run_ok("group delete-offsets forgetful --topics forget.b --yes");
     assert_eq!(committed(), 2);
 }

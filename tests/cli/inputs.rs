@@ -1,17 +1,18 @@
-//! Files as people and programs save them (`inputs/`): each is read right, or refused by line, with a way to go on.
+//! Tests with real-world input files from `inputs/`. Each is either parsed correctly or rejected with a line number and
+//! a hint on how to resume.
 
 use serde_json::{Value, json};
 
-use super::{Ran, document, records_in, run, run_with, shared, well};
+use super::{CliOutput, document, records_in, run, run_ok, run_with, shared};
 
-/// A file of `inputs/`.
+/// The path of a file in `inputs/`.
 fn file(name: &str) -> String {
     format!("{}/../tests/cli/inputs/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The records of a topic with one partition, in order.
 fn records(topic: &str) -> Vec<Value> {
-    let ran = well(&format!("consume {topic} -e --jsonl"));
+    let ran = run_ok(&format!("consume {topic} -e --jsonl"));
     ran.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
@@ -21,14 +22,14 @@ fn pairs(topic: &str) -> Vec<(Value, Value)> {
 }
 
 /// Produces a file of `inputs/` to a new topic with one partition, which is named like the file.
-fn produce(name: &str, options: &str) -> (String, Ran) {
+fn produce(name: &str, options: &str) -> (String, CliOutput) {
     let topic = name.replace('.', "-");
-    well(&format!("topic create {topic} --partitions 1 -c retention.ms=-1"));
+    run_ok(&format!("topic create {topic} --partitions 1 -c retention.ms=-1"));
     let ran = run(&format!("produce {topic} {options} -F {}", file(name)));
     (topic, ran)
 }
 
-/// Lines are the same whatever their end, their encoding and the byte-order mark.
+/// Line endings, encoding and byte-order mark do not affect the records produced.
 #[test]
 fn lines_are_read_however_they_are_saved() {
     for name in ["lines-notepad-utf16.txt", "lines-crlf-no-end.txt", "lines-bom.txt"] {
@@ -39,7 +40,7 @@ fn lines_are_read_however_they_are_saved() {
     }
 }
 
-/// Records come back with their key, value and time from what kcat, pandas, jq, Postgres and Spark write.
+/// Keys, values and timestamps are parsed from files written by kcat, pandas, jq, Postgres and Spark.
 #[test]
 fn records_of_other_programs_are_read() {
     for name in [
@@ -51,7 +52,7 @@ fn records_of_other_programs_are_read() {
     ] {
         let (topic, ran) = produce(name, "--jsonl");
         assert_eq!(ran.code, 0, "{name}: {ran:?}");
-        // the command says once which unit it guessed
+        // The command reports the inferred timestamp unit once.
         let guessed = match name {
             "jq-objects.json" => "line 1: a timestamp of 9 or 10 digits is taken as seconds",
             "spark-microseconds.jsonl" => "line 1: a timestamp of 15 to 17 digits is taken as microseconds",
@@ -77,18 +78,18 @@ fn records_of_other_programs_are_read() {
     }
 }
 
-/// A line that cannot be read is named, with what to write instead; the lines before it are sent, and the rest is sent from the line
-/// that the message names.
+/// The error for a malformed line gives its number and the expected format. Earlier lines are sent, and the suggested
+/// `--from-line` sends the rest.
 #[test]
-fn a_bad_line_is_named_and_can_be_passed() {
+fn a_bad_line_is_reported_and_can_be_skipped() {
     let (topic, ran) = produce("keyed-a-line-without-tab.tsv", r"-f %k\t%v\n");
     assert_eq!(ran.code, 2, "{ran:?}");
-    for part in ["line 2", r"'\t'", "%k", "--from-line 3 to leave it out"] {
+    for part in ["line 2", r"'\t'", "%k", "--from-line 3 to skip it"] {
         assert!(ran.stderr.contains(part), "{part}: {ran:?}");
     }
     assert_eq!(pairs(&topic), [("N1".into(), "on time".into())]);
     let name = file("keyed-a-line-without-tab.tsv");
-    well(&format!(r"produce {topic} -f %k\t%v\n -F {name} --from-line 3"));
+    run_ok(&format!(r"produce {topic} -f %k\t%v\n -F {name} --from-line 3"));
     assert_eq!(pairs(&topic), [("N1".into(), "on time".into()), ("N3".into(), "on time".into())]);
 
     let (topic, ran) = produce("windows-1252.jsonl", "--jsonl");
@@ -97,9 +98,9 @@ fn a_bad_line_is_named_and_can_be_passed() {
     assert_eq!(records_in(&topic), 1);
 }
 
-/// Lines in another encoding may be intended: they are sent byte for byte, and the user is told once.
+/// Non-UTF-8 lines may be intentional, so they are sent unchanged, with a single warning.
 #[test]
-fn lines_that_are_not_utf8_are_told() {
+fn non_utf8_lines_cause_one_warning() {
     let (topic, ran) = produce("windows-1252.txt", "");
     assert_eq!(ran.code, 0, "{ran:?}");
     assert_eq!(ran.stderr.matches("not UTF-8").count(), 1, "{ran:?}");
@@ -108,7 +109,8 @@ fn lines_that_are_not_utf8_are_told() {
     assert_eq!(pairs(&topic), [(Value::Null, "on time".into()), latin("WvxyaWNo"), latin("Q29t6Q==")]);
 }
 
-/// An empty key is read as null, so that such records are spread; with `--null`, null and empty stay different both ways.
+/// An empty key is read as null, so that such records are spread over partitions. With `--null`, null and empty stay
+/// distinct in both input and output.
 #[test]
 fn text_makes_the_round_trip() {
     let (topic, ran) = produce("keyed-some-without-key.tsv", r"-f %k\t%v\n");
@@ -117,29 +119,29 @@ fn text_makes_the_round_trip() {
         [("N1".into(), "on time".into()), (Value::Null, "no aircraft yet".into()), ("N3".into(), "".into())];
     assert_eq!(pairs(&topic), expected);
 
-    well("topic create nulls --partitions 1");
+    run_ok("topic create nulls --partitions 1");
     let input = concat!(
         "{\"key\":null,\"value\":\"\"}\n{\"key\":\"\",\"value\":null}\n{\"key\":\"k\",\"value\":\"v\"}\n",
         "{\"key\":null,\"value\":null}\n",
     );
     assert_eq!(run_with(shared(), "produce nulls --jsonl", input).code, 0);
-    let printed = well(r"consume nulls -e -f %k\t%v\n --null NULL").stdout;
+    let printed = run_ok(r"consume nulls -e -f %k\t%v\n --null NULL").stdout;
     assert_eq!(printed, "NULL\t\n\tNULL\nk\tv\nNULL\tNULL\n");
-    well("topic create nulls-again --partitions 1");
+    run_ok("topic create nulls-again --partitions 1");
     assert_eq!(run_with(shared(), r"produce nulls-again -f %k\t%v\n --null NULL", &printed).code, 0);
     assert_eq!(pairs("nulls-again"), pairs("nulls"));
-    // a table shows the difference, too
-    let table = well("consume nulls -e").stdout;
+    // Table output also distinguishes null from empty.
+    let table = run_ok("consume nulls -e").stdout;
     let cells: Vec<Vec<&str>> =
         table.lines().skip(1).map(|line| line.split_whitespace().skip(4).collect()).collect();
     assert_eq!(cells, [["-", "\"\""], ["\"\"", "-"], ["k", "v"], ["-", "-"]], "{table}");
 }
 
-/// A record that the broker refuses is lost alone, and its line is named; the batch around it is written.
+/// If the broker rejects a record, its line number is reported and the rest of the batch is still written.
 #[test]
-fn a_refused_record_takes_no_other_with_it() {
-    well("topic create refusing --partitions 1 -c message.timestamp.after.max.ms=3600000");
-    // 2100: Kafka takes no times that lie that far ahead
+fn a_rejected_record_does_not_fail_its_batch() {
+    run_ok("topic create refusing --partitions 1 -c message.timestamp.after.max.ms=3600000");
+    // Two records are dated in the year 2100, beyond `message.timestamp.after.max.ms`.
     let line = |n: usize| {
         let timestamp = if [17, 400].contains(&n) { 4_102_444_800_000_i64 } else { 1_700_000_000_000 };
         format!("{{\"value\":\"{n}\",\"timestamp\":{timestamp}}}\n")
@@ -159,13 +161,12 @@ fn a_refused_record_takes_no_other_with_it() {
     assert_eq!(values, expected, "in order, each once");
 }
 
-/// Where the topic is missing, the message has the command that makes it.
 #[test]
-fn a_missing_topic_comes_with_the_command_that_makes_it() {
+fn missing_topic_error_suggests_topic_create() {
     let ran = run("produce not-there-yet value");
     assert_eq!(ran.code, 3, "{ran:?}");
     assert!(ran.stderr.contains("alluvium topic create not-there-yet"), "{ran:?}");
-    well("topic create invoices --partitions 1");
+    run_ok("topic create invoices --partitions 1");
     let ran = run("produce invoiecs value");
     assert!(ran.stderr.contains("'invoices', if that was meant"), "{ran:?}");
 }

@@ -1,12 +1,12 @@
-//! JSON documents: each is what `cli.schema.json` says, whatever the command did.
+//! JSON output conforms to `cli.schema.json`, whether or not the command succeeds.
 
 use serde_json::{Map, Value};
 
-use super::{Ran, Running, records_in, rows, run, run_with, shared, topic, well};
+use super::{CliOutput, Running, records_in, rows, run, run_ok, run_with, shared, topic};
 use crate::support::wait::eventually;
 
 /// The JSON document of a command, checked against the schema.
-pub(crate) fn document(ran: &Ran) -> Value {
+pub(crate) fn document(ran: &CliOutput) -> Value {
     let document = serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
     let schema = serde_json::from_str(include_str!("cli.schema.json")).expect("the schema");
     if let Err(why) = check(&document, &schema) {
@@ -15,7 +15,7 @@ pub(crate) fn document(ran: &Ran) -> Value {
     document
 }
 
-/// Checks a value against the part of JSON Schema that our schema uses; a keyword outside of it is a failure, too.
+/// Validates a value with the subset of JSON Schema that our schema uses. Fails on any other keyword.
 fn check(value: &Value, schema: &Value) -> Result<(), String> {
     let properties = schema.get("properties").and_then(Value::as_object);
     for (keyword, rule) in schema.as_object().expect("a schema") {
@@ -73,11 +73,10 @@ fn is_of_type(value: &Value, types: &Value) -> bool {
     }
 }
 
-/// The check itself refuses what the schema does not allow.
 #[test]
-fn the_schema_is_not_empty_talk() {
+fn schema_check_rejects_invalid_documents() {
     let error = r#"{"item":"t","code":3,"name":"N","message":"m"}"#;
-    let ran = |stdout: String| Ran { code: 0, stdout, stderr: String::new() };
+    let ran = |stdout: String| CliOutput { code: 0, stdout, stderr: String::new() };
     document(&ran(format!(r#"{{"v":1,"command":"c","data":[{{}}],"errors":[{error}]}}"#)));
     for wrong in [
         r#"{"v":2,"command":"c","data":[],"errors":[]}"#.to_owned(),
@@ -92,10 +91,10 @@ fn the_schema_is_not_empty_talk() {
     }
 }
 
-/// Commands that change something say in JSON what they did to each item, and what they could not do.
+/// Mutating commands report the result or error for each item in JSON.
 #[test]
-fn commands_that_change_something_answer_in_json() {
-    let created = rows(&well("topic create made made-too --partitions 2 -O json"));
+fn mutating_commands_report_in_json() {
+    let created = rows(&run_ok("topic create made made-too --partitions 2 -O json"));
     assert_eq!(created.len(), 2);
     assert_eq!((&created[0]["name"], &created[0]["result"]), (&"made".into(), &"created".into()));
     let again = run("topic create made made-three -O json");
@@ -107,13 +106,13 @@ fn commands_that_change_something_answer_in_json() {
     );
     assert_eq!(again["errors"][0]["code"], 36);
 
-    let values = rows(&well("produce made one two -k key -O json"));
+    let values = rows(&run_ok("produce made one two -k key -O json"));
     assert_eq!(values.len(), 2);
     assert_eq!((&values[0]["offset"], &values[1]["offset"]), (&0.into(), &1.into()));
     let stream = run_with(shared(), "produce made -O json", "three\nfour\n");
     assert_eq!((stream.code, &rows(&stream)[0]["records"]), (0, &2.into()), "{stream:?}");
 
-    let consumed = rows(&well("consume made -e -g makers -O json"));
+    let consumed = rows(&run_ok("consume made -e -g makers -O json"));
     assert_eq!(consumed.len(), 4);
     assert!(consumed.iter().all(|record| record["topic"] == "made" && record["value"].is_string()));
 
@@ -126,18 +125,18 @@ fn commands_that_change_something_answer_in_json() {
     );
     assert_eq!(deleted["errors"][0]["item"], "no-such-group");
 
-    let deleted = rows(&well("topic delete made made-too made-three --yes -O json"));
+    let deleted = rows(&run_ok("topic delete made made-too made-three --yes -O json"));
     assert_eq!(deleted.len(), 3);
     assert!(deleted.iter().all(|topic| topic["result"] == "deleted"), "{deleted:?}");
 }
 
-/// Ctrl-C ends a command with 130, and its document is whole.
+/// On Ctrl-C, a command completes its JSON document and exits with status 130.
 #[test]
-fn an_interrupt_ends_with_130() {
+fn an_interrupt_exits_with_status_130() {
     topic("interrupted", 3);
     for line in ["consume interrupted -O json", "consume interrupted -g interrupted -O json"] {
         let mut running = Running::start(shared(), line);
-        // The beginning of the document and a record, which ends where the next begins.
+        // Read the document header and one record. A record's line is terminated only when the next record is printed.
         let printed = [running.line(), running.line()].join("\n");
         running.interrupt();
         let mut ran = running.end();
@@ -146,7 +145,7 @@ fn an_interrupt_ends_with_130() {
         let read = i64::try_from(rows(&ran).len()).expect("few");
         assert!(read >= 1, "{line}: {ran:?}");
         if line.contains("-g") {
-            let group = rows(&well("group describe interrupted -O json"));
+            let group = rows(&run_ok("group describe interrupted -O json"));
             assert!(group.iter().all(|row| row["member"].is_null()), "it has left: {group:?}");
             let lag: i64 = group.iter().filter_map(|row| row["lag"].as_i64()).sum();
             assert_eq!(lag, 3 - read, "what was printed is committed: {group:?}");
@@ -166,13 +165,13 @@ fn an_interrupt_ends_with_130() {
     assert_eq!(running.end().code, 130);
 }
 
-/// `group lag -w` is endless, and in JSON and CSV still one document, which is whole whatever ends it.
+/// `group lag -w` runs until stopped. Its JSON or CSV output is one complete document, however the command ends.
 #[test]
 fn a_watch_is_one_document() {
     topic("watched", 4);
-    well("consume watched -g watchers -e -f %v\\n");
+    run_ok("consume watched -g watchers -e -f %v\\n");
     let mut running = Running::start(shared(), "group lag watchers -w -O json");
-    // Its beginning, and three rounds of two partitions.
+    // The document header, and three refreshes of two partitions each.
     let printed: String = (0..7).map(|_| running.line() + "\n").collect();
     running.interrupt();
     let mut ran = running.end();
@@ -187,7 +186,7 @@ fn a_watch_is_one_document() {
 
     let mut running = Running::start(shared(), "group lag watchers -w --max 0 -O json");
     let printed = [running.line(), running.line(), running.line()].join("\n");
-    well("produce watched one-more -k k0");
+    run_ok("produce watched one-more -k k0");
     let mut ran = running.end();
     assert_eq!(ran.code, 6, "{ran:?}");
     ran.stdout = printed + "\n" + &ran.stdout;

@@ -1,5 +1,5 @@
-//! The command line as a user has it: every leaf command as a table and as JSON against a running broker, with the same exit code in
-//! both; malformed command lines; what scripts rely on.
+//! End-to-end CLI tests. Every subcommand runs against a broker with table and JSON output, and must exit with the same
+//! status in both. Also covers malformed command lines and behaviour that scripts rely on.
 
 mod bench;
 mod consume;
@@ -31,21 +31,21 @@ use serde_json::Value;
 
 use crate::support::broker::{Broker, without_test_variables};
 
-/// The broker of the tests that only add topics of their own.
+/// The address of a broker shared by tests that only touch their own topics.
 fn shared() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
     &BROKER.get_or_init(|| Broker::ephemeral_until_exit(&[])).bootstrap
 }
 
-/// What a command did.
+/// The exit status and output of a finished command.
 #[derive(Debug)]
-struct Ran {
+struct CliOutput {
     code: i32,
     stdout: String,
     stderr: String,
 }
 
-/// `program` with these arguments, separated by blanks, for this broker, and pipes.
+/// Spawns `program` against `broker` with piped stdio. `line` holds whitespace-separated arguments.
 fn command(mut program: Command, broker: &str, line: &str) -> Child {
     program
         .args(line.split_whitespace())
@@ -59,23 +59,23 @@ fn command(mut program: Command, broker: &str, line: &str) -> Child {
         .expect("starting alluvium")
 }
 
-/// Runs `alluvium` with these arguments, separated by blanks, and `input` on its standard input.
-fn run_with(broker: &str, line: &str, input: &str) -> Ran {
-    // Far longer than any command here takes: one that hangs ends with 124.
+/// Runs `alluvium` with the whitespace-separated arguments in `line` and `input` on stdin.
+fn run_with(broker: &str, line: &str, input: &str) -> CliOutput {
+    // The timeout is far longer than any command needs. A hung command exits with status 124.
     let mut program = Command::new("timeout");
     program.args(["120", env!("CARGO_BIN_EXE_alluvium")]);
     let mut child = command(program, broker, line);
-    // A command may end without reading its input: a broken pipe is no error.
+    // Ignore a broken pipe: the command may exit without reading its input.
     drop(child.stdin.take().expect("a pipe").write_all(input.as_bytes()));
     let output = child.wait_with_output().expect("its end");
-    Ran {
+    CliOutput {
         code: output.status.code().expect("an exit code"),
         stdout: String::from_utf8(output.stdout).expect("UTF-8"),
         stderr: String::from_utf8(output.stderr).expect("UTF-8"),
     }
 }
 
-/// A command that runs beside the test; killed where it is dropped.
+/// A command running in the background. It is killed on drop.
 struct Running {
     child: Child,
     stdin: Option<ChildStdin>,
@@ -106,7 +106,7 @@ impl Running {
         Self { stdin: child.stdin.take(), child, lines, stderr: Some(stderr) }
     }
 
-    /// The next line of its output; panics where none comes within a time that no working command needs.
+    /// Returns the next line of stdout. Panics if none arrives within a minute.
     fn line(&mut self) -> String {
         self.lines.recv_timeout(Duration::from_secs(60)).expect("another line within a minute")
     }
@@ -120,8 +120,8 @@ impl Running {
         kill_process(pid, signal).expect("a signal");
     }
 
-    /// Waits for its end; `stdout` is what was not taken as lines.
-    fn end(mut self) -> Ran {
+    /// Waits for the command to exit. The returned `stdout` excludes lines already read with `line`.
+    fn end(mut self) -> CliOutput {
         let deadline = Instant::now() + Duration::from_secs(120);
         let status = loop {
             match self.child.try_wait().expect("waiting") {
@@ -130,7 +130,7 @@ impl Running {
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        Ran {
+        CliOutput {
             code: status.code().expect("an exit code"),
             stdout: self.lines.iter().map(|line| line + "\n").collect(),
             stderr: self.stderr.take().expect("its reader").join().expect("its text"),
@@ -145,23 +145,23 @@ impl Drop for Running {
     }
 }
 
-fn run(line: &str) -> Ran {
+fn run(line: &str) -> CliOutput {
     run_with(shared(), line, "")
 }
 
-/// Runs a command that must work.
-fn well(line: &str) -> Ran {
+/// Runs a command and asserts that it succeeds.
+fn run_ok(line: &str) -> CliOutput {
     let ran = run(line);
     assert_eq!(ran.code, 0, "{line}: {ran:?}");
     ran
 }
 
-/// A topic with records `value 0`, `value 1`, ... under the keys `k0`, `k1`, ...
+/// Creates a topic with records `value 0`, `value 1`, ... under the keys `k0`, `k1`, ...
 fn topic(name: &str, records: usize) {
     topic_at(shared(), name, records);
 }
 
-/// [`topic`] on any broker.
+/// Like `topic`, but on the given broker.
 fn topic_at(broker: &str, name: &str, records: usize) {
     let ran = run_with(broker, &format!("topic create {name} --partitions 2"), "");
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -172,20 +172,20 @@ fn topic_at(broker: &str, name: &str, records: usize) {
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// Records of a topic, by its offsets.
+/// The number of records in a topic, computed from its offsets.
 fn records_in(topic: &str) -> i64 {
-    rows(&well(&format!("topic offsets {topic} -O json")))
+    rows(&run_ok(&format!("topic offsets {topic} -O json")))
         .iter()
         .filter_map(|row| row["records"].as_i64())
         .sum()
 }
 
 /// The rows of a command's JSON document.
-fn rows(ran: &Ran) -> Vec<Value> {
+fn rows(ran: &CliOutput) -> Vec<Value> {
     document(ran)["data"].as_array().expect("rows").clone()
 }
 
-/// Commands that print rows, and a word of their tables' headers.
+/// Commands that print rows, each with a word expected in its table header.
 const PRINT_ROWS: [(&str, &str); 36] = [
     ("topic list", "NAME"),
     ("topic create every-new --dry-run", "REPLICAS"),
@@ -267,7 +267,7 @@ const PRINT_OTHERWISE: [&str; 34] = [
 #[test]
 fn no_command_is_left_out() {
     let folder = tempfile::tempdir().expect("a folder");
-    let pages = rows(&well(&format!("generate man {} -O json", folder.path().display())));
+    let pages = rows(&run_ok(&format!("generate man {} -O json", folder.path().display())));
     let commands: Vec<&str> = pages
         .iter()
         .filter_map(|page| page["command"].as_str().expect("a name").strip_prefix("alluvium "))
@@ -281,10 +281,11 @@ fn no_command_is_left_out() {
     assert!(lines.all(|line| commands.iter().any(|command| is_of(line, command))));
 }
 
-/// Every command that prints rows: a table whose header is the one expected, and a JSON document, both with exit code 0.
+/// Every command in `PRINT_ROWS` succeeds both as a table with the expected header and as JSON.
 #[test]
 fn every_command_prints_a_table_and_json() {
-    // Some commands look at the whole cluster. On the shared broker they would meet topics that are half made or half deleted.
+    // Use a separate broker: on the shared one, cluster-wide commands would see topics that other tests are creating or
+    // deleting.
     let broker = Broker::ephemeral();
     let run = |line: &str| run_with(&broker.bootstrap, line, "");
     topic_at(&broker.bootstrap, "every", 10);
@@ -306,9 +307,9 @@ fn every_command_prints_a_table_and_json() {
     }
 }
 
-/// A topic or group that does not exist is exit code 3, in every mode, at once.
+/// An unknown topic or group causes an immediate exit with status 3, in every output format.
 #[test]
-fn what_is_missing_is_not_found() {
+fn unknown_resources_exit_with_status_3() {
     for line in [
         "topic describe no-such-topic",
         "topic offsets no-such-topic",
@@ -334,7 +335,7 @@ fn what_is_missing_is_not_found() {
     }
 }
 
-/// A broker that is not there is exit code 4, and the message names it.
+/// An unreachable broker causes exit status 4, and the error gives its address.
 #[test]
 fn a_dead_broker_is_unreachable() {
     for line in [
@@ -356,7 +357,7 @@ fn a_dead_broker_is_unreachable() {
     }
 }
 
-/// Malformed command lines: exit code 2, what is wrong, and nothing done.
+/// A malformed command line exits with status 2, explains the error and has no effect.
 #[test]
 fn malformed_command_lines_change_nothing() {
     topic("untouched", 1);
@@ -383,10 +384,10 @@ fn malformed_command_lines_change_nothing() {
     assert_eq!(run("topic describe untouched-2").code, 3);
 }
 
-/// A server with a malformed command line or setting: exit code 2, what is wrong, where it stands and what was meant; nothing is made.
-/// What only the system can refuse is exit code 1.
+/// Given a malformed argument or setting, the server creates no files and exits with status 2, reporting the error, its
+/// location and a suggestion. Operating system errors cause status 1.
 #[test]
-fn a_server_refuses_what_is_malformed_before_it_writes() {
+fn server_rejects_invalid_settings_before_writing() {
     let folder = tempfile::tempdir().expect("a folder");
     let (data, home) = (folder.path().join("data"), folder.path().join("home"));
     let file = |name: &str, text: &str| {
@@ -404,7 +405,7 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
         let output = command.envs(variables.iter().copied()).output().expect("its end");
         assert!(!data.exists(), "{line}: it made its data directory");
         assert!(!folder.path().join("alluvium-data").exists(), "{line}: it made a data directory");
-        Ran {
+        CliOutput {
             code: output.status.code().expect("an exit code"),
             stdout: String::from_utf8(output.stdout).expect("UTF-8"),
             stderr: String::from_utf8(output.stderr).expect("UTF-8"),
@@ -419,15 +420,15 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
             ("--set num.partitions".to_owned(), "not KEY=VALUE"),
             (
                 "--set num.partitions=many".to_owned(),
-                "--set: num.partitions = 'many': it takes a whole number",
+                "--set: num.partitions = 'many': expected a whole number",
             ),
             ("--set num.partition=2".to_owned(), "did you mean 'num.partitions'?"),
-            ("--set log.cleanup.policy=bogus".to_owned(), "it takes any of compact, delete"),
-            ("--set log.level=verbose".to_owned(), "'verbose' is none of error"),
+            ("--set log.cleanup.policy=bogus".to_owned(), "expected any of compact, delete"),
+            ("--set log.level=verbose".to_owned(), "'verbose' is not one of error"),
             ("--listen OTHER://127.0.0.1:0".to_owned(), "--listen: listeners = 'OTHER'"),
-            ("--listen SSL://127.0.0.1:0".to_owned(), "ssl.keystore.location names no certificate"),
+            ("--listen SSL://127.0.0.1:0".to_owned(), "ssl.keystore.location is not set"),
             ("--node-id one".to_owned(), "--node-id: node.id = 'one'"),
-            ("--ephemeral --data-dir x".to_owned(), "exclude each other"),
+            ("--ephemeral --data-dir x".to_owned(), "cannot be used together"),
             (format!("-c {unknown}"), "unknown.toml: there is no setting 'log.retention.msec'"),
             (format!("-c {broken}"), "broken.toml"),
             ("-c no-such.toml".to_owned(), "no-such.toml"),
@@ -442,7 +443,7 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
     assert_eq!(ran.code, 2, "{ran:?}");
     assert!(ran.stderr.contains("ALLUVIUM_LOG_RETENTION_HOURS"), "{ran:?}");
 
-    // A home that is no folder, and variables that are wrong only for clients, stop no server.
+    // The server ignores a HOME that is not a directory, and invalid client-only environment variables.
     let clients = [("HOME", "/dev/null"), ("ALLUVIUM_PARTITIONS", "0,1")];
     let ran = run(&format!("-c {both} --check-config --set node.id=7"), &clients);
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{ran:?}");
@@ -454,7 +455,7 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
     let hours = rows.as_array().expect("rows").iter().find(|row| row["setting"] == "log.retention.hours");
     assert_eq!(hours.expect("a row of it")["value"], "24", "{rows}");
 
-    // What it prints is a file of settings that says the same.
+    // The output of `--check-config` is an equivalent configuration file.
     let printed = file("printed.toml", &ran.stdout);
     let again = run(&format!("-c {printed} --check-config"), &[]);
     assert_eq!((again.code, again.stderr.as_str()), (0, ""), "{again:?}");
@@ -467,9 +468,9 @@ fn a_server_refuses_what_is_malformed_before_it_writes() {
     assert!(ran.stderr.contains(&format!("could not listen on PLAINTEXT://127.0.0.1:{port}")), "{ran:?}");
 }
 
-/// A broker that accepts a connection and never answers is asked once.
+/// A broker that accepts the connection but never responds is sent only one request.
 #[test]
-fn a_broker_that_never_answers_is_asked_once() {
+fn an_unresponsive_broker_is_not_retried() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("its address").to_string();
     let asked = std::thread::spawn(move || {
@@ -480,16 +481,16 @@ fn a_broker_that_never_answers_is_asked_once() {
     });
     let ran = run_with(&address, "topic list --timeout 300ms", "");
     assert_eq!(ran.code, 4, "{ran:?}");
-    assert!(ran.stderr.contains("did not answer ApiVersions within 300 ms"), "{ran:?}");
+    assert!(ran.stderr.contains("did not respond to ApiVersions within 300 ms"), "{ran:?}");
     let asked = asked.join().expect("what it was asked");
     let length = asked.first_chunk::<4>().map(|bytes| i32::from_be_bytes(*bytes)).expect("a frame");
     assert_eq!(asked.len(), 4 + length as usize, "one frame");
 }
 
-/// A group that is moved to offsets from a file is never moved beyond an end, and not at all if a line is wrong.
+/// Seeking to offsets from a file never moves a group beyond the log end, and changes nothing if any line is invalid.
 #[test]
-fn a_group_is_moved_inside_its_partitions() {
-    well("topic create inside --partitions 1");
+fn group_seek_stays_within_the_log() {
+    run_ok("topic create inside --partitions 1");
     assert_eq!(run_with(shared(), "produce inside", "a\nb\nc\n").code, 0);
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("offsets");
@@ -508,7 +509,7 @@ fn a_group_is_moved_inside_its_partitions() {
 
 /// `ALLUVIUM_CONFIG` names the configuration file of a server; `topic create`, whose --config sets a topic's settings, ignores it.
 #[test]
-fn the_variable_of_the_configuration_file_is_the_servers() {
+fn config_variable_applies_only_to_the_server() {
     let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
         .args(["topic", "create", "variables"])
         .envs([("ALLUVIUM_BROKERS", shared()), ("ALLUVIUM_CONFIG", "/etc/alluvium/alluvium.toml")])
@@ -523,10 +524,11 @@ fn the_variable_of_the_configuration_file_is_the_servers() {
     assert_eq!(output.status.code(), Some(2), "{output:?}");
 }
 
-/// What goes in comes out: keys, null keys, tombstones, headers, partitions, in JSONL and by format.
+/// Keys, null keys, tombstones, headers and partitions survive produce and consume, with JSONL and with a format
+/// string.
 #[test]
 fn records_survive_the_round_trip() {
-    well("topic create round --partitions 3");
+    run_ok("topic create round --partitions 3");
     let input = concat!(
         "{\"partition\":0,\"key\":\"k\",\"value\":\"v\",\"headers\":[[\"h\",\"1\"],[\"h\",null]],\"timestamp\":1700000000000}\n",
         "{\"partition\":1,\"key\":null,\"value\":{\"base64\":\"/w==\"}}\n",
@@ -534,7 +536,7 @@ fn records_survive_the_round_trip() {
     );
     let ran = run_with(shared(), "produce round --jsonl", input);
     assert_eq!(ran.code, 0, "{ran:?}");
-    let read = well("consume round -o start -e --jsonl");
+    let read = run_ok("consume round -o start -e --jsonl");
     let mut records: Vec<Value> =
         read.stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     records.sort_by_key(|record| record["partition"].as_i64());
@@ -544,30 +546,31 @@ fn records_survive_the_round_trip() {
     assert_eq!(records[0]["timestamp"], 1_700_000_000_000_i64);
     assert_eq!((&records[1]["key"], &records[1]["value"]["base64"]), (&Value::Null, &Value::from("/w==")));
     assert_eq!((&records[2]["key"], &records[2]["value"]), (&Value::from("gone"), &Value::Null));
-    let formatted = well("consume round -p 0 -o start -e -f %t|%p|%o|%k|%v\\n");
+    let formatted = run_ok("consume round -p 0 -o start -e -f %t|%p|%o|%k|%v\\n");
     assert_eq!(formatted.stdout, "round|0|0|k|v\n");
 }
 
-/// A group reads to the end it saw, commits, and goes on from there; `--max` turns lag into exit code 6; `seek` moves it.
+/// `consume -e` in a group commits at the end offset, and the next run resumes there. `group lag --max` exits with
+/// status 6 if the lag is too high. `group seek` changes the offsets.
 #[test]
-fn a_group_commits_lags_and_is_moved() {
+fn group_commit_lag_and_seek() {
     topic("moved", 20);
-    let first = well("consume moved -g movers -o start -e --jsonl");
+    let first = run_ok("consume moved -g movers -o start -e --jsonl");
     assert_eq!(first.stdout.lines().count(), 20);
-    assert_eq!(well("consume moved -g movers -e --jsonl").stdout, "");
+    assert_eq!(run_ok("consume moved -g movers -e --jsonl").stdout, "");
     assert_eq!(run("group lag movers --max 0").code, 0);
-    well("produce moved one-more -k k0");
+    run_ok("produce moved one-more -k k0");
     assert_eq!(run("group lag movers --max 0").code, 6);
-    let planned = document(&well("group seek movers --to start --dry-run -O json"));
+    let planned = document(&run_ok("group seek movers --to start --dry-run -O json"));
     assert!(!planned["data"].as_array().expect("rows").is_empty());
     assert_eq!(run("group lag movers --max 1").code, 0, "a dry run changes nothing");
-    well("group seek movers --to start");
-    assert_eq!(well("consume moved -g movers -e --jsonl").stdout.lines().count(), 21);
-    well("group delete movers --yes");
+    run_ok("group seek movers --to start");
+    assert_eq!(run_ok("consume moved -g movers -e --jsonl").stdout.lines().count(), 21);
+    run_ok("group delete movers --yes");
     assert_eq!(run("group describe movers").code, 3);
 }
 
-/// Each file of a stopped broker is printed; damage is reported and is exit code 1.
+/// `dump` prints every file of a stopped broker. It reports corruption and exits with status 1.
 #[test]
 fn dump_prints_the_files_of_a_stopped_broker() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -581,14 +584,14 @@ fn dump_prints_the_files_of_a_stopped_broker() {
     let file = |extension| {
         data.path().join(format!("dumped-0/00000000000000000000.{extension}")).display().to_string()
     };
-    let batches = document(&well(&format!("dump segment {} -O json", file("log"))));
+    let batches = document(&run_ok(&format!("dump segment {} -O json", file("log"))));
     let rows = batches["data"].as_array().expect("rows");
     assert_eq!((&rows[0]["file"], &rows[0]["base_offset"]), (&file("log").into(), &0.into()));
     let last = rows.last().expect("a row")["last_offset"].as_i64().expect("an offset");
-    let records = well(&format!("dump segment --records {} -O jsonl", file("log")));
+    let records = run_ok(&format!("dump segment --records {} -O jsonl", file("log")));
     assert_eq!(records.stdout.lines().count() as i64, last + 1);
     for kind in ["index", "timeindex"] {
-        let entries = document(&well(&format!("dump {kind} {} -O json", file(kind))));
+        let entries = document(&run_ok(&format!("dump {kind} {} -O json", file(kind))));
         assert!(!entries["data"].as_array().expect("rows").is_empty(), "{kind}");
     }
     let all = |extension| {
@@ -601,13 +604,13 @@ fn dump_prints_the_files_of_a_stopped_broker() {
         files
     };
     let segments = all(".log");
-    let table = well(&format!("dump segment {}", segments.join(" ")));
+    let table = run_ok(&format!("dump segment {}", segments.join(" ")));
     for segment in &segments {
         assert!(table.stdout.lines().any(|line| line.starts_with(segment)), "{segment}:\n{}", table.stdout);
     }
     let snapshots = all(".snapshot");
     let newest = snapshots.last().expect("a snapshot is written at a clean stop or a roll");
-    let producers = document(&well(&format!("dump producers {newest} -O json")));
+    let producers = document(&run_ok(&format!("dump producers {newest} -O json")));
     assert!(!producers["data"].as_array().expect("rows").is_empty(), "the producer was idempotent");
 
     let cut = data.path().join("00000000000000000000.log");
@@ -618,7 +621,7 @@ fn dump_prints_the_files_of_a_stopped_broker() {
     assert!(ran.stderr.contains("no batch begins"), "{}", ran.stderr);
 }
 
-/// A reader that closes the pipe ends a command quietly.
+/// A command exits quietly when its stdout pipe is closed.
 #[test]
 fn a_closed_pipe_is_no_error() {
     topic("piped", 2000);
@@ -643,9 +646,9 @@ fn a_closed_pipe_is_no_error() {
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
 }
 
-/// A bundle has what the commands and the HTTP side say, names what it could not get, and replaces no file.
+/// A support bundle contains CLI and HTTP output, lists what could not be collected, and never overwrites a file.
 #[test]
-fn a_bundle_has_what_can_be_had() {
+fn a_bundle_collects_the_available_diagnostics() {
     let broker = Broker::ephemeral();
     let ran = run_with(&broker.bootstrap, "topic create orders", "");
     assert_eq!(ran.code, 0, "{ran:?}");

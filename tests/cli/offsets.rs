@@ -1,4 +1,4 @@
-//! The grammar of `-o` and `--to`, end to end: which records are read, which offsets shown and committed.
+//! End-to-end tests of offset expressions in `-o` and `--to`. They use these partitions:
 //!
 //! ```text
 //! grammar-0: offsets 5 to 12, record n at minute n              (0 to 4 were deleted)
@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::OnceLock};
 
 use serde_json::Value;
 
-use super::{Broker, Ran, Running, rows, run_with};
+use super::{Broker, CliOutput, Running, rows, run_with};
 use crate::support::wait::eventually;
 
 /// The time of minute 0: 2023-11-14T22:13:20Z.
@@ -44,16 +44,16 @@ fn broker() -> &'static str {
         .bootstrap
 }
 
-/// Runs a command that must work.
-fn well(line: &str) -> Ran {
+/// Runs a command and asserts that it succeeds.
+fn run_ok(line: &str) -> CliOutput {
     let ran = run_with(broker(), line, "");
     assert_eq!(ran.code, 0, "{line}: {ran:?}");
     ran
 }
 
-/// A field of the rows of both partitions, in their order.
+/// Runs a command and returns `field` for partitions 0 and 1.
 fn both(line: &str, field: &str) -> [Option<i64>; 2] {
-    let rows = rows(&well(&format!("{line} -O json")));
+    let rows = rows(&run_ok(&format!("{line} -O json")));
     assert_eq!(rows.len(), 2, "{line}: {rows:?}");
     for (row, partition) in rows.iter().zip(0..) {
         assert_eq!((&row["topic"], &row["partition"]), (&"grammar".into(), &partition.into()), "{line}");
@@ -61,27 +61,27 @@ fn both(line: &str, field: &str) -> [Option<i64>; 2] {
     [0, 1].map(|partition| rows[partition][field].as_i64())
 }
 
-/// The offsets that a read gives of each partition, in the order in which they come.
+/// Runs a `consume` command and returns each partition's offsets in the order printed.
 fn read(line: &str) -> [Vec<i64>; 2] {
     let mut offsets = [Vec::new(), Vec::new()];
-    for line in well(&format!("{line} -f %p:%o\\n")).stdout.lines() {
+    for line in run_ok(&format!("{line} -f %p:%o\\n")).stdout.lines() {
         let (partition, offset) = line.split_once(':').expect("partition:offset");
         offsets[partition.parse::<usize>().expect("a number")].push(offset.parse().expect("a number"));
     }
     offsets
 }
 
-/// Places, and their offsets in both partitions.
-fn places() -> Vec<(String, [i64; 2])> {
+/// Offset expressions, with the offset each resolves to in partitions 0 and 1.
+fn offset_expressions() -> Vec<(String, [i64; 2])> {
     let minute = |minute: i64| MINUTE_0 + 60_000 * minute;
-    let mut places = vec![
+    let mut offset_expressions = vec![
         (format!("@{}", minute(7)), [7, 4]),
         (format!("@{}", minute(7) + 1), [8, 4]),
         (format!("@{}", minute(7) / 1000), [7, 4]),
         (format!("@{}", minute(0)), [5, 0]),
         (format!("@{}", minute(60)), [12, 8]),
     ];
-    places.extend(
+    offset_expressions.extend(
         [
             ("start", [5, 0]),
             ("end", [12, 8]),
@@ -96,13 +96,13 @@ fn places() -> Vec<(String, [i64; 2])> {
         ]
         .map(|(place, offsets)| (place.to_owned(), offsets)),
     );
-    places
+    offset_expressions
 }
 
-/// `topic offsets -o` shows where a place lies in each partition, beside both ends.
+/// `topic offsets -o` shows the resolved offset of each partition next to its log start and end offsets.
 #[test]
-fn topic_offsets_shows_a_place_in_each_partition() {
-    for (place, offsets) in places() {
+fn topic_offsets_resolves_an_expression() {
+    for (place, offsets) in offset_expressions() {
         let line = format!("topic offsets grammar -o {place}");
         assert_eq!(both(&line, "offset"), offsets.map(Some), "{place}");
         assert_eq!(both(&line, "log_start"), [Some(5), Some(0)], "{place}");
@@ -111,16 +111,16 @@ fn topic_offsets_shows_a_place_in_each_partition() {
     }
 }
 
-/// `consume -o` reads each partition from the place on, each record once and in order.
+/// `consume -o` reads each partition from the resolved offset, in order and without duplicates.
 #[test]
-fn consume_begins_at_a_place() {
-    for (place, [first, second]) in places() {
+fn consume_starts_at_the_resolved_offset() {
+    for (place, [first, second]) in offset_expressions() {
         let offsets = [(first..12).collect::<Vec<_>>(), (second..8).collect()];
         assert_eq!(read(&format!("consume grammar -o {place} -e")), offsets, "{place}");
     }
 }
 
-/// A range ends by itself, without `-e`: its end is exclusive and is found in each partition like its beginning.
+/// Consuming a range terminates without `-e`. The end is exclusive and, like the start, is resolved per partition.
 #[test]
 fn consume_reads_a_range_and_ends() {
     let minute = |minute: i64| MINUTE_0 + 60_000 * minute;
@@ -152,11 +152,11 @@ fn consume_reads_a_range_and_ends() {
     }
 }
 
-/// A range of times gives the records of that time, wherever they are in the log, and not those that came early or late between them.
+/// A time range returns exactly the records with timestamps in the range, even if the log is not in timestamp order.
 #[test]
-fn a_range_of_times_gives_the_records_of_that_time() {
-    well("topic create strewn --partitions 2 -c retention.ms=-1");
-    // a record each minute, in an order that mixes them up
+fn a_time_range_filters_by_timestamp() {
+    run_ok("topic create strewn --partitions 2 -c retention.ms=-1");
+    // One record per minute, shuffled.
     let minutes = (0..60).map(|n| n * 37 % 60);
     let record = |minute: i64| {
         let timestamp = MINUTE_0 + 60_000 * minute;
@@ -171,7 +171,7 @@ fn a_range_of_times_gives_the_records_of_that_time() {
         (format!("@{}:5m", at(50)), 50..55),
         (format!("@:{}", at(7)), 0..7),
     ] {
-        let mut read: Vec<i64> = well(&format!("consume strewn -o {range} -f %v\\n"))
+        let mut read: Vec<i64> = run_ok(&format!("consume strewn -o {range} -f %v\\n"))
             .stdout
             .lines()
             .map(|value| value.parse().expect("a number"))
@@ -181,16 +181,17 @@ fn a_range_of_times_gives_the_records_of_that_time() {
     }
 }
 
-/// `end` is the end at the moment when the command began: a read goes on behind it, a range that ends there does not.
+/// `end` is the log end offset when the command starts. `-o end` reads later records, but a range ending at `end` does
+/// not.
 #[test]
-fn the_end_is_that_of_the_beginning() {
-    well("topic create tail --partitions 1");
-    well("produce tail old older");
+fn end_is_resolved_at_startup() {
+    run_ok("topic create tail --partitions 1");
+    run_ok("produce tail old older");
     let mut tail = Running::start(broker(), "consume tail -o end -O csv");
     assert!(tail.line().starts_with("topic,partition,offset,"), "it knows where it begins");
     let mut last = Running::start(broker(), "consume tail -o -1 -f %o:%v\\n");
     assert_eq!(last.line(), "1:older");
-    well("produce tail new");
+    run_ok("produce tail new");
     let line = tail.line();
     assert!(line.starts_with("tail,0,2,") && line.contains(",new"), "{line}");
     assert_eq!(last.line(), "2:new");
@@ -199,12 +200,13 @@ fn the_end_is_that_of_the_beginning() {
         let ran = running.end();
         assert_eq!((ran.code, ran.stdout.as_str()), (130, ""), "{ran:?}");
     }
-    assert_eq!(well("consume tail -o end -e -f %o\\n").stdout, "");
+    assert_eq!(run_ok("consume tail -o end -e -f %o\\n").stdout, "");
 }
 
-/// `group seek` commits the offset of each place, says what was and what is, and moves `+N` and `-N` from what is committed.
+/// `group seek` commits the resolved offsets and prints the old and new values. `+N` and `-N` are relative to the
+/// committed offset.
 #[test]
-fn group_seek_moves_to_each_place() {
+fn group_seek_commits_the_resolved_offsets() {
     let mut committed: [Option<i64>; 2] = [None, None];
     let seven = MINUTE_0 + 7 * 60_000;
     for (to, [first, second]) in [
@@ -244,10 +246,10 @@ fn group_seek_moves_to_each_place() {
     }
 }
 
-/// A number that was meant as a time is refused, and a dry run refuses what the command itself would.
+/// An offset that looks like a timestamp is rejected. A dry run rejects the same input as a real run.
 #[test]
-fn group_seek_refuses_what_was_not_meant() {
-    well("group seek careful --topics grammar --to 6");
+fn group_seek_rejects_likely_mistakes() {
+    run_ok("group seek careful --topics grammar --to 6");
     let ran = run_with(broker(), "group seek careful --to 1700000420", "");
     assert_eq!(ran.code, 2, "{ran:?}");
     assert!(ran.stderr.contains("--to @1700000420, which is the time 2023-11-14T22:20:20.000Z"), "{ran:?}");
@@ -264,20 +266,21 @@ fn group_seek_refuses_what_was_not_meant() {
     assert_eq!(member.end().code, 130);
 }
 
-/// What `group lag` prints moves a group back to where it was, and so does a file of Kafka's tool saved by Windows.
+/// `group seek` restores offsets from the output of `group lag`, and from a file exported by Kafka's tool and saved on
+/// Windows.
 #[test]
 fn group_seek_reads_what_other_commands_write() {
-    well("group seek kept --topics grammar --to 6");
+    run_ok("group seek kept --topics grammar --to 6");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("offsets");
     for text in [
-        well("group lag kept").stdout,
-        well("group lag kept -O csv").stdout,
+        run_ok("group lag kept").stdout,
+        run_ok("group lag kept -O csv").stdout,
         "\u{feff}\"grammar\",0,6\r\n\"grammar\",1,6".to_owned(),
     ] {
         std::fs::write(&file, &text).expect("writing");
-        well("group seek kept --to end");
-        well(&format!("group seek kept --to-file {}", file.display()));
+        run_ok("group seek kept --to end");
+        run_ok(&format!("group seek kept --to-file {}", file.display()));
         assert_eq!(both("group lag kept", "committed"), [Some(6), Some(6)], "{text}");
     }
     std::fs::write(&file, "grammar 0 6\n\ngrammar one 6\n").expect("writing");
@@ -286,16 +289,16 @@ fn group_seek_reads_what_other_commands_write() {
     assert!(ran.stderr.contains("line 3") && ran.stderr.contains("grammar one 6"), "{ran:?}");
 }
 
-/// `group seek --to-group` goes where the other group is, in its topics or in those named.
+/// `group seek --to-group` copies another group's offsets, for all its topics or only the given ones.
 #[test]
 fn group_seek_follows_another_group() {
-    well("topic create aside --partitions 1");
-    well("produce aside a b c");
-    well("group seek leader --topics grammar --to end");
-    well("group seek leader --topics grammar --to -3");
-    well("group seek leader --topics aside --to 2");
+    run_ok("topic create aside --partitions 1");
+    run_ok("produce aside a b c");
+    run_ok("group seek leader --topics grammar --to end");
+    run_ok("group seek leader --topics grammar --to -3");
+    run_ok("group seek leader --topics aside --to 2");
     let committed = |group: &str| -> BTreeMap<String, i64> {
-        rows(&well(&format!("group lag {group} -O json")))
+        rows(&run_ok(&format!("group lag {group} -O json")))
             .iter()
             .map(|row| {
                 let partition = format!("{}-{}", row["topic"].as_str().expect("a name"), row["partition"]);
@@ -308,10 +311,10 @@ fn group_seek_follows_another_group() {
     };
     let everything = at(&[("aside-0", 2), ("grammar-0", 9), ("grammar-1", 5)]);
     assert_eq!(committed("leader"), everything);
-    well("group seek follower --to-group leader");
+    run_ok("group seek follower --to-group leader");
     assert_eq!(committed("follower"), everything);
-    well("group seek leader --topics grammar --to start");
-    well("group seek follower --to-group leader --topics grammar");
+    run_ok("group seek leader --topics grammar --to start");
+    run_ok("group seek follower --to-group leader --topics grammar");
     assert_eq!(committed("follower"), at(&[("aside-0", 2), ("grammar-0", 5), ("grammar-1", 0)]));
     assert_eq!(committed("leader"), committed("follower"));
     for (line, code) in [

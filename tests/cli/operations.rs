@@ -4,13 +4,13 @@ use std::io::Write;
 
 use serde_json::{Value, json};
 
-use super::{Broker, Ran, Running, document, rows, run_with, topic_at};
+use super::{Broker, CliOutput, Running, document, rows, run_with, topic_at};
 use crate::support::{
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     wait::eventually,
 };
 
-/// Some fields of each row of a command that has to succeed.
+/// Runs a command, asserts that it succeeds, and returns the named fields of each row.
 #[track_caller]
 fn fields(broker: &str, line: &str, names: &[&str]) -> Value {
     let ran = run_with(broker, &format!("{line} -O json"), "");
@@ -19,7 +19,7 @@ fn fields(broker: &str, line: &str, names: &[&str]) -> Value {
 }
 
 #[track_caller]
-fn assert_fails(ran: &Ran, code: i32, words: &str) {
+fn assert_fails(ran: &CliOutput, code: i32, words: &str) {
     assert!(ran.code == code && ran.stderr.contains(words), "{ran:?}");
 }
 
@@ -117,7 +117,7 @@ fn a_topic_changes_its_replication_factor() {
         fields(at, "topic set-replication orders -r 3", &["result"]),
         json!([["unchanged"], ["unchanged"]])
     );
-    cluster.end(0, Fall::Killed);
+    cluster.end(0, StopMode::Killed);
     eventually("the other nodes have all records", || {
         run_with(&cluster.bootstrap[1], "consume orders -o start -e -f%v\\n", "").stdout.lines().count()
             == 100

@@ -1,45 +1,45 @@
-//! What the commands that list and describe print in each mode, to the letter; `outputs.txt` has the text.
+//! Compares the exact output of list and describe commands, in every format, with `outputs.txt`.
 //!
-//! Ids and ports are replaced by as many letters, so that columns keep their width.
+//! IDs and ports are masked with the same number of letters, to preserve column widths.
 
 use serde_json::{Value, json};
 
-use super::{Broker, Running, rows, run_with, well};
+use super::{Broker, Running, rows, run_ok, run_with};
 use crate::support::wait::eventually;
 
-/// Replaces `found` by as many `letter`s.
+/// Masks every character of `found` with `letter`.
 fn hide(text: &mut String, found: &str, letter: &str) {
     *text = text.replace(found, &letter.repeat(found.len()));
 }
 
-/// Topics, groups and the cluster in every mode: exactly the columns, alignment, blanks and fields expected.
+/// Checks columns, alignment, whitespace and fields for topics, groups and the cluster in every output format.
 #[test]
-fn what_lists_is_printed_to_the_letter() {
+fn listings_match_the_expected_output() {
     let broker = Broker::ephemeral();
-    let well = |line: &str, input: &str| {
+    let run_ok = |line: &str, input: &str| {
         let ran = run_with(&broker.bootstrap, line, input);
         assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{line}: {ran:?}");
         ran
     };
-    well("topic create orders --partitions 2", "");
-    well("topic create audit-of-orders --partitions 1", "");
-    // One at a time: how many batches they are in decides how much disk they take.
+    run_ok("topic create orders --partitions 2", "");
+    run_ok("topic create audit-of-orders --partitions 1", "");
+    // Produce one record at a time, because disk usage depends on the number of batches.
     for n in 0..12 {
-        well(&format!("produce orders {n} -p {}", i32::from(n == 11)), "");
+        run_ok(&format!("produce orders {n} -p {}", i32::from(n == 11)), "");
     }
-    well("produce audit-of-orders one", "");
-    well("group seek accounting --to 9 --topics orders", "");
+    run_ok("produce audit-of-orders one", "");
+    run_ok("group seek accounting --to 9 --topics orders", "");
     let mut member = Running::start(&broker.bootstrap, "consume audit-of-orders -g live --jsonl");
     member.line();
     let live = || rows(&run_with(&broker.bootstrap, "group describe live -O json", ""));
     eventually("the member has committed", || live()[0]["committed"] == 1);
 
-    let mut volatile: Vec<(String, &str)> = rows(&well("topic list -O json", ""))
+    let mut volatile: Vec<(String, &str)> = rows(&run_ok("topic list -O json", ""))
         .iter()
         .map(|topic| (topic["topic_id"].as_str().expect("an id").to_owned(), "T"))
         .collect();
     volatile.push((live()[0]["member"].as_str().expect("an id").to_owned(), "M"));
-    let cluster = rows(&well("cluster info -O json", ""));
+    let cluster = rows(&run_ok("cluster info -O json", ""));
     volatile.push((cluster[0]["cluster_id"].as_str().expect("an id").to_owned(), "C"));
     let (_, port) = broker.bootstrap.split_at("127.0.0.1:".len());
     volatile.push((port.to_owned(), "P"));
@@ -55,7 +55,7 @@ fn what_lists_is_printed_to_the_letter() {
         "cluster info",
     ] {
         for mode in ["table", "wide", "json", "jsonl", "csv", "name"] {
-            let printed = well(&format!("{line} -O {mode}"), "").stdout;
+            let printed = run_ok(&format!("{line} -O {mode}"), "").stdout;
             transcript.push_str(&format!("$ alluvium {line} -O {mode}\n{printed}\n"));
         }
     }
@@ -73,7 +73,7 @@ fn what_lists_is_printed_to_the_letter() {
 #[test]
 fn csv_headers_outlast_those_of_tables() {
     for (line, header) in [("cluster health", "check,well,wrong,which\n"), ("cluster moves", ",come,go\n")] {
-        let printed = well(&format!("{line} -O csv")).stdout;
+        let printed = run_ok(&format!("{line} -O csv")).stdout;
         assert!(printed.contains(header), "{printed}");
     }
 }
@@ -81,15 +81,15 @@ fn csv_headers_outlast_those_of_tables() {
 /// `api versions` has a line for each API that the broker offers, with its name.
 #[test]
 fn api_versions_names_each_api() {
-    let apis = rows(&well("api versions -O json"));
+    let apis = rows(&run_ok("api versions -O json"));
     assert_eq!(apis[0], json!({"key": 0, "api": "Produce", "min": 0, "max": 13}));
     let cells = |api: &Value| {
         let name = api["api"].as_str().expect("a name").to_owned();
         [api["key"].to_string(), name, api["min"].to_string(), api["max"].to_string()]
     };
     let csv: String = apis.iter().map(|api| cells(api).join(",") + "\n").collect();
-    assert_eq!(well("api versions -O csv").stdout, format!("key,api,min,max\n{csv}"));
-    let table = well("api versions").stdout;
+    assert_eq!(run_ok("api versions -O csv").stdout, format!("key,api,min,max\n{csv}"));
+    let table = run_ok("api versions").stdout;
     let printed: Vec<Vec<&str>> =
         table.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(printed, apis.iter().map(cells).collect::<Vec<_>>());

@@ -1,4 +1,5 @@
-//! The lines to copy, in `README.md` and on the demo's card: each is run as written, and does what the text says.
+//! Runs the example commands in `README.md` and in the demo's banner verbatim, and checks that they behave as
+//! documented.
 
 use std::{
     fs::{Permissions, create_dir, write},
@@ -7,22 +8,22 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{Broker, Ran, Running, demo, rows, run_with};
+use super::{Broker, CliOutput, Running, demo, rows, run_with};
 use crate::support::{toolchain, wait::eventually};
 
 const README: &str = include_str!("../../README.md");
 
-/// What stands before the client lines of README, and before those for real data.
+/// The README text that precedes the client examples and the real-data examples.
 const CLIENTS: &str = "Against the demo:\n";
 const REAL_DATA: &str = "in another terminal:\n";
 
-/// The lines of the block behind a sentence of README.
+/// The lines of the README code block that follows `sentence`.
 fn block(sentence: &str) -> Vec<&'static str> {
     let (_, behind) = README.split_once(sentence).expect(sentence);
     behind.split("```").nth(1).expect("a block").lines().filter(|line| !line.is_empty()).collect()
 }
 
-/// A folder whose `bin` has the programs that the lines name.
+/// A temporary directory whose `bin` holds the programs that the examples run.
 fn folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     let bin = folder.path().join("bin");
@@ -31,7 +32,7 @@ fn folder() -> tempfile::TempDir {
     folder
 }
 
-/// Makes the program that a line begins with available under the name that the line uses.
+/// Installs the program that `line` invokes into `folder/bin`.
 fn provide(folder: &Path, line: &str) {
     let script = |name: &str, command: String| {
         let path = folder.join("bin").join(name);
@@ -54,7 +55,7 @@ fn provide(folder: &Path, line: &str) {
     }
 }
 
-/// Starts a line in a shell. A line that names no broker goes to `broker`, or to 127.0.0.1:9092 if that is none.
+/// Runs `line` in a shell. The default broker is `broker`, or 127.0.0.1:9092 if `None`.
 fn start(folder: &Path, broker: Option<&str>, line: &str) -> Running {
     let path = std::env::var("PATH").expect("a path");
     let mut command = Command::new("bash");
@@ -73,14 +74,14 @@ fn start(folder: &Path, broker: Option<&str>, line: &str) -> Running {
     Running::of(command.spawn().expect("bash"))
 }
 
-fn well(folder: &Path, broker: Option<&str>, line: &str) -> Ran {
+fn run_ok(folder: &Path, broker: Option<&str>, line: &str) -> CliOutput {
     let ran = start(folder, broker, line).end();
     assert_eq!(ran.code, 0, "{line}: {ran:?}");
     ran
 }
 
-/// Each line that README and the card of the demo have for clients works against the demo: `kcat`, Python, Kafka's console consumer
-/// and `alluvium`.
+/// Every client example in the README and the demo's banner works against the demo: `kcat`, Python, Kafka's console
+/// consumer and `alluvium`.
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_client_lines_work_against_the_demo() {
@@ -89,7 +90,7 @@ fn the_client_lines_work_against_the_demo() {
     while !card.contains("Ctrl-C") {
         card = card + "\n" + &demo.line();
     }
-    demo::settles(&bootstrap);
+    demo::wait_for_stable_group(&bootstrap);
     eventually("each partition has its five events", || {
         let ran = run_with(&bootstrap, "topic offsets orders -O json", "");
         rows(&ran).iter().all(|row| row["records"].as_i64() >= Some(5))
@@ -97,7 +98,7 @@ fn the_client_lines_work_against_the_demo() {
     let of_readme = block(CLIENTS);
     let of_readme =
         of_readme.iter().map(|line| (line.replace("127.0.0.1:9092", &bootstrap), Some(bootstrap.as_str())));
-    // The card names the broker by itself.
+    // The banner's commands already include the broker address.
     let of_card = ["alluvium", "curl", "kcat", "python3"].map(|program| demo::commands(&card, program));
     let of_card = of_card.into_iter().flatten().map(|line| (line, None));
     let lines: Vec<(String, Option<&str>)> = of_readme.chain(of_card).collect();
@@ -106,13 +107,13 @@ fn the_client_lines_work_against_the_demo() {
     for (line, broker) in lines {
         provide(folder.path(), &line);
         if line.contains("Consumer(") {
-            // It goes on as long as there are events.
+            // This consumer never exits on its own.
             let mut running = start(folder.path(), broker, &format!("exec {line}"));
             let event: serde_json::Value = serde_json::from_str(&running.line()).expect("an event");
             assert!(event["order"].is_u64(), "{line}: {event}");
             continue;
         }
-        let ran = well(folder.path(), broker, &line);
+        let ran = run_ok(folder.path(), broker, &line);
         let printed: Vec<&str> = ran.stdout.lines().collect();
         match line.split(' ').take(2).collect::<Vec<_>>()[..] {
             ["python3", _] => {
@@ -140,13 +141,13 @@ fn the_client_lines_work_against_the_demo() {
     assert_eq!(demo.end().code, 130);
 }
 
-/// The lines of README for real data do what it says of them, in their order, with a file of flights of the same form.
+/// The README's real-data examples work in order, on a generated file in the format of the flights data set.
 #[test]
 #[ignore = ".ci/run interop"]
 fn the_lines_for_real_data_work() {
     toolchain::jq();
     let folder = folder();
-    // As in the file, the rows are not in time order.
+    // As in the real data set, the rows are not in time order.
     let row = |n: usize| {
         let (carrier, day) = (["AA", "UA", "UA"][n % 3], ["20", "10"][n % 2]);
         format!("{carrier},{n},N{n:03},EWR,IAH,2013-01-{day}T05:00:00Z\n")
@@ -158,7 +159,7 @@ fn the_lines_for_real_data_work() {
         .expect("a link");
     let broker = Broker::ephemeral();
     for line in block(REAL_DATA) {
-        let ran = well(folder.path(), Some(&broker.bootstrap), line);
+        let ran = run_ok(folder.path(), Some(&broker.bootstrap), line);
         let rows: Vec<Vec<&str>> = ran.stdout.lines().map(|line| line.split_whitespace().collect()).collect();
         match line.split_whitespace().take(4).collect::<Vec<_>>()[..] {
             ["alluvium", "topic", "create", ..] => {}
@@ -184,7 +185,7 @@ fn the_lines_for_real_data_work() {
     assert_eq!((records.len(), records.iter().sum::<i64>()), (12, 300), "{ran:?}");
 }
 
-/// No line of README that begins with one of these programs stands outside of the blocks that are run.
+/// Every README line that invokes one of these programs is in a code block that the tests run.
 #[test]
 fn no_line_of_readme_is_left_out() {
     let run: Vec<&str> = [block(CLIENTS), block(REAL_DATA)].concat();

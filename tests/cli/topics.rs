@@ -1,4 +1,4 @@
-//! `alluvium topic`: patterns, and what is changed and removed.
+//! Tests of `alluvium topic`: name patterns, changes and deletion.
 
 use std::{
     fs::File,
@@ -9,23 +9,23 @@ use std::{
 use rustix::pty::{self, OpenptFlags};
 use serde_json::json;
 
-use super::{document, records_in, rows, run, run_with, shared, topic, well};
+use super::{document, records_in, rows, run, run_ok, run_with, shared, topic};
 use crate::support::broker::program;
 
 /// The names in the first column.
 fn names(line: &str) -> Vec<String> {
-    well(&format!("{line} -O name")).stdout.lines().map(str::to_owned).collect()
+    run_ok(&format!("{line} -O name")).stdout.lines().map(str::to_owned).collect()
 }
 
-/// A `*` stands for any characters of a topic's name; every other character stands for itself.
+/// `*` matches any sequence of characters in a topic name. All other characters are literal.
 #[test]
-fn a_pattern_means_the_topics_that_match() {
-    well("topic create pat.eu pat.us pat-eu patter");
+fn a_pattern_selects_matching_topics() {
+    run_ok("topic create pat.eu pat.us pat-eu patter");
     assert_eq!(names("topic list pat.*"), ["pat.eu", "pat.us"]);
     assert_eq!(names("topic list pat*eu patter"), ["pat-eu", "pat.eu", "patter"]);
     assert_eq!(names("topic describe pat.* patter pat.us"), ["pat.eu", "pat.us", "patter"]);
     assert_eq!(names("topic offsets *er"), ["patter"]);
-    assert_eq!(rows(&well("topic describe pat.* --configs -O json"))[0]["topic"], "pat.eu");
+    assert_eq!(rows(&run_ok("topic describe pat.* --configs -O json"))[0]["topic"], "pat.eu");
     assert!(!names("topic list *").iter().any(|name| name.starts_with("__")), "they are the cluster's own");
     for line in
         ["topic list nothing.*", "topic describe nothing.*", "topic list pat", "topic delete nothing.* --yes"]
@@ -34,7 +34,7 @@ fn a_pattern_means_the_topics_that_match() {
         assert_eq!(ran.code, 3, "{line}: {ran:?}");
         assert!(ran.stderr.contains(line.split(' ').nth(2).expect("a topic")), "{line}: {ran:?}");
     }
-    // A topic that exists is shown beside the failure for one that does not.
+    // The output has a row for the existing topic and an error for the unknown one.
     let both = run("topic list pat.eu nothing -O json");
     let both = (both.code, document(&both));
     assert_eq!(
@@ -66,7 +66,7 @@ fn on_terminal(line: &str, input: &str) -> (Option<i32>, String) {
     (child.wait().expect("its end").code(), String::from_utf8_lossy(&shown).into_owned())
 }
 
-/// `topic delete` shows each topic that a pattern means before it deletes any, and deletes these.
+/// `topic delete` first lists the topics that match a pattern, then deletes exactly those.
 #[test]
 fn a_pattern_deletes_what_it_showed() {
     for name in ["gone.a", "gone.b", "gone-not"] {
@@ -76,7 +76,7 @@ fn a_pattern_deletes_what_it_showed() {
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.stderr.contains("Delete 2 topics with 8 records?"), "{refused:?}");
 
-    // On a terminal it lists them and asks.
+    // On a terminal, the command lists the topics and prompts for confirmation.
     let answer = |answer: &str| on_terminal("topic delete gone.*", answer);
     let (code, shown) = answer("n\n");
     assert_eq!(code, Some(1), "{shown}");
@@ -89,9 +89,8 @@ fn a_pattern_deletes_what_it_showed() {
     assert_eq!(names("topic list gone*"), ["gone-not"]);
 }
 
-/// A dry run refuses what the broker would refuse.
 #[test]
-fn a_dry_run_knows_that_topics_may_not_be_deleted() {
+fn dry_run_respects_delete_topic_enable() {
     let broker = super::Broker::ephemeral_with(&["--set", "delete.topic.enable=false"]);
     assert_eq!(run_with(&broker.bootstrap, "topic create kept", "").code, 0);
     for how in ["--dry-run", "--yes", ""] {
@@ -101,12 +100,13 @@ fn a_dry_run_knows_that_topics_may_not_be_deleted() {
     }
 }
 
-/// `topic config` shows, sets and removes settings, shows the earlier value, and refuses what the broker refuses, also in a dry run.
+/// `topic config` gets, sets and removes configs and shows the previous value. Values that the broker rejects fail in a
+/// dry run too.
 #[test]
 fn topic_config_changes_settings() {
-    well("topic create conf.a conf.b -c retention.ms=1000");
+    run_ok("topic create conf.a conf.b -c retention.ms=1000");
     let value = |topic: &str, key: &str| {
-        let row = rows(&well(&format!("topic config get {topic} {key} -O json"))).remove(0);
+        let row = rows(&run_ok(&format!("topic config get {topic} {key} -O json"))).remove(0);
         (
             row["value"].as_str().expect("a value").to_owned(),
             row["source"].as_str().expect("a source").to_owned(),
@@ -123,13 +123,13 @@ fn topic_config_changes_settings() {
             row("conf.b", "max.message.bytes", "1048588", "5000"),
         ]
     };
-    assert_eq!(rows(&well(&format!("{set} --dry-run"))), expected("would be set"));
+    assert_eq!(rows(&run_ok(&format!("{set} --dry-run"))), expected("would be set"));
     assert_eq!(value("conf.a", "retention.ms"), was("1000", "topic"));
-    assert_eq!(rows(&well(set)), expected("set"));
+    assert_eq!(rows(&run_ok(set)), expected("set"));
     assert_eq!(value("conf.b", "retention.ms"), was("2000", "topic"));
     assert_eq!(value("conf.b", "max.message.bytes"), was("5000", "topic"));
 
-    let unset = rows(&well("topic config unset conf.a retention.ms -O json"));
+    let unset = rows(&run_ok("topic config unset conf.a retention.ms -O json"));
     let row = json!({"topic": "conf.a", "name": "retention.ms", "now": "2000", "then": "604800000", "result": "unset"});
     assert_eq!(unset, [row]);
     assert_eq!(value("conf.a", "retention.ms"), was("604800000", "default"));
@@ -140,7 +140,7 @@ fn topic_config_changes_settings() {
             ("set conf.a retention.ms=soon", 1, "retention.ms"),
             ("set conf.a retention.msec=1", 2, "did you mean 'retention.ms',"),
             ("unset conf.a retention.msec", 2, "did you mean 'retention.ms',"),
-            ("set conf.a log.retention.ms=1", 2, "the topic's own, 'retention.ms'?"),
+            ("set conf.a log.retention.ms=1", 2, "the topic setting 'retention.ms'?"),
             ("unset conf.a log.retention.hours", 2, "which is in milliseconds"),
             ("set conf.a retention.ms", 2, "not KEY=VALUE"),
             ("set no-such-topic retention.ms=1", 3, "no-such-topic"),
@@ -153,19 +153,19 @@ fn topic_config_changes_settings() {
     assert_eq!(value("conf.a", "retention.ms"), was("604800000", "default"));
 }
 
-/// `topic add-partitions` takes the number that there will be, or how many more.
+/// `topic add-partitions` accepts either the new total or an increment.
 #[test]
 fn topic_add_partitions_adds() {
-    well("topic create grown --partitions 2");
+    run_ok("topic create grown --partitions 2");
     let added = |line: &str| {
-        let row = rows(&well(&format!("topic add-partitions grown {line} -O json"))).remove(0);
+        let row = rows(&run_ok(&format!("topic add-partitions grown {line} -O json"))).remove(0);
         (row["now"].as_i64(), row["then"].as_i64(), row["result"].as_str().expect("a result").to_owned())
     };
     assert_eq!(added("-p 3 --dry-run"), (Some(2), Some(3), "would be added".to_owned()));
     assert_eq!(added("-p 3"), (Some(2), Some(3), "added".to_owned()));
     assert_eq!(added("-p +2"), (Some(3), Some(5), "added".to_owned()));
-    assert_eq!(rows(&well("topic describe grown -O json")).len(), 5);
-    well("produce grown value -p 4");
+    assert_eq!(rows(&run_ok("topic describe grown -O json")).len(), 5);
+    run_ok("produce grown value -p 4");
     for how in ["", "--dry-run"] {
         for (line, code) in
             [("grown -p 5", 1), ("grown -p 4", 1), ("grown -p none", 2), ("grown", 2), ("nothing -p 3", 3)]
@@ -173,10 +173,10 @@ fn topic_add_partitions_adds() {
             assert_eq!(run(&format!("topic add-partitions {line} {how}")).code, code, "{line} {how}");
         }
     }
-    assert_eq!(rows(&well("topic describe grown -O json")).len(), 5);
+    assert_eq!(rows(&run_ok("topic describe grown -O json")).len(), 5);
 }
 
-/// `topic trim` deletes records before a place, once it has said how many; a topic that is only compacted keeps them.
+/// `topic trim` reports how many records precede an offset, then deletes them. Compact-only topics cannot be trimmed.
 #[test]
 fn topic_trim_deletes_the_oldest_records() {
     topic("trimmed", 20);
@@ -184,25 +184,25 @@ fn topic_trim_deletes_the_oldest_records() {
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.stderr.contains("Delete 8 records from the start of 2 partitions?"), "{refused:?}");
     let row = |partition: i64, start: i64, then: i64, result: &str| json!({"topic": "trimmed", "partition": partition, "log_start": start, "then": then, "records": then - start, "result": result});
-    let planned = rows(&well("topic trim trimmed --before 4 --dry-run -O json"));
+    let planned = rows(&run_ok("topic trim trimmed --before 4 --dry-run -O json"));
     assert_eq!(planned, [row(0, 0, 4, "would be deleted"), row(1, 0, 4, "would be deleted")]);
     assert_eq!(records_in("trimmed"), 20);
-    let done = rows(&well("topic trim trimmed --before 4 --yes -O json"));
+    let done = rows(&run_ok("topic trim trimmed --before 4 --yes -O json"));
     assert_eq!(done, [row(0, 0, 4, "deleted"), row(1, 0, 4, "deleted")]);
     assert_eq!(records_in("trimmed"), 12);
-    assert_eq!(well("consume trimmed -p 0 -o start -n 1 -f %o:%v").stdout, "4:value 8");
-    let utc = well("topic trim trimmed --before @2013-01-15 --dry-run");
+    assert_eq!(run_ok("consume trimmed -p 0 -o start -n 1 -f %o:%v").stdout, "4:value 8");
+    let utc = run_ok("topic trim trimmed --before @2013-01-15 --dry-run");
     assert!(utc.stderr.contains("taken as UTC"), "{utc:?}");
-    // The last record, of one partition; a place before the start deletes nothing.
-    assert_eq!(rows(&well("topic trim trimmed --before -1 -p 1 --yes -O json")), [row(1, 4, 9, "deleted")]);
+    // Keep only the last record of one partition. An offset before the log start deletes nothing.
+    assert_eq!(rows(&run_ok("topic trim trimmed --before -1 -p 1 --yes -O json")), [row(1, 4, 9, "deleted")]);
     assert_eq!(
-        rows(&well("topic trim trimmed --before 2 -p 0 -O json")),
+        rows(&run_ok("topic trim trimmed --before 2 -p 0 -O json")),
         [row(0, 4, 4, "nothing to delete")]
     );
-    assert_eq!(rows(&well("topic trim trimmed --before end --yes -O json")).len(), 2);
+    assert_eq!(rows(&run_ok("topic trim trimmed --before end --yes -O json")).len(), 2);
     assert_eq!(records_in("trimmed"), 0);
 
-    well("topic create compacts -c cleanup.policy=compact");
+    run_ok("topic create compacts -c cleanup.policy=compact");
     for how in ["--yes", "--dry-run", ""] {
         for (line, code, says) in [
             ("compacts --before end", 1, "cleanup.policy"),
@@ -219,26 +219,26 @@ fn topic_trim_deletes_the_oldest_records() {
     }
 }
 
-/// What topics take on disk is in `topic list -O wide` and in `topic describe`, and grows with what is written.
+/// `topic list -O wide` and `topic describe` show disk usage, which grows as records are written.
 #[test]
 fn disk_use_is_shown() {
-    well("topic create sized --partitions 2");
-    let bytes = || rows(&well("topic list sized -O json"))[0]["bytes"].as_i64().expect("a number");
+    run_ok("topic create sized --partitions 2");
+    let bytes = || rows(&run_ok("topic list sized -O json"))[0]["bytes"].as_i64().expect("a number");
     let before = bytes();
     let value = "x".repeat(100_000);
-    well(&format!("produce sized {value} -p 1 -z none"));
+    run_ok(&format!("produce sized {value} -p 1 -z none"));
     assert!(bytes() >= before + 100_000, "{before} {}", bytes());
-    let partitions = rows(&well("topic describe sized -O json"));
+    let partitions = rows(&run_ok("topic describe sized -O json"));
     let of = |partition: usize| partitions[partition]["bytes"].as_i64().expect("a number");
     assert_eq!(of(0) + of(1), bytes());
     assert!(of(1) >= 100_000 && of(0) < 100_000, "{partitions:?}");
-    assert!(well("topic list sized -O wide").stdout.contains("BYTES"));
-    assert!(!well("topic list sized").stdout.contains("BYTES"));
+    assert!(run_ok("topic list sized -O wide").stdout.contains("BYTES"));
+    assert!(!run_ok("topic list sized").stdout.contains("BYTES"));
 }
 
-/// The server's log says what happened to data: topics made, altered, grown and deleted, and what retention removed and why.
+/// The server logs topic creation, config changes, added partitions and deletion, and what retention removed and why.
 #[test]
-fn the_log_says_what_happened_to_data() {
+fn topic_changes_and_retention_are_logged() {
     let broker = super::Broker::ephemeral_with(&["--set", "log.retention.check.interval.ms=100"]);
     for (line, says) in [
         ("topic create logged", "topic created topic=logged"),

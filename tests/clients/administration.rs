@@ -1,5 +1,4 @@
-//! What administrators change and look up, by the tools and admin clients that they have: Kafka's command line, confluent-kafka,
-//! kafka-python, KafkaJS and franz-go.
+//! Admin operations through Kafka's command-line tools, confluent-kafka, kafka-python, KafkaJS and franz-go.
 
 use std::process::Command;
 
@@ -10,18 +9,18 @@ use super::{
 };
 use crate::support::{
     cluster::Cluster,
-    toolchain::{self, Printed, run, run_well},
+    toolchain::{self, Printed, run, run_checked},
 };
 
-/// One of Kafka's tools against the broker.
-fn ask(target: &Target, class: &str, arguments: &[&str]) -> Printed {
+/// Runs one of Kafka's tools against the broker.
+fn run_tool(target: &Target, class: &str, arguments: &[&str]) -> Printed {
     let arguments = [&[class, "--bootstrap-server", &target.bootstrap], arguments].concat();
     run(&mut java(&arguments), "")
 }
 
-/// The same, which must succeed; what it printed.
-fn well(target: &Target, class: &str, arguments: &[&str]) -> String {
-    let printed = ask(target, class, arguments);
+/// Runs one of Kafka's tools, asserts that it succeeds, and returns its stdout.
+fn run_ok(target: &Target, class: &str, arguments: &[&str]) -> String {
+    let printed = run_tool(target, class, arguments);
     assert!(printed.success, "{class} {arguments:?}\n{}\n{}", printed.stdout, printed.stderr);
     printed.stdout
 }
@@ -29,7 +28,8 @@ fn well(target: &Target, class: &str, arguments: &[&str]) -> String {
 const CONFIGS: &str = "kafka.admin.ConfigCommand";
 const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 
-/// kafka-configs sets, shows and deletes settings of topics, of a broker and of all brokers; it can describe everything that it knows.
+/// kafka-configs sets, shows and deletes topic, per-broker and cluster-wide configs, and can describe every entity
+/// type.
 ///
 /// Proves: A9, A15, A17.
 #[test]
@@ -37,8 +37,8 @@ const TOPICS: &str = "org.apache.kafka.tools.TopicCommand";
 fn kafka_configs() {
     let target = Target::start();
     let topic = fresh("configs");
-    well(&target, TOPICS, &["--create", "--topic", &topic]);
-    let configs = |arguments: &[&str]| well(&target, CONFIGS, arguments);
+    run_ok(&target, TOPICS, &["--create", "--topic", &topic]);
+    let configs = |arguments: &[&str]| run_ok(&target, CONFIGS, arguments);
     let of_topic = ["--entity-type", "topics", "--entity-name", &topic];
     let of_broker = ["--entity-type", "brokers", "--entity-name", "1"];
     let of_all = ["--entity-type", "brokers", "--entity-default"];
@@ -61,21 +61,21 @@ fn kafka_configs() {
     assert!(describe(&of_all).contains("  log.retention.ms=7200000 sensitive=false"));
     let everything = configs(&[&["--describe", "--all"], &of_topic[..]].concat());
     let has = |ms: u32| everything.contains(&format!("  retention.ms={ms} sensitive=false"));
-    // in a cluster the tool may ask a broker without a setting of its own
+    // In a cluster, the tool may query a broker that has no per-broker override.
     assert!(has(7_300_000) || !target.ours && has(7_200_000), "{everything}");
     alter(&of_broker, ["--delete-config", "log.retention.ms"]);
     alter(&of_all, ["--delete-config", "log.retention.ms"]);
     assert!(!describe(&of_broker).contains("log.retention.ms"));
 
     let fixed = [&["--alter"], &of_broker[..], &["--add-config", "num.partitions=7"]].concat();
-    let refused = ask(&target, CONFIGS, &fixed);
+    let refused = run_tool(&target, CONFIGS, &fixed);
     assert!(!refused.success && refused.stderr.contains("num.partitions"), "{}", refused.stderr);
     for kind in ["topics", "brokers", "users", "clients", "client-metrics", "groups"] {
         describe(&["--entity-type", kind]);
     }
 }
 
-/// kafka-topics adds partitions, which serve at once, and never removes one.
+/// kafka-topics adds partitions, which are usable immediately, but cannot remove any.
 ///
 /// Proves: A6, A16, M17.
 #[test]
@@ -84,20 +84,20 @@ fn kafka_topics_adds_partitions() {
     let target = Target::start();
     let topic = fresh("more");
     let named = ["--topic", &topic, "--partitions"];
-    well(&target, TOPICS, &[&["--create"], &named[..], &["1"]].concat());
+    run_ok(&target, TOPICS, &[&["--create"], &named[..], &["1"]].concat());
     let to = |count: &'static str| [&["--alter"], &named[..], &[count]].concat();
-    well(&target, TOPICS, &to("3"));
-    let described = well(&target, TOPICS, &["--describe", "--topic", &topic]);
+    run_ok(&target, TOPICS, &to("3"));
+    let described = run_ok(&target, TOPICS, &["--describe", "--topic", &topic]);
     assert!(described.contains("PartitionCount: 3"), "{described}");
     let placed = target.placed("Partition: 2\tLeader: 1\tReplicas: 1\tIsr: 1", "Partition: 2\tLeader: ");
     assert!(described.contains(placed), "{described}");
     for count in ["3", "2"] {
-        let refused = ask(&target, TOPICS, &to(count));
+        let refused = run_tool(&target, TOPICS, &to(count));
         assert!(!refused.success && refused.stdout.contains("3 partition"), "{}", refused.stdout);
     }
 }
 
-/// kafka-delete-records moves the start of a partition, and kafka-log-dirs shows its size.
+/// kafka-delete-records advances the log start offset, and kafka-log-dirs shows the partition size.
 ///
 /// Proves: A10, D16, L10.
 #[test]
@@ -107,18 +107,19 @@ fn kafka_delete_records_and_log_dirs() {
     let topic = fresh("deleted");
     let producer = "org.apache.kafka.tools.ConsoleProducer";
     let mut produce = java(&[producer, "--bootstrap-server", &target.bootstrap, "--topic", &topic]);
-    run_well(&mut produce, "1\n2\n3\n4\n5\n");
+    run_checked(&mut produce, "1\n2\n3\n4\n5\n");
     let file = tempfile::NamedTempFile::new().expect("a file");
     let wanted = format!(r#"{{"version":1,"partitions":[{{"topic":"{topic}","partition":0,"offset":3}}]}}"#);
     std::fs::write(file.path(), wanted).expect("writing");
     let path = file.path().to_str().expect("a path");
-    let printed = well(&target, "org.apache.kafka.tools.DeleteRecordsCommand", &["--offset-json-file", path]);
+    let printed =
+        run_ok(&target, "org.apache.kafka.tools.DeleteRecordsCommand", &["--offset-json-file", path]);
     assert!(printed.contains(&format!("partition: {topic}-0\tlow_watermark: 3")), "{printed}");
     let earliest = ["--topic", &topic, "--time", "earliest"];
-    let start = well(&target, "org.apache.kafka.tools.GetOffsetShell", &earliest);
+    let start = run_ok(&target, "org.apache.kafka.tools.GetOffsetShell", &earliest);
     assert_eq!(start, format!("{topic}:0:3\n"));
     let printed =
-        well(&target, "org.apache.kafka.tools.LogDirsCommand", &["--describe", "--topic-list", &topic]);
+        run_ok(&target, "org.apache.kafka.tools.LogDirsCommand", &["--describe", "--topic-list", &topic]);
     let answer: serde_json::Value =
         printed.lines().find_map(|line| serde_json::from_str(line).ok()).expect("a line of JSON");
     let partition = &answer["brokers"][0]["logDirs"][0]["partitions"][0];
@@ -126,7 +127,7 @@ fn kafka_delete_records_and_log_dirs() {
     assert!(partition["size"].as_u64().is_some_and(|size| size > 0), "{printed}");
 }
 
-/// confluent-kafka: partitions, settings of topics and brokers in both ways, deleted records.
+/// confluent-kafka: adding partitions, topic and broker configs (incremental and legacy), and deleting records.
 ///
 /// Proves: A6, A9, A15, D16.
 #[test]
@@ -137,7 +138,8 @@ fn confluent_kafka() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// kafka-python: the same, and disk use, pages of partitions, producers, reassignments.
+/// kafka-python: adding partitions, configs, deleting records, disk usage, paginated partition listings, producers and
+/// reassignments.
 ///
 /// Proves: A6, A9, A10, A12 (the list), A16, A17, D16.
 #[test]
@@ -149,7 +151,7 @@ fn kafka_python() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// KafkaJS: partitions, settings by the old request, deleted records.
+/// KafkaJS: adding partitions, legacy AlterConfigs, and deleting records.
 ///
 /// Proves: A6, A9, D16.
 #[test]
@@ -163,11 +165,11 @@ fn kafkajs() {
         .args([&target.bootstrap, &fresh("kafkajs-admin")])
         .env("NODE_PATH", folder.join("node_modules"))
         .env("KAFKAJS_NO_PARTITIONER_WARNING", "1");
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// franz-go: partitions, settings of topics and of all brokers, deleted records, disk use, producers, quotas.
+/// franz-go: adding partitions, topic and cluster-wide configs, deleting records, disk usage, producers and quotas.
 ///
 /// Proves: A6, A9, A10, A12 (the list), A15, D16.
 #[test]
@@ -177,7 +179,7 @@ fn franz_go() {
     let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz-admin")]);
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -192,7 +194,7 @@ fn kafkas_tools_move_replicas() {
     let server = [server[0].as_str(), server[1].as_str()];
     let run = |class: &str, arguments: &[&str]| {
         let mut command = tool(class, &[&server, arguments].concat());
-        run_well(&mut command, "").stdout
+        run_checked(&mut command, "").stdout
     };
     let placed = ["--create", "--topic", "moved", "--replica-assignment", "1:2,2:3"];
     run("TopicCommand", &placed);

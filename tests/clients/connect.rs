@@ -13,12 +13,12 @@ use serde_json::json;
 use super::{
     java::{java, tool},
     target::{Target, fresh},
-    working::Working,
+    working::BackgroundProgram,
 };
 use crate::support::{ports::free_addresses, toolchain::run, wait::eventually};
 
-/// Asks a worker's HTTP side, and returns its answer, head and all.
-fn ask(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String> {
+/// Sends a request to a worker's REST API and returns the response, including headers.
+fn http_request(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(worker)?;
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: {worker}\r\nConnection: close\r\n")?;
     write!(stream, "Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
@@ -27,24 +27,25 @@ fn ask(worker: &str, method: &str, path: &str, body: &str) -> io::Result<String>
     Ok(answer)
 }
 
-/// Starts a worker, and waits until it takes connectors.
-fn start(address: &str, settings: &Path) -> Working {
+/// Starts a worker, and waits until it accepts connectors.
+fn start(address: &str, settings: &Path) -> BackgroundProgram {
     let settings = settings.to_str().expect("a name in UTF-8");
     let command = java(&["org.apache.kafka.connect.cli.ConnectDistributed", settings]);
-    let worker = Working::spawn("the worker", command);
+    let worker = BackgroundProgram::spawn("the worker", command);
     eventually("the worker takes connectors", || {
-        ask(address, "GET", "/connectors", "").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
+        http_request(address, "GET", "/connectors", "")
+            .is_ok_and(|answer| answer.starts_with("HTTP/1.1 200 "))
     });
     worker
 }
 
-/// A worker with its three compacted topics carries the lines of a file to a topic, exactly once, and from there to another file. It is
-/// killed with -9, and the next one goes on where it was.
+/// A worker, with its three compacted internal topics, copies a file to a topic exactly once, and the topic to another
+/// file. After kill -9, a new worker resumes where it stopped.
 ///
 /// Proves: T15, fault T06, fault T07.
 #[test]
 #[ignore = ".ci/run interop"]
-fn lines_are_carried_over_a_kill() {
+fn file_connectors_survive_a_worker_kill() {
     let (target, name) = (Target::start(), fresh("connect"));
     let folder = tempfile::tempdir().expect("a folder");
     let [settings, source, sink] =
@@ -85,7 +86,7 @@ fn lines_are_carried_over_a_kill() {
     ];
     for (connector, settings) in connectors {
         let path = format!("/connectors/{connector}/config");
-        let answer = ask(&address, "PUT", &path, &settings.to_string()).expect("an answer");
+        let answer = http_request(&address, "PUT", &path, &settings.to_string()).expect("an answer");
         assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
     }
     let written = || fs::read_to_string(&sink).unwrap_or_default();
@@ -111,7 +112,7 @@ fn lines_are_carried_over_a_kill() {
         ]
         .concat(),
     );
-    // It ends by its time-out, which it counts as a failure.
+    // The console consumer stops on its timeout and reports that as a failure, so ignore the exit status.
     let carried = run(&mut consume, "").stdout;
     assert!(carried == wanted, "{} lines are in the topic", carried.lines().count());
 }

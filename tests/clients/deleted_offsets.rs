@@ -9,9 +9,9 @@ use super::{
     java::tool,
     target::{Target, fresh},
 };
-use crate::support::toolchain::{Printed, run, run_well};
+use crate::support::toolchain::{Printed, run, run_checked};
 
-/// A console consumer that is ended with the test.
+/// A console consumer that is killed on drop.
 struct Consumer(Child);
 
 impl Drop for Consumer {
@@ -21,8 +21,8 @@ impl Drop for Consumer {
     }
 }
 
-/// Offsets can be deleted for topics that no member of the group reads, also while members read others; those of the topic that they
-/// read stay. The group is the first on its broker: the tool asks only once, and must get its answer.
+/// An active group's offsets can be deleted only for topics that no member subscribes to. The tool does not retry, so
+/// its first request must succeed even though this is the broker's first group.
 ///
 /// Proves: O10, G15.
 #[test]
@@ -33,7 +33,7 @@ fn kafka_consumer_groups_deletes_offsets() {
     let server = ["--bootstrap-server", target.bootstrap.as_str()];
     for topic in [&read, &other] {
         let mut produce = tool("ConsoleProducer", &[&server[..], &["--topic", topic]].concat());
-        run_well(&mut produce, "one\ntwo\nthree\n");
+        run_checked(&mut produce, "one\ntwo\nthree\n");
     }
     let groups = |arguments: &[&str]| -> Printed {
         let arguments = [&server[..], &["--group", &group], arguments].concat();
@@ -43,7 +43,7 @@ fn kafka_consumer_groups_deletes_offsets() {
         let printed = groups(&["--delete-offsets", "--topic", topic]);
         printed.stdout + &printed.stderr
     };
-    // Topic by topic, with the offset that is committed.
+    // The committed offset of each topic.
     let committed = || {
         let described = groups(&["--describe"]).stdout;
         let rows = described.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

@@ -1,12 +1,12 @@
-//! franz-go, the strictest of the clients about malformed answers.
+//! franz-go, the strictest of the clients about malformed responses.
 
 use std::process::Command;
 
 use super::target::{Target, fresh};
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::{self, run_checked};
 
-/// An idempotent producer with its default pipelining, a cooperative group whose second member gets half of the first one's
-/// partitions while that keeps the rest, admin requests and lag.
+/// Covers an idempotent producer with default pipelining, admin requests, lag, and a cooperative rebalance that moves
+/// only half of the partitions to a second member.
 ///
 /// Proves: I1, G14, O6.
 #[test]
@@ -16,12 +16,12 @@ fn round_trip() {
     let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz"), &fresh("franz-group")]);
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// What a group reads is transformed and written in transactions of a `GroupTransactSession`, half of which are aborted: a reader of committed
-/// records finds the transformed input, once and in order.
+/// A `GroupTransactSession` runs a consume-transform-produce loop and aborts half of its transactions. A
+/// `read_committed` consumer sees each output once and in order.
 ///
 /// Proves: T8, U3, U6, U9, fault T07.
 #[test]
@@ -31,6 +31,6 @@ fn records_are_copied_in_transactions() {
     let program = toolchain::franz_go();
     let mut command = Command::new(program);
     command.args([&target.bootstrap, &fresh("franz-in"), &fresh("franz-out"), &fresh("franz-copies")]);
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }

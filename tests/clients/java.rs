@@ -5,10 +5,10 @@ use std::process::Command;
 use super::target::{Target, fresh};
 use crate::{
     support::broker::Broker,
-    support::toolchain::{self, Printed, run, run_well},
+    support::toolchain::{self, Printed, run, run_checked},
 };
 
-/// Java with Kafka's jars.
+/// A `java` command with Kafka's jars on the classpath.
 pub(crate) fn java(arguments: &[&str]) -> Command {
     let jars = toolchain::kafka_jars();
     let mut command = Command::new("java");
@@ -22,13 +22,13 @@ pub(crate) fn java(arguments: &[&str]) -> Command {
     command
 }
 
-/// A program of ours, compiled as it is started.
+/// A command that compiles and runs one of our Java test programs.
 pub(crate) fn program(name: &str, arguments: &[&str]) -> Command {
     let source = toolchain::sources().join("java").join(name);
     java(&[&[source.to_str().expect("a path in UTF-8")], arguments].concat())
 }
 
-/// One of Kafka's tools.
+/// A command that runs one of Kafka's tools.
 pub(crate) fn tool(class: &str, arguments: &[&str]) -> Command {
     java(&[&[format!("org.apache.kafka.tools.{class}").as_str()], arguments].concat())
 }
@@ -44,12 +44,12 @@ pub(crate) fn formatted(target: &Target, topic: &str, formatter: &str) -> String
         ]
         .concat(),
     );
-    // It ends by its time-out, which it counts as a failure.
+    // The console consumer stops on its timeout and reports that as a failure, so ignore the exit status.
     run(&mut command, "").stdout
 }
 
-/// The Java producer (idempotent, as it is by default) and consumer: everything once and in order, in a cooperative group
-/// whose second member gets half of the first one's partitions while that keeps the rest, with a seek by time and committed offsets.
+/// The default (idempotent) Java producer and the consumer deliver every record once and in order. Also covers seeking
+/// by timestamp, offset commits, and a cooperative rebalance that moves only half of the partitions to a second member.
 ///
 /// Proves: I1, G1, G14, O6, L2.
 #[test]
@@ -57,12 +57,12 @@ pub(crate) fn formatted(target: &Target, topic: &str, formatter: &str) -> String
 fn producer_and_consumer() {
     let target = Target::start();
     let mut command = program("RoundTrip.java", &[&target.bootstrap, &fresh("java"), &fresh("java-group")]);
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// Transactions of Kafka 4's producer, which gets a new epoch with each: what is committed is read, what is aborted is not, a producer that was
-/// replaced is shut out, and a group's offsets are stored with a transaction.
+/// Kafka 4's producer bumps its epoch with every transaction. Only committed records are read, a replaced producer is
+/// fenced, and offsets are committed transactionally.
 ///
 /// Proves: P17, F8, T1, T8, U1, U3, U6, U9, U12, fault T05, fault T07.
 #[test]
@@ -70,7 +70,7 @@ fn producer_and_consumer() {
 fn transactions() {
     let target = Target::start();
     let mut command = program("Transactions.java", &[&target.bootstrap, &fresh("transactions")]);
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
@@ -87,7 +87,7 @@ fn kafka_topics() {
     };
     let mut create =
         topics(&["--create", "--topic", &topic, "--partitions", "3", "--config", "retention.ms=3600000"]);
-    assert!(run_well(&mut create, "").stdout.contains(&format!("Created topic {topic}.")));
+    assert!(run_checked(&mut create, "").stdout.contains(&format!("Created topic {topic}.")));
     let run_topics = |arguments: &[&str]| run(&mut topics(arguments), "");
     assert!(run_topics(&["--list"]).stdout.lines().any(|line| line == topic));
     let described = run_topics(&["--describe", "--topic", &topic]);
@@ -102,7 +102,7 @@ fn kafka_topics() {
     assert!(!run_topics(&["--describe", "--topic", &topic]).success);
 }
 
-/// The console producer and consumer carry lines, and kafka-get-offsets sees them.
+/// Lines round-trip through the console producer and consumer, and kafka-get-offsets shows the end offset.
 ///
 /// Proves: L1.
 #[test]
@@ -113,7 +113,7 @@ fn console_tools_and_get_offsets() {
     let broker = ["--bootstrap-server", &target.bootstrap, "--topic", &topic];
     let sent: String = (0..100).map(|number| format!("line {number}\n")).collect();
     let mut produce = tool("ConsoleProducer", &broker);
-    run_well(&mut produce, &sent);
+    run_checked(&mut produce, &sent);
     let mut consume = java(
         &[
             &["org.apache.kafka.tools.consumer.ConsoleConsumer"],
@@ -122,9 +122,9 @@ fn console_tools_and_get_offsets() {
         ]
         .concat(),
     );
-    assert_eq!(run_well(&mut consume, "").stdout, sent);
+    assert_eq!(run_checked(&mut consume, "").stdout, sent);
     let mut offsets = tool("GetOffsetShell", &broker);
-    assert_eq!(run_well(&mut offsets, "").stdout, format!("{topic}:0:100\n"));
+    assert_eq!(run_checked(&mut offsets, "").stdout, format!("{topic}:0:100\n"));
 }
 
 /// kafka-consumer-groups lists, describes with lag, resets and deletes.
@@ -137,11 +137,11 @@ fn kafka_consumer_groups() {
     let (topic, group) = (fresh("groups"), fresh("reset"));
     let sent: String = (0..40).map(|number| format!("{number}\n")).collect();
     let mut produce = tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic]);
-    run_well(&mut produce, &sent);
+    run_checked(&mut produce, &sent);
     let groups = |arguments: &[&str]| -> Printed {
         let base = ["--bootstrap-server", &target.bootstrap];
         let mut command = tool("consumer.group.ConsumerGroupCommand", &[&base, arguments].concat());
-        run_well(&mut command, "")
+        run_checked(&mut command, "")
     };
     let reset =
         groups(&["--group", &group, "--topic", &topic, "--reset-offsets", "--to-offset", "25", "--execute"]);
@@ -154,7 +154,7 @@ fn kafka_consumer_groups() {
     assert!(groups(&["--delete", "--group", &group]).stdout.contains("was successful"));
 }
 
-/// The performance tools run to their end and report every record.
+/// The performance tools run to completion and report every record.
 #[test]
 #[ignore = ".ci/run interop"]
 fn performance_tools() {
@@ -170,12 +170,12 @@ fn performance_tools() {
         ]
         .concat(),
     );
-    let printed = run_well(&mut produce, "").stdout;
+    let printed = run_checked(&mut produce, "").stdout;
     assert!(printed.lines().last().is_some_and(|line| line.starts_with("50000 records sent")), "{printed}");
     let arguments = ["--topic", &topic, "--num-records", "50000", "--bootstrap-server", &target.bootstrap];
     let mut consume =
         tool("ConsumerPerformance", &[&arguments[..], &["--hide-header", "--timeout", "60000"]].concat());
-    let printed = run_well(&mut consume, "").stdout;
+    let printed = run_checked(&mut consume, "").stdout;
     let read: u64 = printed
         .lines()
         .last()
@@ -191,7 +191,7 @@ fn performance_tools() {
         ]
         .concat(),
     );
-    let printed = run_well(&mut latency, "").stdout;
+    let printed = run_checked(&mut latency, "").stdout;
     assert!(printed.contains("Percentiles: 50th"), "{printed}");
 }
 
@@ -218,7 +218,7 @@ fn dump_log_segments_reads_our_files() {
             &broker.bootstrap,
         ],
     );
-    run_well(&mut produce, "");
+    run_checked(&mut produce, "");
     broker.terminate();
     assert!(broker.wait().success());
     let mut files: Vec<_> = std::fs::read_dir(data.path().join("dumped-0"))
@@ -234,9 +234,9 @@ fn dump_log_segments_reads_our_files() {
     assert!(files.len() > 9, "several segments with their indexes: {list}");
     let run_dump = |arguments: &[&str]| {
         let mut dump = tool("DumpLogSegments", &[&["--files", list.as_str()], arguments].concat());
-        let printed = run_well(&mut dump, "");
+        let printed = run_checked(&mut dump, "");
         let text = printed.stdout + &printed.stderr;
-        // "-1 is followed by" is what the tool says of every segment that does not begin at 0, of Kafka's own, too.
+        // The tool prints "-1 is followed by" for every segment with a nonzero base offset, including Kafka's own.
         let complaint = text.lines().find(|line| {
             let gap = line.contains(" is followed by ") && !line.trim().starts_with("-1 ");
             gap || ["Mismatches", "invalid bytes", "not valid", "Exception"]
@@ -263,7 +263,7 @@ fn kafka_formatters_read_the_offsets_topic() {
     let target = Target::start();
     let (topic, group) = (fresh("formatted"), fresh("formatters"));
     let mut produce = tool("ConsoleProducer", &["--bootstrap-server", &target.bootstrap, "--topic", &topic]);
-    run_well(&mut produce, "one\ntwo\n");
+    run_checked(&mut produce, "one\ntwo\n");
     let mut consume = tool(
         "consumer.ConsoleConsumer",
         &[
@@ -272,7 +272,7 @@ fn kafka_formatters_read_the_offsets_topic() {
         ]
         .concat(),
     );
-    assert_eq!(run_well(&mut consume, "").stdout, "one\ntwo\n");
+    assert_eq!(run_checked(&mut consume, "").stdout, "one\ntwo\n");
     let offsets = formatted(&target, "__consumer_offsets", "OffsetsMessageFormatter");
     let row =
         offsets.lines().find(|line| line.contains(&group)).unwrap_or_else(|| panic!("no row: {offsets}"));

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::target::{Target, fresh};
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::{self, run_checked};
 
 /// Produce with gzip and headers, read in a group, seek, admin offsets and group deletion.
 ///
@@ -19,6 +19,6 @@ fn round_trip() {
         .args([&target.bootstrap, &fresh("kafkajs"), &fresh("kafkajs-group")])
         .env("NODE_PATH", folder.join("node_modules"))
         .env("KAFKAJS_NO_PARTITIONER_WARNING", "1");
-    let printed = run_well(&mut command, "").stdout;
+    let printed = run_checked(&mut command, "").stdout;
     assert!(printed.ends_with("ok\n"), "{printed}");
 }

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use super::target::{Target, fresh};
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::{self, run_checked};
 
-/// kcat with the broker's address, or `None` where it is absent.
+/// A kcat command with the broker's address.
 fn kcat(target: &Target, arguments: &[&str]) -> Command {
     let mut command = Command::new(toolchain::kcat());
     command.args(["-b", &target.bootstrap]).args(arguments);
@@ -29,13 +29,13 @@ fn produces_and_consumes_with_every_codec() {
         let topic = fresh(codec);
         let sent = lines(1000);
         let mut produce = kcat(&target, &["-P", "-t", &topic, "-z", codec, "-K", "|"]);
-        run_well(&mut produce, &sent);
+        run_checked(&mut produce, &sent);
         let mut consume = kcat(&target, &["-C", "-t", &topic, "-o", "beginning", "-e", "-q", "-K", "|"]);
-        assert_eq!(run_well(&mut consume, "").stdout, sent, "codec {codec}");
+        assert_eq!(run_checked(&mut consume, "").stdout, sent, "codec {codec}");
     }
 }
 
-/// Headers with a null value, an empty one and a key twice come back in order.
+/// Headers with null values, empty values and duplicate keys are returned in order.
 ///
 /// Proves: P19.
 #[test]
@@ -45,12 +45,12 @@ fn headers_survive() {
     let topic = fresh("headers");
     let produce = ["-P", "-t", &topic, "-H", "a=1", "-H", "a=2", "-H", "empty=", "-H", "null"];
     let mut produce = kcat(&target, &produce);
-    run_well(&mut produce, "value\n");
+    run_checked(&mut produce, "value\n");
     let mut consume = kcat(&target, &["-C", "-t", &topic, "-e", "-q", "-f", "%h %s\\n"]);
-    assert_eq!(run_well(&mut consume, "").stdout, "a=1,a=2,empty=,null=NULL value\n");
+    assert_eq!(run_checked(&mut consume, "").stdout, "a=1,a=2,empty=,null=NULL value\n");
 }
 
-/// `-L` names the broker and the topic's partition.
+/// `kcat -L` lists the broker and the topic's partition.
 ///
 /// Proves: M1.
 #[test]
@@ -59,16 +59,16 @@ fn lists_metadata() {
     let target = Target::start();
     let topic = fresh("list");
     let mut produce = kcat(&target, &["-P", "-t", &topic]);
-    run_well(&mut produce, "value\n");
+    run_checked(&mut produce, "value\n");
     let mut list = kcat(&target, &["-L"]);
-    let printed = run_well(&mut list, "").stdout;
+    let printed = run_checked(&mut list, "").stdout;
     assert!(printed.contains(&format!("at {}", target.bootstrap)), "{printed}");
     assert!(printed.contains(&format!("topic \"{topic}\" with 1 partitions")), "{printed}");
     let placed = target.placed("partition 0, leader 1, replicas: 1, isrs: 1", "partition 0, leader ");
     assert!(printed.contains(placed), "{printed}");
 }
 
-/// `-Q` answers start, end and a time.
+/// `kcat -Q` returns the start offset, the end offset and the offset for a timestamp.
 ///
 /// Proves: L1, L2.
 #[test]
@@ -77,15 +77,16 @@ fn queries_offsets() {
     let target = Target::start();
     let topic = fresh("query");
     let mut produce = kcat(&target, &["-P", "-t", &topic]);
-    run_well(&mut produce, "a\nb\nc\n");
+    run_checked(&mut produce, "a\nb\nc\n");
     for (query, expected) in [("-1", "offset 3"), ("-2", "offset 0"), ("1000", "offset 0")] {
         let mut ask = kcat(&target, &["-Q", "-t", &format!("{topic}:0:{query}")]);
-        let printed = run_well(&mut ask, "").stdout;
+        let printed = run_checked(&mut ask, "").stdout;
         assert!(printed.trim().ends_with(expected), "{query}: {printed}");
     }
 }
 
-/// `-G` joins a group, reads, commits; the next run of the group goes on there to the end, and one more finds nothing left.
+/// `kcat -G` joins a group, consumes and commits. A second run resumes there and reads to the end; a third reads
+/// nothing.
 ///
 /// Proves: G1, O6.
 #[test]
@@ -95,11 +96,11 @@ fn consumes_in_a_group() {
     let (topic, group) = (fresh("grouped"), fresh("group"));
     let sent = lines(200);
     let mut produce = kcat(&target, &["-P", "-t", &topic, "-K", "|"]);
-    run_well(&mut produce, &sent);
+    run_checked(&mut produce, &sent);
     let read = |until: &[&str]| {
         let settings = ["-X", "auto.offset.reset=earliest", "-X", "session.timeout.ms=6000"];
         let arguments = [&["-G", &group, "-q", "-K", "|"][..], until, &settings, &[&topic]].concat();
-        run_well(&mut kcat(&target, &arguments), "").stdout
+        run_checked(&mut kcat(&target, &arguments), "").stdout
     };
     let first = read(&["-c", "150"]);
     let rest = read(&["-e"]);

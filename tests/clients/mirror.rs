@@ -2,20 +2,20 @@
 
 use std::{fs, process::Command};
 
-use super::{java::java, target::Target, working::Working};
+use super::{java::java, target::Target, working::BackgroundProgram};
 use crate::support::{
     broker::program,
-    toolchain::{self, run, run_well},
+    toolchain::{self, run, run_checked},
     wait::eventually,
 };
 
-/// What our command line prints when it asks this broker.
-fn ask(bootstrap: &str, arguments: &[&str], input: &str) -> String {
-    run_well(Command::new(program()).args(["--brokers", bootstrap]).args(arguments), input).stdout
+/// Runs the `alluvium` CLI against `bootstrap` and returns its stdout.
+fn run_cli(bootstrap: &str, arguments: &[&str], input: &str) -> String {
+    run_checked(Command::new(program()).args(["--brokers", bootstrap]).args(arguments), input).stdout
 }
 
-/// MirrorMaker copies topics between two clusters, both ways: each record has the partition, offset, time, key, value and headers of its
-/// original, the topic has its settings, and a group finds its offsets in the other cluster.
+/// MirrorMaker replicates topics in both directions, preserving each record's partition, offset, timestamp, key, value
+/// and headers, as well as topic configs and group offsets.
 ///
 /// Proves: A1, A5, O2, L1, P19.
 #[test]
@@ -56,15 +56,15 @@ fn topics_and_groups_are_mirrored_both_ways() {
     fs::write(&settings, text).expect("writing the settings");
     for (_, bootstrap) in clusters {
         let create = ["topic", "create", "orders", "--partitions", "2", "--config", "retention.ms=7200000"];
-        ask(bootstrap, &create, "");
+        run_cli(bootstrap, &create, "");
     }
     let settings = settings.to_str().expect("a name in UTF-8");
     let command = java(&["org.apache.kafka.connect.mirror.MirrorMaker", settings]);
-    let _mirror = Working::spawn("MirrorMaker", command);
+    let _mirror = BackgroundProgram::spawn("MirrorMaker", command);
 
     let read = |bootstrap: &str, topic: &str, more: &[&str]| {
         let arguments = ["consume", topic, "--offset", "start", "--exit", "--jsonl"];
-        let printed = ask(bootstrap, &[&arguments, more].concat(), "");
+        let printed = run_cli(bootstrap, &[&arguments, more].concat(), "");
         let mut records: Vec<String> = printed.lines().map(str::to_owned).collect();
         records.sort();
         records
@@ -72,7 +72,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
     for round in 0..2 {
         for ((name, here), (_, there)) in [(clusters[0], clusters[1]), (clusters[1], clusters[0])] {
             let lines: String = (0..1000).map(|n| format!("{n}\t{name} {round} {n}\n")).collect();
-            ask(here, &["produce", "orders", "--format", "%k\\t%v\\n", "--header", "from=here"], &lines);
+            run_cli(here, &["produce", "orders", "--format", "%k\\t%v\\n", "--header", "from=here"], &lines);
             assert_eq!(read(here, "orders", &["--group", "readers"]).len(), 1000);
             let originals = read(here, "orders", &[]);
             assert_eq!(originals.len(), 1000 * (round + 1));
@@ -81,13 +81,13 @@ fn topics_and_groups_are_mirrored_both_ways() {
                 .iter()
                 .map(|record| record.replace(r#""topic":"orders""#, &format!(r#""topic":"{mirrored}""#)))
                 .collect();
-            let topics = || ask(there, &["topic", "list", "--output", "name"], "");
+            let topics = || run_cli(there, &["topic", "list", "--output", "name"], "");
             eventually("the other cluster has the topic", || topics().lines().any(|it| it == mirrored));
             eventually("the other cluster has the records", || read(there, &mirrored, &[]) == wanted);
             let committed = |bootstrap: &str, topic: &str| -> Vec<String> {
                 let mut lag = Command::new(program());
                 lag.args(["--brokers", bootstrap, "group", "lag", "readers", "--output", "csv"]);
-                // It fails as long as there is no such group.
+                // The command fails until the group has been mirrored.
                 let printed = run(&mut lag, "").stdout;
                 let start = format!("readers,{topic},");
                 printed.lines().filter_map(|row| row.strip_prefix(&start)).map(str::to_owned).collect()
@@ -98,7 +98,7 @@ fn topics_and_groups_are_mirrored_both_ways() {
         }
     }
     for ((name, _), (_, there)) in [(clusters[0], clusters[1]), (clusters[1], clusters[0])] {
-        let settings = ask(there, &["topic", "config", "get", &format!("{name}.orders")], "");
+        let settings = run_cli(there, &["topic", "config", "get", &format!("{name}.orders")], "");
         assert!(settings.contains("7200000"), "{settings}");
     }
 }

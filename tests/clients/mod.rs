@@ -1,4 +1,5 @@
-//! Outside clients, unchanged, against the real binary. `README.md` says what each needs and how it is fetched.
+//! Runs unmodified third-party clients against the real binary. `README.md` lists their requirements and how they are
+//! downloaded.
 //!
 //! Set `ALLUVIUM_TEST_BOOTSTRAP=host:port` to run the same tests against another broker, for example a real Kafka: they
 //! pass there too.

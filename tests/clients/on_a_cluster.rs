@@ -1,10 +1,10 @@
-//! Every client's transactions on three nodes, with five producers at once, one for each codec.
+//! Tests each client's transactions on three nodes, with five concurrent producers, one per codec.
 //!
 //! The topic `all` keeps every record and the topic `last` is compacted. A client does two steps, and [`case`] checks them:
 //!
-//! - `write TRANSACTIONS`: each producer runs so many transactions back to back, and aborts the third of every four. In each it sends
-//!   `CODEC ROUND NUMBER` for every partition's number to both topics, always with the key `key`. A header of 300 equal bytes pads
-//!   each record, because most clients compress a batch only if that makes it smaller.
+//! - `write TRANSACTIONS`: each producer runs that many transactions back to back, and aborts the third of every four.
+//!   In each it sends `CODEC ROUND NUMBER` for every partition number to both topics, always with the key `key`. A
+//!   header of 300 equal bytes pads each record, because most clients compress a batch only if that makes it smaller.
 //! - `read TOPIC END`: a `read_committed` consumer prints every value until it has found `END` in each partition.
 
 use std::{
@@ -24,14 +24,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::java;
 use crate::support::{
     broker::{program, without_test_variables},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer::{self, Connection},
-    toolchain::{self, run_well},
+    toolchain::{self, run_checked},
     wait::{eventually, poll, wait_for},
 };
 
 const PARTITIONS: i32 = 12;
-/// In the order of their numbers in a batch's attributes.
+/// Indexed by the codec ID in the batch attributes.
 const CODECS: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
 
 fn commits(round: u32) -> bool {
@@ -50,10 +50,10 @@ fn record(value: &str) -> Record {
     record
 }
 
-/// A replicated topic, seen without the client under test.
+/// A replicated topic, accessed directly instead of through the client under test.
 struct Topic {
     name: &'static str,
-    /// For each partition.
+    /// A connection to each partition's leader.
     leaders: Vec<Connection>,
 }
 
@@ -103,7 +103,8 @@ impl Topic {
         }
     }
 
-    /// The batches of such producers in all partitions, once no transaction is open.
+    /// Waits until no transaction is open, then returns the batches of idempotent and transactional producers from all
+    /// partitions.
     fn batches(&mut self) -> Vec<Batch> {
         let mut batches = Vec::new();
         for (partition, leader) in (0..).zip(&mut self.leaders) {
@@ -137,20 +138,23 @@ impl Topic {
     }
 }
 
-/// Runs a client's steps. `write` gets a bootstrap address; `read` gets that, a topic and the last value, and returns what was printed.
+/// Runs and verifies a client's steps. `write` takes the bootstrap address. `read` takes the address, a topic and the
+/// last value, and returns the client's output.
 fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &str) -> String) {
     // KafkaJS can read only in a group.
     let cluster =
         Cluster::start(&mut || ["--set", "group.initial.rebalance.delay.ms=0"].map(str::to_owned).into());
     cluster.set_for_all("log.cleaner.backoff.ms", "100");
-    // `Topic` keeps its connections to the first leaders, which the balancer would move by their traffic.
+    // Disable the balancer: it would move leaders according to traffic, but `Topic` stays connected to the initial
+    // leaders.
     cluster.set_for_all("replica.moves.enable", "false");
     let bootstrap = &cluster.bootstrap[0];
     let compacted =
         ["cleanup.policy=compact", "internal.segment.bytes=4000", "min.cleanable.dirty.ratio=0.01"];
     let (mut all, mut last) =
         (Topic::create(&cluster, "all", &[]), Topic::create(&cluster, "last", &compacted));
-    // What the client reads up to a new last record, sorted, without the test's own values, which start with "end".
+    // Appends a sentinel record and returns the sorted values that the client reads, excluding sentinels (which start
+    // with "end").
     let values = |topic: &mut Topic, end: &str| {
         topic.append(end);
         let printed = read(bootstrap, topic.name, end);
@@ -195,13 +199,14 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         "{left:?}"
     );
 
-    // Compaction keeps a producer's last batch without its records, but not if a marker has raised the epoch since, as every marker of
-    // franz-go and the Java client does. These batches make sure that their consumers meet emptied ones, too.
+    // Compaction retains a producer's last batch as an empty batch, unless a marker has since bumped the epoch, which
+    // always happens with franz-go and the Java client. These extra batches ensure that those clients also consume
+    // empty batches.
     let compressing = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     for compression in compressing {
         last.append_idempotently("end of a producer", compression);
     }
-    // The cleaner takes the dirtiest log first, so appending while it works could keep it from one that has many clean bytes.
+    // The cleaner picks the dirtiest log first, so appending while it runs could starve a mostly clean log.
     (0..2).for_each(|_| last.append("end of a segment"));
     eventually("compaction removes the producers' records", || {
         last.batches().iter().all(|batch| batch.records == 0)
@@ -210,12 +215,12 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     assert_eq!(values(&mut last, "end after compaction"), [""; 0]);
 }
 
-/// A case whose steps are done by a program, which takes the bootstrap address and then the step as its arguments.
+/// Runs `case` with an external program whose arguments are the bootstrap address and the step.
 fn case_of_program(transactions: u32, program: impl Fn() -> Command) {
     case(
         transactions,
-        |bootstrap| drop(run_well(program().args([bootstrap, "write", &transactions.to_string()]), "")),
-        |bootstrap, topic, end| run_well(program().args([bootstrap, "read", topic, end]), "").stdout,
+        |bootstrap| drop(run_checked(program().args([bootstrap, "write", &transactions.to_string()]), "")),
+        |bootstrap, topic, end| run_checked(program().args([bootstrap, "read", topic, end]), "").stdout,
     );
 }
 
@@ -251,7 +256,7 @@ fn confluent_kafka_commits_offsets_after_its_group_coordinator_is_killed() {
     let mut client = script(Command::new(toolchain::python()), "python/on_a_cluster.py");
     let ran = toolchain::run(client.args([&cluster.bootstrap[0], "failover", &pid]), "");
     assert!(ran.success, "{}", ran.stderr);
-    cluster.end(2, Fall::Killed);
+    cluster.end(2, StopMode::Killed);
 }
 
 #[test]
@@ -298,7 +303,7 @@ fn kcat() {
             "-X",
             "isolation.level=read_committed",
         ]);
-        run_well(&mut consume, "").stdout
+        run_checked(&mut consume, "").stdout
     });
 }
 
@@ -309,11 +314,11 @@ fn kcat_transaction(bootstrap: &str, topic: &str, codec: &str, round: u32) {
     command.args(["-H", &format!("padding={}", "0".repeat(300)), "-X", &format!("transactional.id={codec}")]);
     // kcat cannot choose a partition for each record.
     command.args(["-X", "partitioner=random", "-X", "sticky.partitioning.linger.ms=0"]);
-    // It reads its input in blocks of 1 KiB, and skips empty lines.
+    // kcat reads its input in blocks of 1 KiB, and skips empty lines.
     let lines: Vec<_> = (0..PARTITIONS).map(|number| format!("{codec} {round} {number}")).collect();
     let input = lines.join("\n") + &"\n".repeat(2048);
     if commits(round) {
-        run_well(&mut command, &input);
+        run_checked(&mut command, &input);
         return;
     }
 
@@ -322,7 +327,7 @@ fn kcat_transaction(bootstrap: &str, topic: &str, codec: &str, round: u32) {
     let mut child =
         command.stdin(Stdio::piped()).stderr(file.reopen().expect("the log")).spawn().expect("kcat");
     child.stdin.as_mut().expect("a piped stdin").write_all(input.as_bytes()).expect("writing to kcat");
-    // "MessageSet with 2 message(s) (MsgId 1, BaseSeq 0) delivered"
+    // Parses kcat debug lines such as "MessageSet with 2 message(s) (MsgId 1, BaseSeq 0) delivered".
     let count = |line: &str| {
         line.strip_suffix(") delivered")?
             .split_once("MessageSet with ")?

@@ -3,17 +3,17 @@
 use std::{path::PathBuf, process::Command};
 
 use super::target::{Target, fresh};
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::{self, run_checked};
 
-/// Runs one of the scripts; `None` where its Python is not here.
+/// Runs a test script with the given Python interpreter and returns its stdout.
 pub(crate) fn script(target: &Target, python: PathBuf, name: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(python);
     command.arg(toolchain::sources().join("python").join(name)).arg(&target.bootstrap).args(arguments);
-    run_well(&mut command, "").stdout
+    run_checked(&mut command, "").stdout
 }
 
-/// An idempotent producer's 20,000 records with five requests in flight come back once each and in order, read by two
-/// members of a group, each with half of the partitions; commits are read back.
+/// An idempotent producer writes 20,000 records with five requests in flight. Two group members, each owning half of
+/// the partitions, read them once and in order. Their committed offsets can be fetched.
 ///
 /// Proves: I1, G4, O6.
 #[test]
@@ -25,7 +25,8 @@ fn idempotent_producer_and_group() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// 50 members join, leave and fall silent: whoever commits a partition's offset owns it, and no offset goes back.
+/// While 50 members join, leave and time out, only a partition's owner can commit its offset, and committed offsets
+/// never decrease.
 ///
 /// Proves: fault T10.
 #[test]
@@ -53,7 +54,7 @@ fn seeks_by_time() {
 /// Proves: A2, A5, A7, G19.
 #[test]
 #[ignore = ".ci/run interop"]
-fn administers() {
+fn admin_client() {
     let target = Target::start();
     let printed = script(
         &target,
@@ -64,7 +65,8 @@ fn administers() {
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// The same transactions as in Java over librdkafka, whose producers keep their epoch and add partitions themselves.
+/// The Java transaction scenarios on librdkafka, whose producers keep their epoch across transactions and add
+/// partitions explicitly.
 ///
 /// Proves: P17, F8, T1, T3, T5, T8, T18, fault T05, fault T07.
 #[test]

@@ -1,4 +1,4 @@
-//! Groups of the new protocol and share groups.
+//! Client tests for KIP-848 consumer groups and share groups.
 
 use std::process::Command;
 
@@ -6,24 +6,26 @@ use super::{
     java::program,
     target::{Target, fresh},
 };
-use crate::support::toolchain::{self, run_well};
+use crate::support::toolchain::{self, run_checked};
 
 fn java(mode: &str) -> String {
     let target = Target::start();
-    run_well(&mut program("NewGroups.java", &[mode, &target.bootstrap, &fresh(mode)]), "").stdout
+    run_checked(&mut program("NewGroups.java", &[mode, &target.bootstrap, &fresh(mode)]), "").stdout
 }
 
-/// A group changes to the new protocol and back, one member at a time. Each record is read once, and no partition has two readers.
+/// A group migrates to the KIP-848 protocol and back, one member at a time. Each record is read once, and no partition
+/// has two owners.
 ///
 /// Proves: N7.
 #[test]
 #[ignore = ".ci/run interop"]
-fn java_changes_its_protocol_while_it_reads() {
+fn java_migrates_the_group_protocol_online() {
     let printed = java("migrate");
     assert!(printed.ends_with("ok\n"), "{printed}");
 }
 
-/// Two `KafkaShareConsumer`s accept, release, reject and renew; `kafka-share-groups` describes, moves and deletes their group.
+/// Two `KafkaShareConsumer`s accept, release, reject and renew; `kafka-share-groups` describes, resets and deletes
+/// their group.
 ///
 /// Proves: S9, S15, S29.
 #[test]
@@ -44,7 +46,7 @@ fn franz_go_shares_a_partition() {
     let target = Target::start();
     let program = toolchain::franz_go();
     assert_eq!(
-        run_well(Command::new(program).args([&target.bootstrap, "share", &fresh("franz")]), "").stdout,
+        run_checked(Command::new(program).args([&target.bootstrap, "share", &fresh("franz")]), "").stdout,
         "ok\n"
     );
 }
@@ -56,7 +58,7 @@ fn librdkafka_reads_by_the_new_protocol() {
     let python = toolchain::python();
     let script = toolchain::sources().join("python/new_protocol.py");
     assert_eq!(
-        run_well(Command::new(python).arg(script).args([&target.bootstrap, &fresh("new")]), "").stdout,
+        run_checked(Command::new(python).arg(script).args([&target.bootstrap, &fresh("new")]), "").stdout,
         "ok\n"
     );
 }

@@ -1,4 +1,4 @@
-//! Every outside client speaks TLS, shows a certificate, signs in, and does its work under ACLs.
+//! Tests every third-party client with TLS, a client certificate, SASL authentication and ACLs.
 
 use std::{fs, process::Command};
 
@@ -10,15 +10,15 @@ use crate::support::{
     broker::{Broker, program},
     ports::free_addresses,
     tokens::Issuer,
-    toolchain::{self, run, run_well},
+    toolchain::{self, run, run_checked},
 };
 
-/// A broker whose first listener is open to a super user, and whose second is SASL_SSL. There, ann has the password `secret`, a token, and
-/// all rights to topics and groups whose names begin with `ann`.
+/// A broker with an open super-user listener and a SASL_SSL listener. The user ann has the password `secret`, a token,
+/// and full access to topics and groups with the prefix `ann`.
 struct Secured {
     broker: Broker,
     address: String,
-    /// Has the certificates, and the file `token`.
+    /// The directory with the certificates and the file `token`.
     folder: String,
     _folder: TempDir,
 }
@@ -27,7 +27,7 @@ impl Secured {
     fn start(session_ms: u32) -> Self {
         let temporary = tempfile::tempdir().expect("a folder");
         let (folder, address) = (temporary.path().display().to_string(), free_addresses(1).remove(0));
-        run_well(Command::new(program()).args(["generate", "certs", &folder]), "");
+        run_checked(Command::new(program()).args(["generate", "certs", &folder]), "");
         let issuer = Issuer::new("key");
         fs::write(format!("{folder}/keys"), issuer.keys()).expect("writing");
         fs::write(format!("{folder}/token"), issuer.token(&json!({"sub": "ann", "exp": 1_u64 << 32})))
@@ -51,13 +51,17 @@ impl Secured {
             &format!("PLAINTEXT://127.0.0.1:0,SASL_SSL://{address}"),
         ]);
         for line in ["user create ann", "acl create ann all topic:ann* group:ann*"] {
-            run_well(Command::new(program()).args(line.split(' ')).args(["-B", &broker.bootstrap]), "secret");
+            run_checked(
+                Command::new(program()).args(line.split(' ')).args(["-B", &broker.bootstrap]),
+                "secret",
+            );
         }
         Self { broker, address, folder, _folder: temporary }
     }
 }
 
-/// Kafka's tools make a user, an ACL and a quota. Its producer signs in as that user, and again and again while it writes.
+/// Kafka's tools create a user, an ACL and a quota. The Java producer authenticates as that user and re-authenticates
+/// repeatedly while producing.
 ///
 /// Proves: Q5, Q6.
 #[test]
@@ -67,7 +71,7 @@ fn java() {
     let admin = |class: &str, line: &str| {
         let arguments: Vec<&str> =
             [class, "--bootstrap-server", &broker.bootstrap].into_iter().chain(line.split(' ')).collect();
-        run_well(&mut super::java::java(&arguments), "").stdout
+        run_checked(&mut super::java::java(&arguments), "").stdout
     };
     let (configs, acls) = ("kafka.admin.ConfigCommand", "org.apache.kafka.tools.AclCommand");
     admin(configs, "--alter --user bob --add-config SCRAM-SHA-512=[iterations=8192,password=his]");
@@ -92,8 +96,8 @@ fn java() {
     let line = format!(
         "--bootstrap-server {address} --command-config {folder}/bob --topic bobs --num-records 800 --record-size 10 --throughput 100"
     );
-    run_well(&mut tool("ProducerPerformance", &line.split(' ').collect::<Vec<_>>()), "");
-    let read = run_well(
+    run_checked(&mut tool("ProducerPerformance", &line.split(' ').collect::<Vec<_>>()), "");
+    let read = run_checked(
         Command::new(program()).args([
             "consume",
             "bobs",
@@ -127,7 +131,7 @@ fn confluent_kafka_and_kafka_python() {
     for (python, client) in [(toolchain::python(), "confluent"), (toolchain::kafka_python(), "kafka")] {
         let script = toolchain::sources().join("python/sign_in.py");
         assert_eq!(
-            run_well(Command::new(python).arg(script).args([client, address, folder]), "").stdout,
+            run_checked(Command::new(python).arg(script).args([client, address, folder]), "").stdout,
             "ok\n"
         );
     }
@@ -143,14 +147,14 @@ fn kcat() {
         -X sasl.password=secret -X ssl.ca.location={folder}/ca.pem -X ssl.key.location={folder}/client.pem
         -X ssl.certificate.location={folder}/client.pem -t anns"
     );
-    run_well(Command::new(&kcat).args(line.split_whitespace()).arg("-P"), "one\n");
+    run_checked(Command::new(&kcat).args(line.split_whitespace()).arg("-P"), "one\n");
     assert_eq!(
-        run_well(Command::new(&kcat).args(line.split_whitespace()).args(["-C", "-e"]), "").stdout,
+        run_checked(Command::new(&kcat).args(line.split_whitespace()).args(["-C", "-e"]), "").stdout,
         "one\n"
     );
 }
 
-/// The round trips of both, whose programs sign in where `CERTIFICATES` names a folder.
+/// Runs both clients' round-trip programs, which authenticate when `CERTIFICATES` is set to a directory.
 #[test]
 #[ignore = ".ci/run interop"]
 fn franz_go_and_kafkajs() {
@@ -159,7 +163,7 @@ fn franz_go_and_kafkajs() {
     node.arg(toolchain::sources().join("js/round_trip.cjs"))
         .env("NODE_PATH", toolchain::kafkajs().join("node_modules"));
     for (mut command, name) in [(Command::new(toolchain::franz_go()), "ann-go"), (node, "ann-js")] {
-        let printed = run_well(command.args([address, name, name]).env("CERTIFICATES", folder), "").stdout;
+        let printed = run_checked(command.args([address, name, name]).env("CERTIFICATES", folder), "").stdout;
         assert!(printed.ends_with("ok\n"), "{printed}");
     }
 }

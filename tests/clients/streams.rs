@@ -1,24 +1,24 @@
-//! Programs over Kafka Streams: `java/Streams.java`.
+//! Tests with the Kafka Streams applications in `java/Streams.java`.
 
 use std::{thread, time::Duration};
 
 use super::{
     java::program,
     target::{Target, fresh},
-    working::Working,
+    working::BackgroundProgram,
 };
-use crate::support::toolchain::run_well;
+use crate::support::toolchain::run_checked;
 
-/// Words are counted in a store and in one with windows. The program loses its directory, restores both stores from their changelogs, and
-/// counts on.
+/// A word count uses a plain and a windowed store. After losing its state directory, it restores both from their
+/// changelogs and continues.
 #[test]
 #[ignore = ".ci/run interop"]
-fn words_are_counted_on_after_the_directory_is_lost() {
+fn word_count_restores_its_state_from_changelogs() {
     let target = Target::start();
     let state = tempfile::tempdir().expect("a directory");
     let state = state.path().to_str().expect("its name");
     let mut command = program("Streams.java", &["count", &target.bootstrap, &fresh("words"), state]);
-    assert_eq!(run_well(&mut command, "").stdout, "ok 52\n");
+    assert_eq!(run_checked(&mut command, "").stdout, "ok 52\n");
 }
 
 /// A program that adds up numbers with `exactly_once_v2` is killed with -9 and started again: each number is counted once, and each sum is
@@ -27,15 +27,15 @@ fn words_are_counted_on_after_the_directory_is_lost() {
 /// Proves: T15, fault T06, fault T07.
 #[test]
 #[ignore = ".ci/run interop"]
-fn each_number_is_counted_once_over_a_kill() {
+fn each_number_is_counted_once_across_a_kill() {
     let (target, name) = (Target::start(), fresh("sums"));
     let state = tempfile::tempdir().expect("a directory");
     let state = state.path().to_str().expect("its name");
     let feed = program("Streams.java", &["feed", &target.bootstrap, &name]);
-    let feed = Working::start("the source", feed);
+    let feed = BackgroundProgram::start("the source", feed);
     let start = || {
         let sum = program("Streams.java", &["sum", &target.bootstrap, &name, state]);
-        let sum = Working::start("the sums", sum);
+        let sum = BackgroundProgram::start("the sums", sum);
         thread::sleep(Duration::from_secs(2));
         sum
     };

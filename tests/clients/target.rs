@@ -8,13 +8,13 @@ use crate::support::broker::Broker;
 pub(crate) struct Target {
     /// `host:port`.
     pub(crate) bootstrap: String,
-    /// Whether it is one of ours, just started.
+    /// True if the test started this broker, false if it is external.
     pub(crate) ours: bool,
     _broker: Option<Broker>,
 }
 
 impl Target {
-    /// Starts a broker, or takes the one that `ALLUVIUM_TEST_BOOTSTRAP` names.
+    /// Starts a broker, unless `ALLUVIUM_TEST_BOOTSTRAP` gives an external one.
     pub(crate) fn start() -> Self {
         if let Ok(bootstrap) = std::env::var("ALLUVIUM_TEST_BOOTSTRAP") {
             return Self { bootstrap, ours: false, _broker: None };
@@ -25,13 +25,14 @@ impl Target {
 }
 
 impl Target {
-    /// How a tool prints where a partition of a topic with the default replicas is: `alone` on one broker, its `beginning` elsewhere.
+    /// The expected tool output for a partition's replica placement: `alone` for the test's single broker, or just the
+    /// prefix `beginning` for an external cluster.
     pub(crate) fn placed<'a>(&self, alone: &'a str, beginning: &'a str) -> &'a str {
         if self.ours { alone } else { beginning }
     }
 }
 
-/// A name that starts with `what` and is used once.
+/// A unique name with the prefix `what`.
 pub(crate) fn fresh(what: &str) -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("{what}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))

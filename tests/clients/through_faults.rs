@@ -1,17 +1,17 @@
-//! Programs over Kafka's Java client and librdkafka that run while the brokers of their cluster have trouble of each kind.
+//! Runs Java and librdkafka applications while faults are injected into the cluster.
 
 use std::{process::Command, thread, time::Duration};
 
 use rustix::process::Signal;
 
-use super::{java::program, working::Working};
+use super::{java::program, working::BackgroundProgram};
 use crate::support::{
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer, toolchain,
 };
 
-/// Gives the brokers that lead the first partitions of these topics trouble of each kind.
-fn give_trouble(cluster: &mut Cluster, topics: &[&str]) {
+/// Injects each kind of fault in turn into the leader of partition 0 of one of `topics`.
+fn inject_faults(cluster: &mut Cluster, topics: &[&str]) {
     let brokers = cluster.brokers();
     for fault in 0..6 {
         thread::sleep(Duration::from_secs(1));
@@ -19,9 +19,9 @@ fn give_trouble(cluster: &mut Cluster, topics: &[&str]) {
         let Ok(leader) = peer::leader(&brokers, topic, 0) else { continue };
         let at = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
         match fault {
-            // with the disk that it was started on, this is a power cut
-            0 | 1 => cluster.end(at, Fall::Killed),
-            2 => cluster.end(at, Fall::Stopped),
+            // On a node with a simulated disk, a kill acts as a power cut.
+            0 | 1 => cluster.end(at, StopMode::Killed),
+            2 => cluster.end(at, StopMode::Stopped),
             3 => {
                 let node = cluster.nodes[at].as_ref().expect("a node");
                 node.signal(Signal::STOP);
@@ -33,13 +33,13 @@ fn give_trouble(cluster: &mut Cluster, topics: &[&str]) {
         }
         thread::sleep(Duration::from_secs(2));
         cluster.gates.iter().for_each(|gate| gate.shut(false));
-        // a node that comes back has a disk that keeps what was written
+        // Restart stopped nodes without power-cut simulation.
         cluster.start_all(&mut Vec::new);
     }
 }
 
-/// Workers copy records in transactions while the brokers have trouble, and one of them is killed with -9 and started again: each record is
-/// copied exactly once.
+/// Workers copy records transactionally during broker faults, and one worker is killed with -9 and restarted. Each
+/// record is copied exactly once.
 ///
 /// Proves: T15, fault T04, fault T06, fault T07.
 #[test]
@@ -52,26 +52,26 @@ fn each_record_is_copied_once_through_faults() {
     };
     let mut cluster = Cluster::behind_gates(&mut power_cuts);
     let copies = program("ExactlyOnce.java", &[&cluster.brokers(), "copy"]);
-    let copies = Working::start("copies", copies);
+    let copies = BackgroundProgram::start("copies", copies);
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     for _ in 0..rounds {
-        // it is killed at the end of the round
+        // This worker is killed when it is dropped at the end of the iteration.
         let worker = program("ExactlyOnce.java", &[&cluster.brokers(), "copy", "victim"]);
-        let _worker = Working::spawn("a worker", worker);
-        give_trouble(&mut cluster, &["__transaction_state", "copy-out", "__consumer_offsets"]);
+        let _worker = BackgroundProgram::spawn("a worker", worker);
+        inject_faults(&mut cluster, &["__transaction_state", "copy-out", "__consumer_offsets"]);
     }
     let count = copies.finish();
     println!("{count} records were copied");
     assert!(count > 500, "{count} records");
 }
 
-/// Brokers are killed, lose their power, stop in good order, are paused and are cut off, each time the one that leads. The programs see no
-/// error: every record is there once and in order, and no committed offset goes back.
+/// The current leader is in turn killed, powered off, shut down gracefully, paused and isolated. The clients see no
+/// errors, every record is stored once and in order, and committed offsets never decrease.
 ///
 /// Proves: fault T01, fault T11.
 #[test]
 #[ignore = ".ci/run interop"]
-fn programs_go_on_through_faults() {
+fn clients_survive_broker_faults() {
     let python = toolchain::python();
     let mut seed = 0;
     let mut power_cuts = || {
@@ -87,10 +87,10 @@ fn programs_go_on_through_faults() {
         "readers",
     ]);
     let programs = [
-        Working::start("librdkafka", script),
-        Working::start("Java", program("ThroughFaults.java", &[&brokers, "java", "java-readers"])),
+        BackgroundProgram::start("librdkafka", script),
+        BackgroundProgram::start("Java", program("ThroughFaults.java", &[&brokers, "java", "java-readers"])),
     ];
-    give_trouble(&mut cluster, &["librdkafka", "java"]);
+    inject_faults(&mut cluster, &["librdkafka", "java"]);
     for program in programs {
         let (name, count) = (program.name, program.finish());
         println!("{name}: {count} records");

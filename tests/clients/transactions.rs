@@ -1,4 +1,4 @@
-//! Transactions as Kafka's own tools show and end them.
+//! Inspects and aborts transactions with Kafka's own tools.
 
 use serde_json::{Deserializer, Value, json};
 
@@ -6,25 +6,25 @@ use super::{
     java::{formatted, program, tool},
     target::{Target, fresh},
 };
-use crate::support::{broker::Broker, toolchain::run_well};
+use crate::support::{broker::Broker, toolchain::run_checked};
 
-/// kafka-transactions lists and describes a transaction that its producer left open. Once `__transaction_state` is deleted no coordinator
-/// knows of it: the tool finds that it hangs, and aborts it.
+/// kafka-transactions lists and describes an open transaction. After `__transaction_state` is deleted, the tool detects
+/// it as hanging and aborts it.
 ///
 /// Proves: T14, U16.
 #[test]
 #[ignore = ".ci/run interop"]
 fn kafka_transactions() {
-    // A broker of its own, because other tests need `__transaction_state`.
+    // Use a separate broker, because this test deletes `__transaction_state`.
     let broker = Broker::ephemeral();
     let server = ["--bootstrap-server", &broker.bootstrap];
     let mut open = program("OpenTransaction.java", &[&broker.bootstrap, "written", "writer"]);
-    run_well(&mut open, "");
+    run_checked(&mut open, "");
     // The rows that the tool prints below its headings, each as a list of columns.
     let transactions = |arguments: &str| -> Vec<Vec<String>> {
         let arguments: Vec<&str> = server.into_iter().chain(arguments.split(' ')).collect();
         let mut command = tool("TransactionsCommand", &arguments);
-        let rows = run_well(&mut command, "").stdout;
+        let rows = run_checked(&mut command, "").stdout;
         rows.lines().skip(1).map(|row| row.split_whitespace().map(str::to_owned).collect()).collect()
     };
     // By default the tool looks only for transactions older than 15 minutes.
@@ -42,7 +42,7 @@ fn kafka_transactions() {
     assert!(hanging().is_empty());
 
     let delete = [&server[..], &["--delete", "--topic", "__transaction_state"]].concat();
-    run_well(&mut tool("TopicCommand", &delete), "");
+    run_checked(&mut tool("TopicCommand", &delete), "");
     assert_eq!(hanging()[0][..6], ["written", "0", producer, "0", "-1", "0"]);
     transactions("abort --topic written --partition 0 --start-offset 0");
     assert!(hanging().is_empty());
@@ -66,7 +66,7 @@ fn kafkas_formatter_reads_the_states_of_transactions() {
         ]
         .concat(),
     );
-    run_well(&mut produce, "");
+    run_checked(&mut produce, "");
     let printed = formatted(&target, "__transaction_state", "TransactionLogMessageFormatter");
     let records = Deserializer::from_str(&printed).into_iter().map(|record| record.expect("JSON"));
     let of_ours = records.filter(|record: &Value| record["key"]["data"]["transactionalId"] == name);

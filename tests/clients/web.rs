@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{
     broker::program,
-    toolchain::{self, run_well},
+    toolchain::{self, run_checked},
 };
 
 struct Demo(Child);
@@ -39,16 +39,16 @@ fn scripts_and_browsers_work_against_the_demo() {
     let example = |language: &str| {
         manual.split("```").find_map(|block| block.strip_prefix(language)).expect("an example").trim()
     };
-    let curled = run_well(Command::new("sh").arg("-e").env("no_proxy", "*"), example("sh")).stdout;
+    let curled = run_checked(Command::new("sh").arg("-e").env("no_proxy", "*"), example("sh")).stdout;
     assert!(curled.contains(r#""value":"hello""#) && curled.ends_with(r#"{"failed":[]}"#), "{curled}");
     let python = toolchain::requests();
     assert_eq!(example("python").lines().count(), 5);
     assert_eq!(
-        run_well(Command::new(python).env("no_proxy", "*"), example("python")).stdout,
+        run_checked(Command::new(python).env("no_proxy", "*"), example("python")).stdout,
         "resize cat.png True\n"
     );
     let mut node = toolchain::browser();
     node.arg(toolchain::sources().join("js/console.cjs"))
         .args([&base, concat!(env!("CARGO_TARGET_TMPDIR"), "/console")]);
-    assert_eq!(run_well(&mut node, example("html")).stdout, "ok\n");
+    assert_eq!(run_checked(&mut node, example("html")).stdout, "ok\n");
 }

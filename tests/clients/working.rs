@@ -1,4 +1,4 @@
-//! Programs that run beside a test.
+//! Client programs that run in the background during a test.
 
 use std::{
     fs::File,
@@ -7,17 +7,17 @@ use std::{
     thread,
 };
 
-/// A program that works until its standard input ends. It is killed when this is dropped.
-pub(crate) struct Working {
+/// A background program that runs until its stdin is closed. It is killed on drop.
+pub(crate) struct BackgroundProgram {
     pub(crate) name: &'static str,
     child: Child,
     printed: BufReader<ChildStdout>,
-    /// What it writes to stderr, which is shown if the test fails.
+    /// Captured stderr, printed if the test fails.
     log: File,
 }
 
-impl Working {
-    /// Starts it, and waits until it prints the line `works`.
+impl BackgroundProgram {
+    /// Spawns the program and waits until it prints the line `works`.
     pub(crate) fn start(name: &'static str, command: Command) -> Self {
         let mut program = Self::spawn(name, command);
         let mut line = String::new();
@@ -26,7 +26,6 @@ impl Working {
         program
     }
 
-    /// Starts it.
     pub(crate) fn spawn(name: &'static str, mut command: Command) -> Self {
         let log = tempfile::tempfile().expect("a file for its log");
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -35,7 +34,7 @@ impl Working {
         Self { name, child, printed, log }
     }
 
-    /// Has it finish its work, and returns how many records went through.
+    /// Closes stdin, waits for the program to exit, and returns the number of records it processed.
     pub(crate) fn finish(mut self) -> u64 {
         drop(self.child.stdin.take());
         let mut rest = String::new();
@@ -46,7 +45,7 @@ impl Working {
     }
 }
 
-impl Drop for Working {
+impl Drop for BackgroundProgram {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());

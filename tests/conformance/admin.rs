@@ -1,4 +1,4 @@
-//! Topics, configurations and the cluster, administered (A).
+//! Admin APIs for topics, configs and the cluster (checklist section A).
 
 use std::{
     collections::HashSet,
@@ -21,8 +21,8 @@ use log_store::disk::overlay::SLOW_SYNC;
 use uuid::Uuid;
 
 use super::requests::{
-    LONG_POLL_MS, batch, create, describe, ended_at_once, fetch_from, fresh, named, new_topic, produce,
-    produce_to, shared,
+    LONG_POLL_MS, batch, create, describe, fetch_from, fresh, named, new_topic, produce, produce_to,
+    receive_early_fetch, shared,
 };
 use crate::support::{broker::Broker, wire::Wire};
 
@@ -34,11 +34,11 @@ fn create_one(wire: &mut Wire, topic: CreatableTopic) -> CreatableTopicResult {
     wire.call(&creating(vec![topic], false), 7).topics.remove(0)
 }
 
-/// Impossible numbers and names are refused with Kafka's own codes and a message.
+/// Invalid counts and names are rejected with Kafka's error codes and a message.
 ///
 /// Proves: A1, A3.
 #[test]
-fn create_topics_checks_what_it_is_given() {
+fn create_topics_validates_its_input() {
     let mut wire = Wire::open(shared());
     let taken = fresh("taken");
     create(&mut wire, &taken, 1, &[]);
@@ -69,11 +69,12 @@ fn create_topics_checks_what_it_is_given() {
     assert!(ours.error_message.is_some_and(|message| message.contains("retention.ms")), "did you mean");
 }
 
-/// -1 is the broker's default; version 5 answers with numbers and configurations, version 7 with the id.
+/// -1 selects the broker default. The response includes the partition count, replication factor and configs from v5,
+/// and the topic ID from v7.
 ///
 /// Proves: A1.
 #[test]
-fn create_topics_answers_what_it_made() {
+fn create_topics_describes_the_new_topic() {
     let mut wire = Wire::open(shared());
     let name = fresh("defaults");
     let topic = CreatableTopic { replication_factor: -1, ..new_topic(&name, -1, &[("retention.ms", "77")]) };
@@ -89,7 +90,7 @@ fn create_topics_answers_what_it_made() {
     }
 }
 
-/// A topic that is not ready within the request's time is answered with error 7, and exists later all the same.
+/// If the topic is not ready in time, the request fails with REQUEST_TIMED_OUT, but creation still completes.
 ///
 /// Proves: A2.
 #[test]
@@ -119,7 +120,7 @@ fn a_creation_that_takes_too_long_is_a_timeout() {
     }
 }
 
-/// `validate_only` answers what would be created, and changes nothing.
+/// `validate_only` returns what would be created, and changes nothing.
 ///
 /// Proves: A1.
 #[test]
@@ -131,7 +132,8 @@ fn validate_only_changes_nothing() {
     assert_eq!(describe(&mut wire, &name).error_code, 3);
 }
 
-/// Assignments stand alone, number partitions without gaps, and name brokers that exist.
+/// Explicit assignments cannot be combined with counts, must number partitions consecutively, and must use existing
+/// brokers.
 ///
 /// Proves: A1.
 #[test]
@@ -163,11 +165,11 @@ fn assignments_are_checked() {
     }
 }
 
-/// One bad topic does not fail the others; a name twice fails for that name; too many partitions fail the whole request.
+/// An invalid or duplicate topic fails without affecting the others. Too many partitions fail the whole request.
 ///
 /// Proves: A1, A14.
 #[test]
-fn topics_of_one_request_stand_alone() {
+fn topics_in_a_request_fail_independently() {
     let mut wire = Wire::open(shared());
     let (good, twice) = (fresh("good"), fresh("twice"));
     let topics = vec![
@@ -195,8 +197,8 @@ fn topics_of_one_request_stand_alone() {
     assert_eq!(describe(&mut wire, &one).error_code, 3);
 }
 
-/// Topics are deleted by name and by id, where a UUID of zeros is none; both, neither or twice is refused; consumers get an error at once,
-/// also those that wait.
+/// Topics are deleted by name or by ID (the zero UUID means unset). Giving both, neither or a duplicate is rejected.
+/// Fetches fail immediately after deletion, including pending ones.
 ///
 /// Proves: A5, D22, W18.
 #[test]
@@ -232,7 +234,7 @@ fn delete_topics_by_name_and_id() {
     assert_eq!(describe(&mut wire, &by_id).error_code, 3);
     assert_eq!(describe(&mut wire, &both).error_code, 0);
 
-    let ended = ended_at_once(&mut waiting, 16, polling, deleted);
+    let ended = receive_early_fetch(&mut waiting, 16, polling, deleted);
     let code = ended.responses[0].partitions[0].error_code;
     assert!([3, 6, 100].contains(&code), "a waiting fetch ends with {code}");
     let fetched = wire.call(&fetch_from(id, 0, 0, 0), 16);
@@ -250,7 +252,7 @@ fn delete_topics_by_name_and_id() {
     }
 }
 
-/// A deletion that takes longer than the request allows is answered with a timeout, and goes on.
+/// A deletion that exceeds the request timeout returns REQUEST_TIMED_OUT but continues in the background.
 ///
 /// Proves: A5.
 #[test]
@@ -303,12 +305,12 @@ fn names_that_differ_in_case_share_no_records() {
     assert_eq!(produce(&mut wire, 9, &lower, id, 0, batch(&["y"])).base_offset, 0);
 }
 
-/// If there is no room for more partitions, a topic that exists is still answered as existing: clients that create missing
-/// topics go on then.
+/// At the partition limit, creating an existing topic still returns TOPIC_ALREADY_EXISTS, so that clients that create
+/// topics on demand can continue.
 ///
 /// Proves: A3.
 #[test]
-fn what_exists_is_told_before_the_limits() {
+fn existence_is_checked_before_the_partition_limit() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &[]);
     let mut wire = Wire::open(&broker.bootstrap);
     create(&mut wire, "there", 1, &[]);
@@ -362,8 +364,8 @@ pub(crate) fn configs_of(
     wire.call(&request, version).results.remove(0)
 }
 
-/// All settings of a topic with value, source and synonyms; those asked for and known, if some are; errors for topics that are not
-/// there.
+/// DescribeConfigs returns the value, source and synonyms of all topic configs, or only of the requested keys that
+/// exist. Unknown topics get an error.
 ///
 /// Proves: A7, A8.
 #[test]
@@ -423,7 +425,8 @@ fn describe_configs_of_topics() {
     }
 }
 
-/// A broker describes itself; another broker's are refused, the cluster-wide default lists none.
+/// A broker describes its own configs and rejects requests for another broker's. The cluster-wide default resource is
+/// empty.
 ///
 /// Proves: A7, A15.
 #[test]
@@ -440,8 +443,9 @@ fn describe_configs_of_brokers() {
     assert_eq!(configs_of(&mut wire, 77, "x", None, 4).error_code, 42);
 }
 
-/// DescribeCluster and Metadata say the same, from any version; any broker takes admin requests. A controller's endpoint is 114 and one that
-/// does not exist 115, as a real Kafka answers (`against_kafka.rs`): the checklist has the two the other way round.
+/// Every DescribeCluster version agrees with Metadata, and any broker accepts admin requests. As in Kafka, the
+/// controller endpoint type gets MISMATCHED_ENDPOINT_TYPE and an unknown one UNSUPPORTED_ENDPOINT_TYPE. (The
+/// conformance checklist swaps the two.)
 ///
 /// Proves: A4, A11.
 #[test]

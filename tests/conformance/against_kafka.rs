@@ -1,7 +1,8 @@
-//! The same requests to a real Kafka and to this broker: codes and values must be the same, but for what [`ON_PURPOSE`] names.
+//! Differential test: sends the same requests to Kafka and Alluvium. Error codes and values must match, except for the
+//! cases in `INTENDED_DIFFERENCES`.
 //!
-//! Needs Kafka's jars (`tests/peers/kafka-install` fetches them).
-//! `ALLUVIUM_PEER=host:port` takes a Kafka that runs already, started by `tests/peers/kafka-start`.
+//! Requires Kafka's jars, which `tests/peers/kafka-install` downloads. Set `ALLUVIUM_PEER=host:port` to reuse a Kafka
+//! started by `tests/peers/kafka-start`.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -47,8 +48,8 @@ mod administration;
 mod alterations;
 mod transactions;
 
-/// Where the two differ for a reason: the beginning of the question, and why.
-const ON_PURPOSE: &[(&str, &str)] = &[
+/// Intentional differences from Kafka, as (case name prefix, reason).
+const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
     ("CreateTopics: validate only", "Kafka invents an id for a topic that is not made"),
     (
         "DescribeConfigs of all brokers",
@@ -81,7 +82,7 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("Transaction: Verify(4) when empty, by the producer", "the same"),
 ];
 
-/// Questions in order, each with the answer in a form that can be compared.
+/// Normalized responses, keyed by case name.
 #[derive(Default)]
 pub(crate) struct Answers(BTreeMap<String, String>);
 
@@ -92,15 +93,15 @@ impl Answers {
     }
 }
 
-/// One broker under questioning.
-pub(crate) struct Asked {
+/// Sends the test requests to one broker and records its responses.
+pub(crate) struct Prober {
     bootstrap: String,
     pub(crate) wire: Wire,
     prefix: String,
     pub(crate) answers: Answers,
 }
 
-impl Asked {
+impl Prober {
     pub(crate) fn name(&self, what: &str) -> String {
         format!("{}-{what}", self.prefix)
     }
@@ -112,8 +113,8 @@ impl Asked {
         (result.error_code, result.topic_id)
     }
 
-    /// The id of a topic that exists, once the leader of every partition serves it: Kafka announces a topic, and then its leaders, a moment
-    /// before it stops to answer produces with error 6.
+    /// Waits until every partition leader serves the topic, then returns its ID. Kafka lists a new topic and its
+    /// leaders in Metadata shortly before Produce stops failing with NOT_LEADER_OR_FOLLOWER.
     fn settled(&mut self, name: &str) -> Uuid {
         loop {
             let topic = self.wire.call(&named(&[name]), 12).topics.remove(0);
@@ -540,7 +541,7 @@ impl Asked {
 
     fn records(&mut self) {
         let name = self.name("records");
-        // The records are old: retention must not take them in between.
+        // Disable retention, because the records have old timestamps.
         assert_eq!(self.create(new_topic(&name, 2, &[("retention.ms", "-1")]), 7).0, 0);
         let id = self.settled(&name);
         let now = 1_700_000_000_000;
@@ -587,7 +588,7 @@ impl Asked {
         ] {
             for version in [3, 7, 8, 9, 12, 13] {
                 let question = format!("Produce v{version} of {what}");
-                // To some of these Kafka neither answers nor closes the connection.
+                // For some of these requests, Kafka neither responds nor closes the connection.
                 let mut wire = Wire::open(&self.bootstrap);
                 wire.send(&request, version);
                 let mut length = [0; 4];
@@ -755,7 +756,7 @@ impl Asked {
                     producer_epoch,
                 };
                 let mut answer = self.wire.call(&request, version);
-                // Kafka fetches its first block of ids in the background.
+                // Kafka fetches its first block of producer IDs in the background.
                 while answer.error_code == 14 {
                     std::thread::sleep(std::time::Duration::from_millis(20));
                     answer = self.wire.call(&request, version);
@@ -804,7 +805,7 @@ impl Asked {
                 );
             }
         }
-        // An unloaded coordinator answers 14 for a moment.
+        // The coordinator briefly returns COORDINATOR_LOAD_IN_PROGRESS while it loads.
         let describe =
             DescribeGroupsRequest { groups: vec![group.clone()], ..DescribeGroupsRequest::default() };
         while [14, 15, 16].contains(&self.wire.call(&describe, 5).groups[0].error_code) {
@@ -868,7 +869,7 @@ impl Asked {
                 }
             }
         }
-        // A group of one, through its life.
+        // The full life cycle of a single-member group.
         let live = Str::from(self.name("live"));
         let first = self.wire.call(&join(&live, "", 10_000, "consumer", &["range", "sticky"], None), 9);
         let member = first.member_id.clone();
@@ -1208,7 +1209,7 @@ impl Asked {
 }
 
 fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
-    let mut asked = Asked {
+    let mut asked = Prober {
         bootstrap: bootstrap.to_owned(),
         wire: Wire::open(bootstrap),
         prefix: prefix.to_owned(),
@@ -1231,27 +1232,27 @@ fn question(bootstrap: &str, prefix: &str) -> BTreeMap<String, String> {
     asked.answers.0
 }
 
-/// About two thousand answers, one by one.
+/// Compares about 2,000 responses.
 ///
 /// Proves: V1, V2, M3, M7, M9, A1, A3, A5, A7, A8, A11, P1, P3, P4, P14, P15, F3, F8, F10, F14.
 /// Proves: A6, A9, A10, A12, A15, A16, A17, D16, D23, L1, L2, L4, L12, G2, G7, G9, G16, G17, G18, G19, O1, O3, O4, O5, O7, O10.
 /// Proves: F9, T2, T3, T5, T6, T9, T12, T17, T21, U5, U8, U10, U11, U13.
 #[test]
 #[ignore = ".ci/run interop"]
-fn a_real_kafka_answers_the_same() {
+fn responses_match_a_real_kafka() {
     let kafka = toolchain::kafka();
     let broker = Broker::ephemeral_with(&["--set", "group.initial.rebalance.delay.ms=0"]);
     let prefix = format!("diff{}", std::process::id());
     let theirs = question(&kafka.bootstrap, &prefix);
     let ours = question(&broker.bootstrap, &prefix);
     let mut differences = Vec::new();
-    let mut used = vec![false; ON_PURPOSE.len()];
+    let mut used = vec![false; INTENDED_DIFFERENCES.len()];
     for question in theirs.keys().chain(ours.keys().filter(|question| !theirs.contains_key(*question))) {
         let (theirs, ours) = (theirs.get(question), ours.get(question));
         if theirs == ours {
             continue;
         }
-        match ON_PURPOSE.iter().position(|(start, _)| question.starts_with(start)) {
+        match INTENDED_DIFFERENCES.iter().position(|(start, _)| question.starts_with(start)) {
             Some(reason) => used[reason] = true,
             None => differences.push(format!(
                 "{question}\n    Kafka: {}\n    ours:  {}",
@@ -1261,7 +1262,7 @@ fn a_real_kafka_answers_the_same() {
         }
     }
     assert!(differences.is_empty(), "{} of {}:\n{}", differences.len(), theirs.len(), differences.join("\n"));
-    for ((start, reason), used) in ON_PURPOSE.iter().zip(used) {
+    for ((start, reason), used) in INTENDED_DIFFERENCES.iter().zip(used) {
         assert!(used, "no difference any more where one is on purpose: {start} ({reason})");
     }
     assert!(theirs.len() > 500, "{} questions", theirs.len());

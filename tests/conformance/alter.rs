@@ -1,4 +1,4 @@
-//! Changing topics and brokers that exist: settings and numbers of partitions (A).
+//! Altering topic configs, broker configs and partition counts (checklist section A).
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::support::{broker::Broker, wire::Wire};
 
-/// Kafka's numbers of resource types and operations.
+/// Kafka's codes for config resource types and operations.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 pub(crate) const SET: i8 = 0;
@@ -59,11 +59,11 @@ fn is(value: &str, source: i8) -> Option<(String, i8)> {
     Some((value.to_owned(), source))
 }
 
-/// Values are set and deleted one by one, entries added to lists and taken from them; one bad change leaves all as it was.
+/// IncrementalAlterConfigs supports SET, DELETE, APPEND and SUBTRACT. If one change is invalid, none is applied.
 ///
 /// Proves: A9, A14.
 #[test]
-fn single_settings_of_a_topic_change() {
+fn topic_configs_change_incrementally() {
     let mut wire = Wire::open(shared());
     let topic = fresh("altered");
     create(&mut wire, &topic, 1, &[("retention.ms", "5000")]);
@@ -112,7 +112,7 @@ fn single_settings_of_a_topic_change() {
     }
 }
 
-/// The old request replaces everything that was set.
+/// Legacy AlterConfigs replaces all existing overrides.
 ///
 /// Proves: A9.
 #[test]
@@ -138,8 +138,8 @@ fn all_settings_of_a_topic_are_replaced() {
     }
 }
 
-/// A setting works at once, and after a kill: a limit on batches, of one topic and as a default of the broker and of all brokers, in
-/// Kafka's order.
+/// A change to the batch size limit applies immediately and survives a kill. Topic, per-broker and cluster-wide values
+/// have Kafka's precedence.
 ///
 /// Proves: A7, A9, A15, P5.
 #[test]
@@ -181,8 +181,8 @@ fn settings_work_at_once_and_survive_a_kill() {
     assert_eq!(alter(&mut wire, BROKER, "2", &[(size, SET, Some("100"))]), 42, "another broker's");
 }
 
-/// Retention that is shortened deletes old records at the next check, but not from under a reader: an answer that is being sent comes
-/// whole while the files are deleted.
+/// Shortening retention deletes old segments at the next check, but a fetch response that is already being sent from
+/// them still completes.
 ///
 /// Proves: D11, D14.
 #[test]
@@ -198,7 +198,7 @@ fn a_running_read_outlives_its_segments() {
     let mut request = fetch_from(id, 0, 0, 0);
     (request.max_bytes, request.topics[0].partitions[0].partition_max_bytes) = (64 << 20, 64 << 20);
     let correlation = reader.send(&request, 13);
-    while !reader.has_something() {}
+    while !reader.is_readable() {}
     assert_eq!(alter(&mut wire, TOPIC, "expiring", &[("retention.ms", SET, Some("1"))]), 0);
     let deadline = Instant::now() + Duration::from_secs(60);
     let mut left = i64::MAX;
@@ -222,7 +222,7 @@ fn a_running_read_outlives_its_segments() {
 ///
 /// Proves: D20.
 #[test]
-fn a_type_of_timestamp_is_that_of_the_batch() {
+fn timestamp_type_is_stored_per_batch() {
     let mut wire = Wire::open(shared());
     let topic = fresh("typed");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -237,7 +237,8 @@ fn a_type_of_timestamp_is_that_of_the_batch() {
     assert!(times[2] == times[3] && times[2] > old + 1, "the time of the append: {times:?}");
 }
 
-/// New partitions serve when the request is answered, the old ones keep their records, and the total never falls.
+/// New partitions are usable as soon as CreatePartitions returns. Existing ones keep their records, and the count
+/// cannot decrease.
 ///
 /// Proves: A6, M17.
 #[test]

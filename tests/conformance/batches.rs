@@ -1,4 +1,4 @@
-//! Record batches for tests: well-formed ones, and well-formed ones with single bytes changed.
+//! Helpers that build valid record batches and patch individual bytes in them.
 
 use alluvium::protocol::{Records, messages::fetch::PartitionRecords};
 use bytes::{Bytes, BytesMut};
@@ -8,10 +8,10 @@ use log_store::{
     compression::{Codec, Inflater},
 };
 
-/// Where the CRC begins to count.
+/// Byte position of the attributes field, the first field covered by the CRC.
 const ATTRIBUTES: usize = 21;
 
-/// A record as tests compare it.
+/// A decoded record, for assertions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plain {
     pub(crate) offset: i64,
@@ -35,7 +35,7 @@ pub(crate) fn of_producer(id: i64, epoch: i16, sequence: i32, count: usize) -> B
     builder.build().to_bytes()
 }
 
-/// A batch with one record of `size` bytes of value, which no codec makes small.
+/// A batch with one record whose value is `size` incompressible bytes.
 pub(crate) fn of_size(size: usize) -> Bytes {
     let mut state = 1_u64;
     let value: Vec<u8> = std::iter::repeat_with(|| {
@@ -49,7 +49,7 @@ pub(crate) fn of_size(size: usize) -> Bytes {
     builder.build().to_bytes()
 }
 
-/// A batch in a codec.
+/// A batch compressed with `codec`.
 pub(crate) fn in_codec(codec: Codec, values: &[&str]) -> Bytes {
     let mut builder = BatchBuilder::new(codec);
     for value in values {
@@ -58,7 +58,7 @@ pub(crate) fn in_codec(codec: Codec, values: &[&str]) -> Bytes {
     builder.build().to_bytes()
 }
 
-/// The same batch with bytes changed from `at` on, and the CRC made right again.
+/// A copy of `batch` with `bytes` written at position `at` and the CRC recomputed.
 pub(crate) fn with(batch: &Bytes, at: usize, bytes: &[u8]) -> Bytes {
     let mut changed = BytesMut::from(&batch[..]);
     changed[at..at + bytes.len()].copy_from_slice(bytes);
@@ -89,7 +89,7 @@ pub(crate) fn bytes(records: &Records) -> Bytes {
     all.freeze()
 }
 
-/// The whole batches of a fetched partition.
+/// The complete batches of a fetched partition.
 pub(crate) fn batches(partition: &PartitionRecords) -> Vec<RecordBatch> {
     let mut rest = bytes(&partition.records);
     let mut batches = Vec::new();
@@ -99,12 +99,12 @@ pub(crate) fn batches(partition: &PartitionRecords) -> Vec<RecordBatch> {
     batches
 }
 
-/// Their headers.
+/// The batch headers of a fetched partition.
 pub(crate) fn headers(partition: &PartitionRecords) -> Vec<BatchHeader> {
     batches(partition).iter().map(RecordBatch::header).collect()
 }
 
-/// Their records.
+/// The decoded records of a fetched partition.
 pub(crate) fn records(partition: &PartitionRecords) -> Vec<Plain> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all = Vec::new();

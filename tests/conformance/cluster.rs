@@ -1,4 +1,4 @@
-//! What clients see of three brokers that are one cluster.
+//! Client-visible behaviour of a three-broker cluster.
 
 use std::{process::Command, thread, time::Duration};
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get, program},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer::{self, Connection},
     ports::free_addresses,
     wait::eventually,
@@ -39,13 +39,13 @@ fn all_topics(broker: &str) -> MetadataResponse {
     Wire::open(broker).call(&MetadataRequest { topics: None, ..MetadataRequest::default() }, 12)
 }
 
-/// Creates a topic with so many replicas; returns the error code.
+/// Creates a topic with replication factor `replicas` and returns the error code.
 fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> i16 {
     let topics = vec![CreatableTopic { replication_factor: replicas, ..new_topic(name, 3, configs) }];
     let request = CreateTopicsRequest { topics, timeout_ms: 30_000, ..CreateTopicsRequest::default() };
     let mut wire = Wire::open(broker);
     let code = wire.call(&request, 7).topics[0].error_code;
-    // On a busy machine another replica may be elected first; it hands over within seconds.
+    // On a busy machine another replica may be elected first; it transfers leadership within seconds.
     eventually("the preferred replicas lead", || {
         let partitions = describe(&mut wire, name).partitions;
         code != 0 || partitions.iter().filter(|it| it.leader_id == it.replica_nodes[0]).count() == 3
@@ -53,12 +53,12 @@ fn create(broker: &str, name: &str, replicas: i16, configs: &[(&str, &str)]) -> 
     code
 }
 
-/// Every broker takes requests that change the cluster, and all give the same answers afterwards.
+/// Any broker accepts metadata changes, and all brokers return the same metadata afterwards.
 ///
 /// Proves: M8, M11, I2, A4.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn every_broker_speaks_for_the_cluster() {
+fn any_broker_accepts_metadata_changes() {
     let cluster = start();
     let brokers = &cluster.bootstrap;
     for (replicas, broker) in [(1, 0), (2, 1), (3, 2)] {
@@ -113,13 +113,13 @@ fn every_broker_speaks_for_the_cluster() {
     });
 }
 
-/// A record needs as many replicas in sync as the topic says, and always a majority. Clients that name their rack are sent to the replica
-/// there, which serves what is committed.
+/// A write needs both `min.insync.replicas` and a majority. A consumer that gives its rack is redirected to the replica
+/// in that rack, which serves committed records.
 ///
 /// Proves: M14, F19, R5, R6.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn replicas_in_sync_count_and_serve() {
+fn min_isr_and_follower_fetching() {
     let mut cluster = start();
     let brokers = cluster.bootstrap.clone();
     assert_eq!(create(&brokers[0], "all", 3, &[("min.insync.replicas", "3")]), 0);
@@ -150,7 +150,7 @@ fn replicas_in_sync_count_and_serve() {
     let admin = cluster.nodes[leader as usize - 1].as_ref().expect("a broker").admin.clone();
     let ready = |path: &str| http_get(&admin, path).starts_with("HTTP/1.1 200");
     eventually("all copies are in sync", || ready("/readyz?strict=1"));
-    cluster.end(gone as usize - 1, Fall::Killed);
+    cluster.end(gone as usize - 1, StopMode::Killed);
     eventually("no other broker may stop now", || !ready("/readyz?strict=1"));
     assert!(ready("/readyz") && ready("/readyz?caught-up=1"));
     let mut leads_all = Wire::open(at(all.partitions[0].leader_id));
@@ -161,8 +161,8 @@ fn replicas_in_sync_count_and_serve() {
     assert_eq!(produce(&mut wire, 9, "two", topic.topic_id, 0, batch(&["z"])).error_code, 0);
 }
 
-/// A group's coordinator is the same for every broker that is asked, others refuse, and what was committed is there after the coordinator
-/// has died.
+/// All brokers agree on a group's coordinator, other brokers reject the group's requests, and committed offsets survive
+/// a coordinator crash.
 ///
 /// Proves: G15, O6, fault T11.
 #[test]
@@ -186,7 +186,7 @@ fn commits_outlive_their_coordinator() {
     };
     eventually("a commit is taken", || commit(first, 7) == 0);
     assert_eq!(commit(first % 3 + 1, 8), ErrorCode::NotCoordinator.number());
-    // Of these topics the coordinator leads one, and has no replica of the others.
+    // The coordinator leads one of these topics and hosts no replica of the others.
     for at in 0..3 {
         let name = format!("on-{at}");
         create_on(&cluster, &name, &[at]);
@@ -197,7 +197,7 @@ fn commits_outlive_their_coordinator() {
     eventually("it tells the lag of all", || {
         http_get(admin, "/metrics").contains(r#"alluvium_consumer_group_lag_sum{group="readers"} 3"#)
     });
-    cluster.end(first as usize - 1, Fall::Killed);
+    cluster.end(first as usize - 1, StopMode::Killed);
     let living = &brokers[(first % 3) as usize];
     eventually("another broker coordinates", || find(living).is_some_and(|node| node != first));
     let next = find(living).expect("a coordinator");
@@ -208,8 +208,8 @@ fn commits_outlive_their_coordinator() {
     assert_eq!(commit(next, 9), 0);
 }
 
-/// A fourth broker joins, and the first one leaves by one command: its replicas go to the new one while records come, it is taken out, and its
-/// process ends. Before that, in maintenance, it leads nothing.
+/// A fourth broker joins. The first enters maintenance mode, where it leads nothing, and is then decommissioned with
+/// one command: its replicas move to the new broker under load, and its process exits.
 ///
 /// Proves: A12.
 #[test]
@@ -217,7 +217,8 @@ fn commits_outlive_their_coordinator() {
 fn a_broker_is_replaced() {
     let mut cluster = start();
     assert_eq!(create(&cluster.bootstrap[0], "orders", 3, &[]), 0);
-    // No disk is empty enough. That holds before the fourth broker comes, which would else get replicas for the balance.
+    // Block replica moves with a 0% disk limit before the fourth broker joins. Otherwise the balancer would give it
+    // replicas.
     cluster.set_for_all("replica.moves.disk.max.percent", "0");
     let address = free_addresses(2);
     let arguments: Vec<String> = [
@@ -254,11 +255,11 @@ fn a_broker_is_replaced() {
     create_on(&cluster, "single", &[0]);
     assert!(run("cluster maintenance on 1 --wait").contains("maintenance"));
     assert!(all_topics(&fourth.bootstrap).topics[0].partitions.iter().all(|it| it.leader_id != 1));
-    // The broker keeps its replicas, so it can stay after all.
+    // The moves are blocked, so the broker keeps its replicas and the decommission can still be cancelled.
     run("cluster decommission 1");
     eventually("the reason is told", || {
         let mut nodes = cluster.nodes.iter().flatten();
-        nodes.any(|node| http_get(&node.admin, "/events").contains("replicas wait: the disks"))
+        nodes.any(|node| http_get(&node.admin, "/events").contains("replica moves are blocked: the disks"))
     });
     let cancelled = run("cluster decommission 1 --cancel -O csv");
     assert!(cancelled.contains("1,serves,4,"), "{cancelled}");

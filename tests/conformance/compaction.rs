@@ -1,4 +1,4 @@
-//! Topics that keep the newest record of each key.
+//! Log compaction.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, http_get},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     wait::eventually,
     wire::Wire,
 };
@@ -32,7 +32,7 @@ use crate::support::{
 /// Offset, timestamp and value.
 type Kept = (i64, i64, Option<String>);
 
-/// A compacted topic with segments of a few batches, on a broker that compacts at once.
+/// Topic configs for eager compaction, with segments of only a few batches.
 const COMPACTED: [(&str, &str); 5] = [
     ("cleanup.policy", "compact"),
     ("internal.segment.bytes", "2000"),
@@ -41,7 +41,7 @@ const COMPACTED: [(&str, &str); 5] = [
     ("compression.type", "producer"),
 ];
 
-fn hurry(wire: &mut Wire) {
+fn shorten_cleaner_backoff(wire: &mut Wire) {
     assert_eq!(alter(wire, BROKER, "", &[("log.cleaner.backoff.ms", SET, Some("100"))]), 0);
 }
 
@@ -69,8 +69,8 @@ fn keyed(codec: Codec, timestamp: i64, records: &[(String, Option<String>)]) -> 
     builder.build().to_bytes()
 }
 
-/// Waits until only the newest record of each key is left below the last segment.
-fn settles(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept>, most: usize) {
+/// Waits until only the newest record of each key is left before the active segment.
+fn wait_for_compaction(wire: &mut Wire, id: Uuid, newest: &BTreeMap<String, Kept>, most: usize) {
     let begun = Instant::now();
     loop {
         let (found, batches) = records(wire, id);
@@ -95,7 +95,7 @@ fn the_newest_record_of_each_key_stays() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut broker = Broker::on(folder.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
-    hurry(&mut wire);
+    shorten_cleaner_backoff(&mut wire);
     let id = create(&mut wire, "state", 1, &COMPACTED);
     let mut newest = BTreeMap::new();
     let first = 1_700_000_000_000;
@@ -104,7 +104,7 @@ fn the_newest_record_of_each_key_stays() {
         let written: Vec<_> = (0..5)
             .map(|at| {
                 let key = (round * 7 + at * 3) % 20;
-                // every third key is deleted in the end
+                // Every third key ends with a tombstone.
                 let value = (round < 150 || key % 3 > 0).then(|| format!("value {round}"));
                 (format!("key {key}"), value)
             })
@@ -117,8 +117,8 @@ fn the_newest_record_of_each_key_stays() {
         }
     }
     let end = end_of(&mut wire, "state", 0);
-    // the last segment holds a few batches of five records
-    settles(&mut wire, id, &newest, 20 + 100);
+    // Allow for the active segment, which holds a few batches of five records.
+    wait_for_compaction(&mut wire, id, &newest, 20 + 100);
     assert_eq!(end_of(&mut wire, "state", 0), end);
     let offset_at = |wire: &mut Wire, timestamp| {
         let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
@@ -130,7 +130,7 @@ fn the_newest_record_of_each_key_stays() {
         (answer.offset, answer.timestamp)
     };
     assert_eq!(offset_at(&mut wire, -2).0, 0, "the log begins where it began");
-    // A compaction may still run, and it is counted only at its end.
+    // A compaction may still be running, and it is counted only when it finishes.
     eventually("a search by time finds the first record that is left", || {
         let oldest = records(&mut wire, id).0.into_values().flatten().min().expect("records");
         offset_at(&mut wire, 0) == (oldest.0, oldest.1)
@@ -151,11 +151,12 @@ fn the_newest_record_of_each_key_stays() {
     broker.kill();
     let broker = Broker::on(folder.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
-    settles(&mut wire, id, &newest, 20 + 100);
+    wait_for_compaction(&mut wire, id, &newest, 20 + 100);
     assert_eq!(end_of(&mut wire, "state", 0), end);
 }
 
-/// A log is compacted once enough of it is new, or once the new part is old enough. The last segment is closed only by an append.
+/// A log is compacted once its dirty ratio is high enough or its dirty part is old enough. Only an append rolls the
+/// active segment.
 ///
 /// Proves: D3.
 #[test]
@@ -163,8 +164,8 @@ fn a_log_is_compacted_when_it_is_due() {
     let folder = tempfile::tempdir().expect("a folder");
     let broker = Broker::on(folder.path(), &[]);
     let wire = &mut Wire::open(&broker.bootstrap);
-    hurry(wire);
-    // two records of one key, which fill a small segment
+    shorten_cleaner_backoff(wire);
+    // Writes two records with the same key, which fill one segment.
     let write = |wire: &mut Wire, id: Uuid, key: i64| {
         let twice = [(); 2].map(|()| (key.to_string(), Some("x".repeat(600))));
         let batch = keyed(Codec::None, 1_700_000_000_000 + key * 1000, &twice);
@@ -179,7 +180,7 @@ fn a_log_is_compacted_when_it_is_due() {
     eventually("ten segments are compacted to half their size", || is_compacted(wire, by_ratio, 9));
     assert_eq!(alter(wire, TOPIC, "by-ratio", &[(ratio, SET, Some("0.5"))]), 0);
     (11..=14).for_each(|key| write(wire, by_ratio, key));
-    // compactions of a third topic show that the cleaner has looked at the other two
+    // Compactions of a third topic prove that the cleaner has checked the other two.
     write(wire, eager, 0);
     for key in 0..2 {
         write(wire, eager, key + 1);
@@ -193,7 +194,8 @@ fn a_log_is_compacted_when_it_is_due() {
     eventually("an old segment is enough", || is_compacted(wire, by_age, 0));
 }
 
-/// Reads as a client does that wants committed records only. Returns keys and values, and how many records the log has in all.
+/// Reads like a `read_committed` consumer. Returns the visible keys and values, and the total number of records in the
+/// log.
 pub(crate) fn read_committed(wire: &mut Wire, id: Uuid) -> (Vec<(String, String)>, usize) {
     read_with(wire, &FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) })
 }
@@ -202,7 +204,7 @@ fn read_with(wire: &mut Wire, request: &FetchRequest) -> (Vec<(String, String)>,
     let begun = Instant::now();
     let answer = loop {
         let answer = wire.call(request, 13).responses.remove(0).partitions.remove(0);
-        // the marker comes after the coordinator's answer
+        // Markers are written after the EndTxn response, so wait for the last stable offset to catch up.
         if answer.last_stable_offset == answer.high_watermark {
             break answer;
         }
@@ -240,7 +242,7 @@ fn aborted_records_are_never_seen() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut broker = Broker::on(folder.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
-    hurry(&mut wire);
+    shorten_cleaner_backoff(&mut wire);
     let id = create(&mut wire, "state", 1, &COMPACTED);
     let mut producers = ["a", "b", "c"].map(|id| Transactional::begin(&mut wire, id));
     let mut newest = BTreeMap::new();
@@ -251,7 +253,8 @@ fn aborted_records_are_never_seen() {
         count
     };
     for round in 0..120_usize {
-        // the transactions of all three are open at a time; each has its own keys, so that the order of their ends does not matter
+        // All three producers have a transaction open at once. Their keys are disjoint, so the completion order does
+        // not matter.
         let ends = ["committed", "aborted", "committed"].map(|end| format!("{end} {round}"));
         for step in 0..2 {
             for (at, producer) in producers.iter_mut().enumerate() {
@@ -267,7 +270,7 @@ fn aborted_records_are_never_seen() {
         }
         if round % 40 == 39 {
             let begun = Instant::now();
-            // the last segment has a few of all these records
+            // Allow for a few uncompacted records in the active segment.
             while check(&mut wire, &newest) > 12 + 60 {
                 assert!(begun.elapsed() < Duration::from_secs(60), "the log is not compacted");
                 sleep(Duration::from_millis(100));
@@ -280,7 +283,8 @@ fn aborted_records_are_never_seen() {
     }
 }
 
-/// Every replica lets deletions go, but only once all have compacted their logs. None of them ever shows an aborted record.
+/// Every replica removes tombstones, but only after all replicas have compacted their logs. No replica ever exposes an
+/// aborted record.
 ///
 /// Proves: D26, fault T07.
 #[test]
@@ -301,13 +305,13 @@ fn followers_compact_as_their_leader_does() {
         assert_eq!(producer.end(&mut at_coordinator, 5, commits), 0);
         producer.ended(&mut at_coordinator);
     }
-    cluster.end(2, Fall::Killed);
+    cluster.end(2, StopMode::Killed);
     let write = |wire: &mut Wire, key: &str, value: Option<String>| {
         produce(wire, 9, "state", id, 0, keyed(Codec::None, 1_700_000_000_000, &[(key.to_owned(), value)]));
     };
     write(&mut wire, "deleted", Some("old".to_owned()));
     write(&mut wire, "deleted", None);
-    // The keys and values that a node has, as readers of its rack get them, after one more segment.
+    // Writes one more segment, then returns the keys and values fetched directly from the replica on `node`.
     let mut seen_at = |cluster: &Cluster, node: usize| {
         sleep(Duration::from_millis(500));
         write(&mut wire, "filler", Some("x".repeat(1900)));
@@ -327,12 +331,12 @@ fn followers_compact_as_their_leader_does() {
     }
 }
 
-/// A batch with more keys than the table takes cannot be compacted. Other logs are compacted all the same.
+/// A batch with more keys than fit in the dedupe buffer cannot be compacted, but other logs still are.
 #[test]
-fn a_log_that_fails_holds_up_no_other() {
+fn a_failed_compaction_does_not_block_other_logs() {
     let broker = Broker::ephemeral();
     let wire = &mut Wire::open(&broker.bootstrap);
-    hurry(wire);
+    shorten_cleaner_backoff(wire);
     assert_eq!(alter(wire, BROKER, "", &[("log.cleaner.dedupe.buffer.size", SET, Some("1048576"))]), 0);
     let settings = [COMPACTED[0], COMPACTED[2], ("segment.ms", "1")];
     let [wide, other] = ["wide", "other"].map(|name| create(wire, name, 1, &settings));

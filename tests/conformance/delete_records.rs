@@ -1,4 +1,4 @@
-//! DeleteRecords, and what clients see of a partition whose start has moved (D, L).
+//! DeleteRecords and the effects of advancing the log start offset (checklist sections D and L).
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ fn deleting(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequ
     }
 }
 
-/// The start of the partition afterwards, and the code.
+/// Sends DeleteRecords. Returns the new log start offset and the error code.
 pub(crate) fn delete_before(wire: &mut Wire, topic: &str, partition: i32, offset: i64) -> (i64, i16) {
     let answer = wire.call(&deleting(topic, partition, offset), 2).topics.remove(0).partitions.remove(0);
     assert_eq!(answer.partition_index, partition);
@@ -37,7 +37,8 @@ fn start_of(wire: &mut Wire, topic: &str) -> i64 {
     wire.call(&request, 5).topics[0].partitions[0].offset
 }
 
-/// The start moves to any offset up to the end, also inside a batch, and never back; readers below it get an error.
+/// The log start offset can advance to any offset up to the end, even mid-batch, and never decreases. Fetches below it
+/// fail.
 ///
 /// Proves: D15, D16, D17, L10, L11.
 #[test]
@@ -69,11 +70,11 @@ fn the_start_moves_forward_to_any_committed_offset() {
     assert_eq!(delete_before(&mut wire, &topic, 1, -1), (0, 0), "nothing to delete is no error");
 }
 
-/// Each partition succeeds or fails alone, and topics that may not lose records keep them.
+/// Partitions succeed or fail independently, and topics that do not allow deletion keep their records.
 ///
 /// Proves: D16, A14.
 #[test]
-fn records_that_must_stay_are_refused() {
+fn protected_topics_reject_delete_records() {
     let mut wire = Wire::open(shared());
     let (plain, compacted, both) = (fresh("plain"), fresh("compacted"), fresh("both"));
     let id = create(&mut wire, &plain, 1, &[]);
@@ -102,7 +103,7 @@ fn records_that_must_stay_are_refused() {
     assert_eq!(start_of(&mut wire, &plain), 1);
 }
 
-/// A deletion that takes longer than the request's time is answered with error 7, and done all the same.
+/// A deletion that exceeds the request timeout returns REQUEST_TIMED_OUT but still completes.
 ///
 /// Proves: D17.
 #[test]
@@ -111,7 +112,7 @@ fn a_deletion_that_takes_too_long_is_a_timeout() {
     let topic = fresh("late");
     let id = create(&mut wire, &topic, 1, &[]);
     let deadline = Instant::now() + Duration::from_secs(30);
-    // now and then it is done before the broker looks at the time
+    // Repeat, because the deletion sometimes finishes before the broker checks the deadline.
     for end in (2..).step_by(2) {
         assert_eq!(produce(&mut wire, 9, &topic, id, 0, batch(&["x", "y"])).error_code, 0);
         let request = DeleteRecordsRequest { timeout_ms: 0, ..deleting(&topic, 0, end) };
@@ -127,11 +128,11 @@ fn a_deletion_that_takes_too_long_is_a_timeout() {
     }
 }
 
-/// A producer whose records are all deleted goes on with its sequence, and a batch that it sends again is still recognised.
+/// After all of a producer's records are deleted, its sequence continues and retried batches are still deduplicated.
 ///
 /// Proves: D18.
 #[test]
-fn producers_go_on_when_their_records_are_gone() {
+fn producer_state_survives_delete_records() {
     let mut wire = Wire::open(shared());
     let topic = fresh("producers");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -146,11 +147,11 @@ fn producers_go_on_when_their_records_are_gone() {
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, of_producer(77, 0, 5, 1)).base_offset, 5);
 }
 
-/// Disk space is freed in whole segments: those below the start are deleted, the one that contains it stays.
+/// Disk space is freed in whole segments: those below the log start offset are deleted, the one that contains it stays.
 ///
 /// Proves: D17, D23.
 #[test]
-fn segments_below_the_start_are_given_up() {
+fn segments_below_the_log_start_are_deleted() {
     let mut wire = Wire::open(shared());
     let topic = fresh("segments");
     let id = create(&mut wire, &topic, 1, &[("segment.bytes", "1048576")]);
@@ -174,7 +175,7 @@ fn segments_below_the_start_are_given_up() {
     assert!(size() > before - 810_000, "the segment that holds the start stays");
 }
 
-/// The record with the largest timestamp, the first where several have it; an empty partition has none.
+/// MAX_TIMESTAMP returns the first record with the largest timestamp, or none for an empty partition.
 ///
 /// Proves: D21.
 #[test]
@@ -190,7 +191,7 @@ fn the_largest_timestamp_is_found_at_its_first_record() {
         (found.error_code, found.offset, found.timestamp)
     };
     assert_eq!(largest(&mut wire), (0, -1, -1));
-    // 100 to 102, then 101 and 102, then 102 alone.
+    // The batches have the timestamps 100 to 102, 101 to 102, and 102.
     for (values, first) in [(&["a", "b", "c"][..], 100), (&["d", "e"], 101), (&["f"], 102)] {
         assert_eq!(produce(&mut wire, 9, &topic, id, 0, batch_at(values, first)).error_code, 0);
         assert_eq!(largest(&mut wire), (0, 2, 102));

@@ -1,4 +1,5 @@
-//! Every API that is advertised, in every version, each with a valid body and an answer that depends on it (V).
+//! Calls every advertised API version with a valid request and checks that the response reflects it (checklist section
+//! V).
 
 use std::{ops::RangeInclusive, sync::OnceLock};
 
@@ -80,14 +81,14 @@ use super::{
 };
 use crate::support::{broker::Broker, wire::Wire};
 
-/// An API, the versions in which it can be called here, and the call.
+/// An API key, its version range, and the function that tests it.
 type Calls = (i16, RangeInclusive<i16>, fn(&mut Wire, i16));
 
 const CALLS: &[Calls] = &[
     (ProduceRequest::KEY, 3..=13, produces),
     (FetchRequest::KEY, 4..=17, fetches),
     (ListOffsetsRequest::KEY, 1..=10, lists_offsets),
-    (MetadataRequest::KEY, 0..=13, tells_metadata),
+    (MetadataRequest::KEY, 0..=13, returns_metadata),
     (OffsetCommitRequest::KEY, 2..=9, commits),
     (OffsetFetchRequest::KEY, 1..=9, fetches_offsets),
     (FindCoordinatorRequest::KEY, 0..=5, finds_coordinators),
@@ -97,11 +98,11 @@ const CALLS: &[Calls] = &[
     (SyncGroupRequest::KEY, 0..=5, syncs),
     (DescribeGroupsRequest::KEY, 0..=6, describes_groups),
     (ListGroupsRequest::KEY, 0..=5, lists_groups),
-    (ApiVersionsRequest::KEY, 0..=4, tells_versions),
+    (ApiVersionsRequest::KEY, 0..=4, lists_api_versions),
     (CreateTopicsRequest::KEY, 0..=7, creates_topics),
     (DeleteTopicsRequest::KEY, 0..=6, deletes_topics),
     (InitProducerIdRequest::KEY, 0..=5, gives_producer_ids),
-    (OffsetForLeaderEpochRequest::KEY, 2..=4, ends_epochs),
+    (OffsetForLeaderEpochRequest::KEY, 2..=4, returns_epoch_end_offsets),
     (DescribeConfigsRequest::KEY, 0..=4, describes_configs),
     (DeleteGroupsRequest::KEY, 0..=2, deletes_groups),
     (OffsetDeleteRequest::KEY, 0..=0, deletes_offsets),
@@ -111,7 +112,7 @@ const CALLS: &[Calls] = &[
     (AlterConfigsRequest::KEY, 0..=2, replaces_configs),
     (IncrementalAlterConfigsRequest::KEY, 0..=1, alters_configs),
     (CreatePartitionsRequest::KEY, 0..=3, adds_partitions),
-    (DescribeLogDirsRequest::KEY, 1..=4, tells_disk_use),
+    (DescribeLogDirsRequest::KEY, 1..=4, describes_log_dirs),
     (ListPartitionReassignmentsRequest::KEY, 0..=0, lists_reassignments),
     (DescribeClientQuotasRequest::KEY, 0..=1, describes_quotas),
     (DescribeProducersRequest::KEY, 0..=0, describes_producers),
@@ -143,19 +144,19 @@ fn own_broker() -> &'static str {
     &BROKER.get_or_init(start_for_groups).bootstrap
 }
 
-/// Every API in the dispatch table is called: one that is new in it, or has a new version, has no call here and fails the test.
+/// Fails if an API or version is added to the dispatch table without an entry in `CALLS`.
 ///
 /// Proves: V7.
 #[test]
-fn whatever_is_advertised_is_served() {
+fn every_advertised_version_is_served() {
     let mut wire = Wire::open(own_broker());
-    // `tests/security` calls these in every version, at a broker with sign-in and ACLs.
+    // `tests/security` covers every version of these APIs, on a broker with authentication and ACLs.
     let is_of_security = |name: &str| {
         name.starts_with("Sasl")
             || name.ends_with("Acls")
             || ["AlterClientQuotas", "AlterUserScramCredentials"].contains(&name)
     };
-    // `tests/queues` calls these.
+    // `tests/queues` covers these APIs.
     let is_of_queues = |name: &str| name.contains("Share") || name.starts_with("ConsumerGroup");
     for api in APIS.iter().filter(|api| !is_of_security(api.name) && !is_of_queues(api.name)) {
         let calls = CALLS.iter().find(|(key, ..)| *key == api.key);
@@ -172,10 +173,10 @@ const UNKNOWN_MEMBER: i16 = 25;
 const FENCED_INSTANCE: i16 = 82;
 const UNKNOWN_EPOCH: i16 = 75;
 
-/// An epoch that no leader had.
-const LATER: i32 = 1_000;
+/// A leader epoch higher than any the tests reach.
+const FUTURE_EPOCH: i32 = 1_000;
 
-/// The name of the static member in every group here.
+/// The `group.instance.id` of the static member in every test group.
 const INSTANCE: &str = "instance";
 
 /// A stable group of one static member.
@@ -184,7 +185,7 @@ struct Live {
     joined: JoinGroupResponse,
 }
 
-/// A join of the static member.
+/// A JoinGroup request for the static member.
 fn joining(group: &str) -> JoinGroupRequest {
     JoinGroupRequest {
         group_instance_id: Some(INSTANCE.into()),
@@ -195,20 +196,20 @@ fn joining(group: &str) -> JoinGroupRequest {
 
 impl Live {
     fn new(wire: &mut Wire) -> Self {
-        let live = Self::without_plan(wire);
+        let live = Self::without_assignment(wire);
         let sync = sync(&live.group, &live.joined, &[(&live.joined.member_id, b"plan")]);
         assert_eq!(wire.call(&sync, 5).error_code, 0);
         live
     }
 
-    fn without_plan(wire: &mut Wire) -> Self {
+    fn without_assignment(wire: &mut Wire) -> Self {
         let group = fresh("live");
         let joined = wire.call(&joining(&group), 9);
         assert_eq!((joined.error_code, joined.generation_id), (0, 1));
         Self { group, joined }
     }
 
-    fn beat(&self) -> HeartbeatRequest {
+    fn heartbeat_request(&self) -> HeartbeatRequest {
         HeartbeatRequest {
             group_id: self.group.as_str().into(),
             generation_id: self.joined.generation_id,
@@ -230,7 +231,7 @@ impl Live {
         assert_eq!(wire.call(&leave, 5).members[0].error_code, 0);
     }
 
-    /// A commit of offset 7 in epoch 5.
+    /// A request that commits offset 7 with leader epoch 5.
     fn commit(&self, topic: &str) -> OffsetCommitRequest {
         let partition = OffsetCommitRequestPartition {
             partition_index: 1,
@@ -249,7 +250,8 @@ impl Live {
     }
 }
 
-/// The error for another member id that names the static instance: before there were static members, the id is only unknown.
+/// The expected error when another member ID uses the static instance ID. Versions without static membership return
+/// UNKNOWN_MEMBER_ID.
 fn impostor(version: i16, static_from: i16) -> i16 {
     if version < static_from { UNKNOWN_MEMBER } else { FENCED_INSTANCE }
 }
@@ -275,13 +277,13 @@ fn joins(wire: &mut Wire, version: i16) {
         let [member] = &joined.members[..] else { panic!("{:?}", joined.members) };
         assert_eq!((&member.member_id, member.group_instance_id.as_deref()), (&joined.member_id, told));
         assert_eq!(member.metadata, &b"\0metadata of p1"[..]);
-        let beat = Live { group, joined }.beat();
-        assert_eq!(wire.call(&beat, 0).error_code, 0, "it is a member");
+        let heartbeat_request = Live { group, joined }.heartbeat_request();
+        assert_eq!(wire.call(&heartbeat_request, 0).error_code, 0, "it is a member");
     }
 }
 
 fn syncs(wire: &mut Wire, version: i16) {
-    let live = Live::without_plan(wire);
+    let live = Live::without_assignment(wire);
     let id = &live.joined.member_id;
     let request = SyncGroupRequest {
         group_instance_id: Some(INSTANCE.into()),
@@ -304,9 +306,12 @@ fn syncs(wire: &mut Wire, version: i16) {
 
 fn heartbeats(wire: &mut Wire, version: i16) {
     let live = Live::new(wire);
-    assert_eq!(wire.call(&live.beat(), version).error_code, 0);
-    assert_eq!(wire.call(&HeartbeatRequest { generation_id: 9, ..live.beat() }, version).error_code, 22);
-    let stranger = HeartbeatRequest { member_id: "somebody".into(), ..live.beat() };
+    assert_eq!(wire.call(&live.heartbeat_request(), version).error_code, 0);
+    assert_eq!(
+        wire.call(&HeartbeatRequest { generation_id: 9, ..live.heartbeat_request() }, version).error_code,
+        22
+    );
+    let stranger = HeartbeatRequest { member_id: "somebody".into(), ..live.heartbeat_request() };
     assert_eq!(wire.call(&stranger, version).error_code, impostor(version, 3));
 }
 
@@ -353,7 +358,7 @@ fn commits(wire: &mut Wire, version: i16) {
     assert_eq!(committed(wire, &live, &topic, 7), (7, epoch, Some("note".into())));
 }
 
-/// Offset, epoch and metadata that a group has for partition 1 of a topic, in a version of OffsetFetch.
+/// The group's committed offset, leader epoch and metadata for partition 1, read with the given OffsetFetch version.
 fn committed(wire: &mut Wire, live: &Live, topic: &str, version: i16) -> (i64, i32, Option<Str>) {
     let (group_id, name) = (Str::from(live.group.as_str()), Str::from(topic));
     let old = OffsetFetchRequestTopic { name: name.clone(), partition_indexes: vec![1] };
@@ -391,7 +396,7 @@ fn fetches_offsets(wire: &mut Wire, version: i16) {
     let epoch = if version < 5 { -1 } else { 5 };
     assert_eq!(committed(wire, &live, &topic, version), (7, epoch, Some("note".into())));
     assert_eq!(committed(wire, &other, &topic, version), (-1, -1, Some("".into())));
-    // All topics: from version 2 on there is a way to ask for them, and from 8 on for several groups.
+    // OffsetFetch can request all topics from v2, and multiple groups from v8.
     let of = |live: &Live| OffsetFetchRequestGroup {
         group_id: live.group.as_str().into(),
         ..OffsetFetchRequestGroup::default()
@@ -436,7 +441,7 @@ fn finds_coordinators(wire: &mut Wire, version: i16) {
             .map(|one| (&*one.key, one.error_code, one.node_id, (&*one.host, one.port)));
         assert_eq!(told.collect::<Vec<_>>(), [("one", 0, 1, here), ("two", 0, 1, here)]);
     }
-    // the type of the key came with version 1
+    // `key_type` was added in v1.
     for (key_type, code) in [(1, 0), (9, 42)] {
         let found = wire.call(&FindCoordinatorRequest { key_type, ..request.clone() }, version);
         let found = if version < 4 { found.error_code } else { found.coordinators[1].error_code };
@@ -561,7 +566,7 @@ fn fetches(wire: &mut Wire, version: i16) {
     let mut code =
         |offset, epoch| wire.call(&request(offset, epoch), version).responses[0].partitions[0].error_code;
     assert_eq!(code(3, -1), 1, "past the end");
-    assert_eq!(code(0, LATER), if version < 9 { 0 } else { UNKNOWN_EPOCH });
+    assert_eq!(code(0, FUTURE_EPOCH), if version < 9 { 0 } else { UNKNOWN_EPOCH });
 }
 
 fn lists_offsets(wire: &mut Wire, version: i16) {
@@ -585,12 +590,12 @@ fn lists_offsets(wire: &mut Wire, version: i16) {
         assert_eq!((answer.error_code, answer.offset, answer.timestamp), (0, offset, found));
         assert_eq!(answer.leader_epoch >= 0, version >= 4);
     }
-    assert_eq!(list(-1, LATER).error_code, if version < 4 { 0 } else { UNKNOWN_EPOCH });
+    assert_eq!(list(-1, FUTURE_EPOCH).error_code, if version < 4 { 0 } else { UNKNOWN_EPOCH });
     let special = [-3, -4, -5].map(|timestamp| list(timestamp, -1).error_code == 0);
     assert_eq!(special, [version >= 7, version >= 8, version >= 9]);
 }
 
-fn tells_metadata(wire: &mut Wire, version: i16) {
+fn returns_metadata(wire: &mut Wire, version: i16) {
     let topic = fresh("told");
     let id = create(wire, &topic, 2, &[]);
     for asked in [false, true] {
@@ -693,16 +698,17 @@ fn gives_producer_ids(wire: &mut Wire, version: i16) {
     let (first, second) = (ask(-1, -1), ask(-1, -1));
     assert_eq!([(first.0, first.2), (second.0, second.2)], [(0, 0); 2]);
     assert!(first.1 >= 0 && second.1 > first.1, "{first:?} {second:?}");
-    // An epoch without an id cannot be; both came with version 3.
+    // An epoch without a producer ID is invalid. Both fields were added in v3.
     assert_eq!(ask(-1, 0).0, if version < 3 { 0 } else { 42 });
 }
 
-fn ends_epochs(wire: &mut Wire, version: i16) {
+fn returns_epoch_end_offsets(wire: &mut Wire, version: i16) {
     let topic = fresh("epochs");
     let id = create(wire, &topic, 2, &[]);
     assert_eq!(produce(wire, 9, &topic, id, 1, batch(&["a", "b"])).error_code, 0);
     let epoch = describe(wire, &topic).partitions[1].leader_epoch;
-    for (current, expected) in [(-1, (0, epoch, 2)), (epoch, (0, epoch, 2)), (LATER, (UNKNOWN_EPOCH, -1, -1))]
+    for (current, expected) in
+        [(-1, (0, epoch, 2)), (epoch, (0, epoch, 2)), (FUTURE_EPOCH, (UNKNOWN_EPOCH, -1, -1))]
     {
         let wanted =
             OffsetForLeaderPartition { partition: 1, current_leader_epoch: current, leader_epoch: epoch };
@@ -762,7 +768,7 @@ fn describes_the_cluster(wire: &mut Wire, version: i16) {
         assert_eq!((broker.broker_id, (&*broker.host, broker.port)), (1, endpoint()));
         assert!(!broker.is_fenced);
     }
-    // The type of the endpoint came with version 1; this one is a controller's.
+    // `endpoint_type` was added in v1. Type 2 is the controller endpoint.
     let request = DescribeClusterRequest { endpoint_type: 2, ..DescribeClusterRequest::default() };
     assert_eq!(wire.call(&request, version).error_code, if version < 1 { 0 } else { 114 });
 }
@@ -859,7 +865,7 @@ fn deletes_records(wire: &mut Wire, version: i16) {
     assert_eq!(rows, [(1, 2, 0), (1, -1, 1), (7, -1, 3)]);
 }
 
-fn tells_disk_use(wire: &mut Wire, version: i16) {
+fn describes_log_dirs(wire: &mut Wire, version: i16) {
     let topic = fresh("stored");
     let id = create(wire, &topic, 2, &[]);
     let records = batch(&["a"]);
@@ -902,7 +908,7 @@ fn describes_producers(wire: &mut Wire, version: i16) {
 }
 
 fn lists_resources(wire: &mut Wire, version: i16) {
-    // Types can be named from version 1 on; before, it lists client metrics, of which there are none.
+    // v1 added `resource_types`. v0 lists only client metrics resources, of which there are none.
     let request = ListConfigResourcesRequest { resource_types: vec![4] };
     let answer = wire.call(&request, version);
     let found: Vec<_> =
@@ -922,7 +928,7 @@ fn describes_partitions(wire: &mut Wire, version: i16) {
     assert_eq!((&*next.topic_name, next.partition_index), (&*topic, 2));
 }
 
-fn tells_versions(wire: &mut Wire, version: i16) {
+fn lists_api_versions(wire: &mut Wire, version: i16) {
     let request = ApiVersionsRequest {
         client_software_name: "every-version".into(),
         client_software_version: "1.0".into(),
@@ -935,12 +941,13 @@ fn tells_versions(wire: &mut Wire, version: i16) {
     told.sort();
     expected.sort();
     assert_eq!(told, expected);
-    // The client's software is checked from version 3 on, which carries it.
+    // The client software name was added in v3 and is validated from then on.
     let nameless = ApiVersionsRequest { client_software_name: Str::default(), ..request };
     assert_eq!(wire.call(&nameless, version).error_code, if version < 3 { 0 } else { 42 });
 }
 
-/// Moves that cannot be: to a broker that is not there, back where nothing moves, and to another number of brokers where that is forbidden.
+/// Invalid reassignments: an unknown broker, a cancellation with none in progress, and a disallowed replication factor
+/// change.
 fn reassigns(wire: &mut Wire, version: i16) {
     let topic = fresh("placed");
     create(wire, &topic, 1, &[]);
@@ -1006,7 +1013,7 @@ fn refuses_features(wire: &mut Wire, version: i16) {
     };
     assert_eq!(update("metadata.version", 7, false), 95);
     assert_eq!(update("alluvium.version", 100, false), 95);
-    // the broker is shared: nothing is changed
+    // The broker is shared, so send only updates that change nothing.
     assert_eq!(update("alluvium.version", 0, false), 0);
     if version >= 1 {
         assert_eq!(update("alluvium.version", 1, true), 0);

@@ -1,4 +1,4 @@
-//! What clients are answered while a leader or a coordinator is replaced, stops, or cannot be reached.
+//! Responses that clients get while a leader or coordinator fails over, shuts down or is unreachable.
 
 use std::{
     process::Command,
@@ -25,11 +25,11 @@ use super::{
     batches::{of_producer, values},
     compaction::read_committed,
     requests::{batch, describe, fetch_all, fetch_from, new_topic, produce, produce_to},
-    transactions::{Transactional, commit_offset, patiently, settled},
+    transactions::{Transactional, commit_offset, retry_coordinator_errors, settled},
 };
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     gate::Gate,
     peer::{self, Connection},
     ports::free_addresses,
@@ -37,10 +37,10 @@ use crate::support::{
     wire::Wire,
 };
 
-/// Longer than a test waits for an answer, so a poll that is answered did not just run out.
+/// A fetch wait longer than the test's own timeout, so a response cannot be due to the wait expiring.
 const ENDLESS_MS: i32 = 600_000;
 
-/// Creates a topic of one partition on the nodes at these places, and writes one record at the first, which leads it.
+/// Creates a single-partition topic on the nodes with these indexes, led by the first, and produces one record.
 pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid {
     let broker_ids = nodes.iter().map(|at| *at as i32 + 1).collect();
     let assignments = vec![CreatableReplicaAssignment { partition_index: 0, broker_ids }];
@@ -65,13 +65,13 @@ pub(crate) fn create_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Uuid 
     created.topic_id
 }
 
-/// A leader pauses, and the others elect a new one, which never names an end below what was acknowledged. The old leader wakes up: it ends
-/// its poll and refuses the write that waited in its socket.
+/// The leader is paused and a new one is elected, whose end offset always covers all acknowledged records. When the old
+/// leader resumes, it fails its pending fetch and rejects the produce request queued in its socket.
 ///
 /// Proves: R3, L3.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_deposed_leader_sends_its_clients_away() {
+fn a_deposed_leader_rejects_pending_requests() {
     let cluster = Cluster::start(&mut Vec::new);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
     let [mut reader, mut writer] = [0, 0].map(|at| Wire::open(&cluster.bootstrap[at]));
@@ -89,13 +89,15 @@ fn a_deposed_leader_sends_its_clients_away() {
     });
     let write = writer.send(&produce_to("orders", id, 0, batch(&["late"])), 9);
     old.signal(Signal::CONT);
-    // 19 if it has not heard of the election yet, and only misses its followers
+    // NOT_LEADER_OR_FOLLOWER (6), or NOT_ENOUGH_REPLICAS (19) if the old leader has lost its followers but not yet
+    // learned of the election.
     let code = writer.receive::<ProduceRequest>(9, write).responses[0].partitions[0].error_code;
     assert!([6, 19].contains(&code), "error {code}");
     assert_eq!(reader.receive::<FetchRequest>(16, poll).responses[0].partitions[0].error_code, 6);
 }
 
-/// A leader that is asked to stop answers its poll with error 6, and names its successor before it closes connections.
+/// On graceful shutdown, a leader fails pending fetches with NOT_LEADER_OR_FOLLOWER and reports the new leader before
+/// closing connections.
 ///
 /// Proves: R7.
 #[test]
@@ -123,7 +125,8 @@ fn a_leader_that_stops_names_its_successor() {
     });
 }
 
-/// The leader of the metadata is asked to stop. It names its successor before it closes connections, so nobody waits for an election.
+/// On graceful shutdown, the controller reports its successor before closing connections, so clients do not wait for an
+/// election.
 ///
 /// Proves: R7.
 #[test]
@@ -147,13 +150,13 @@ fn a_controller_that_stops_names_its_successor() {
     });
 }
 
-/// Clients reach the followers but not the leader. The followers name the leader, take no records, and serve readers that name a rack.
-/// A write to the leader is stored once, when the leader is reached again.
+/// Clients can reach the followers but not the leader. Followers report the leader, reject writes, and serve consumers
+/// that give a rack. A write to the leader is stored exactly once when it becomes reachable again.
 ///
 /// Proves: fault N07.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn followers_steer_clients_that_do_not_reach_the_leader() {
+fn followers_redirect_clients_to_an_unreachable_leader() {
     let advertised = free_addresses(3);
     let mut next = advertised.iter();
     let cluster = Cluster::start(&mut || {
@@ -172,26 +175,26 @@ fn followers_steer_clients_that_do_not_reach_the_leader() {
     }
     let near = FetchRequest { rack_id: "any".into(), ..fetch_from(id, 0, 0, ENDLESS_MS) };
     assert_eq!(values(&Wire::open(&advertised[1]).call(&near, 16).responses[0].partitions[0]), ["first"]);
-    assert!(!cut.has_something(), "an answer came through the shut gate");
+    assert!(!cut.is_readable(), "an answer came through the shut gate");
     gates[0].shut(false);
     assert_eq!(cut.receive::<ProduceRequest>(10, write).responses[0].partitions[0].base_offset, 1);
     assert_eq!(values(&fetch_all(&mut Wire::open(&advertised[0]), id, 0)), ["first", "second"]);
 }
 
-/// Arguments for internal topics of one partition, which are made sooner.
+/// Broker arguments that give the internal topics one partition each, so that they are created faster.
 pub(crate) fn one_coordinator() -> Vec<String> {
     ["--set", "transaction.state.log.num.partitions=1", "--set", "offsets.topic.num.partitions=1"]
         .map(str::to_owned)
         .to_vec()
 }
 
-/// The place of the node that coordinates groups (`key_type` 0) or transactions (1).
+/// The index of the node that coordinates groups (`key_type` 0) or transactions (1).
 pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     let request = FindCoordinatorRequest { key: "any".into(), key_type, ..Default::default() };
     let mut named = [-1; 3];
     eventually("all brokers name one coordinator", || {
         named = [0, 1, 2].map(|at| Wire::open(&cluster.bootstrap[at]).call(&request, 3).node_id);
-        // Any other than the preferred replica would hand over within seconds.
+        // Wait for the preferred replica, because any other would transfer leadership within seconds.
         let topic = describe(
             &mut Wire::open(&cluster.bootstrap[0]),
             ["__consumer_offsets", "__transaction_state"][key_type as usize],
@@ -201,8 +204,8 @@ pub(crate) fn coordinator(cluster: &Cluster, key_type: i8) -> usize {
     named[0] as usize - 1
 }
 
-/// Every replica shows an open transaction. Its commit waits for a partition whose leader is down; until the leader is back the producer's
-/// requests get error 51, which it repeats.
+/// Every replica reports an open transaction. The commit waits for a partition whose leader is down; meanwhile the
+/// producer gets the retriable error CONCURRENT_TRANSACTIONS.
 ///
 /// Proves: T12, T16, U11, U13.
 #[test]
@@ -227,9 +230,9 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
     assert_eq!([open_at(leader), open_at(at)], [(0, Some(1)), (6, None)]);
     eventually("the follower shows the transaction", || open_at(follower) == (0, Some(1)));
 
-    // the follower alone is no majority
-    cluster.end(leader, Fall::Killed);
-    assert_eq!(patiently(|| (producer.end(&mut wire, 5, true), ())).0, 0);
+    // The remaining follower is not a majority, so the partition has no leader.
+    cluster.end(leader, StopMode::Killed);
+    assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 5, true), ())).0, 0);
     assert_eq!(&*producer.describe(&mut wire).transaction_state, "PrepareCommit");
     assert_eq!(producer.verify(&mut wire, 5, "orders", 0), 51);
     assert_eq!(producer.end(&mut wire, 5, false), 51, "the abort of the next transaction");
@@ -242,7 +245,8 @@ fn a_transaction_waits_for_a_leader_that_is_down() {
     assert_eq!(settled(&mut wire, id), ["first", "second"]);
 }
 
-/// The coordinator is killed in each state of a transaction: while it is open, and when it is decided either way and a marker is missing.
+/// Kills the coordinator while a transaction is Ongoing, and while it is in PrepareCommit or PrepareAbort with a marker
+/// still unwritten.
 ///
 /// Proves: T15, fault T04.
 #[test]
@@ -256,17 +260,21 @@ fn a_coordinator_is_killed_in_each_state() {
     let mut producer = Transactional::begin(&mut open(&cluster, at), "writer");
     for (value, commits) in [("aborted", false), ("committed", true)] {
         assert_eq!(producer.produce(&mut open(&cluster, leader), 12, ("orders", id), value), 0);
-        cluster.end(at, Fall::Killed);
+        cluster.end(at, StopMode::Killed);
         cluster.start_all(&mut one_coordinator);
         let mut wire = open(&cluster, coordinator(&cluster, 1));
-        assert_eq!(patiently(|| (producer.verify(&mut wire, 5, "orders", 0), ())).0, 0, "it is still open");
-        cluster.end(leader, Fall::Killed);
-        assert_eq!(patiently(|| (producer.end(&mut wire, 5, commits), ())).0, 0);
+        assert_eq!(
+            retry_coordinator_errors(|| (producer.verify(&mut wire, 5, "orders", 0), ())).0,
+            0,
+            "it is still open"
+        );
+        cluster.end(leader, StopMode::Killed);
+        assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 5, commits), ())).0, 0);
         assert!(producer.describe(&mut wire).transaction_state.starts_with("Prepare"));
-        [at, other].into_iter().for_each(|node| cluster.end(node, Fall::Killed));
+        [at, other].into_iter().for_each(|node| cluster.end(node, StopMode::Killed));
         cluster.start_all(&mut one_coordinator);
         let mut wire = open(&cluster, coordinator(&cluster, 1));
-        patiently(|| (producer.verify(&mut wire, 5, "orders", 0), ()));
+        retry_coordinator_errors(|| (producer.verify(&mut wire, 5, "orders", 0), ()));
         assert_eq!(producer.ended(&mut wire).transaction_state.ends_with("Commit"), commits);
     }
     let (seen, all) = read_committed(&mut open(&cluster, leader), id);
@@ -276,12 +284,12 @@ fn a_coordinator_is_killed_in_each_state() {
     );
 }
 
-/// Coordinators that reach no other node cannot store anything. They say so with the codes of coordinators, not those of partitions.
+/// An isolated coordinator cannot write its log. It returns coordinator error codes, not partition error codes.
 ///
 /// Proves: T20.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn coordinators_without_a_majority_answer_as_coordinators() {
+fn isolated_coordinators_return_coordinator_errors() {
     let cluster = Cluster::behind_gates(&mut one_coordinator);
     create_on(&cluster, "orders", &[0, 1, 2]);
     let [groups, transactions] = [0, 1].map(|key_type| &cluster.bootstrap[coordinator(&cluster, key_type)]);
@@ -308,7 +316,8 @@ fn coordinators_without_a_majority_answer_as_coordinators() {
     assert!(codes.iter().all(|code| [14, 15, 16].contains(code)), "{codes:?}");
 }
 
-/// The partition of a group moves to another node and back, while nobody asks the first node. That one coordinates again.
+/// A group's `__consumer_offsets` partition moves to another node and back, with no request to the original node in
+/// between. That node must then act as coordinator again.
 ///
 /// Proves: fault R06.
 #[test]
@@ -342,7 +351,7 @@ fn a_coordinator_serves_again_when_its_partition_comes_back() {
     });
 }
 
-/// Kafka's own requests: a preferred replica is elected, and a broker is taken out.
+/// ElectLeaders elects the preferred replica, and UnregisterBroker decommissions a broker.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn leaders_are_elected_and_brokers_unregistered() {
@@ -359,7 +368,7 @@ fn leaders_are_elected_and_brokers_unregistered() {
     let elect =
         |wire: &mut Wire| wire.call(&elect, 2).replica_election_results[0].partition_result[0].error_code;
     assert_eq!(elect(&mut wire), 84, "it leads already");
-    // The brokers would have it lead by themselves within seconds, so the request may be too late.
+    // Retry, because automatic preferred leader election may happen before the request.
     let mut preferred = [3, 1];
     eventually("a request elects the preferred replica", || {
         preferred.reverse();
@@ -377,10 +386,10 @@ fn leaders_are_elected_and_brokers_unregistered() {
     assert!(third.wait().success(), "{}", third.log());
 }
 
-/// The leader of the metadata leaves the cluster, and so does the next one. No change that is asked for meanwhile is refused.
+/// Two successive controllers leave the cluster. No concurrent metadata change is rejected.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn changes_wait_for_the_next_leader_of_the_metadata() {
+fn changes_wait_for_the_next_controller() {
     let mut cluster = Cluster::start(&mut Vec::new);
     let mut staying = vec![0, 1, 2];
     for round in 0..2 {
@@ -390,7 +399,7 @@ fn changes_wait_for_the_next_leader_of_the_metadata() {
         let (other, stopped) = (cluster.bootstrap[staying[0]].clone(), AtomicBool::new(false));
         let change = || {
             let mut wire = Wire::open(&other);
-            // the limit ends this thread even if the test fails elsewhere
+            // The bounded range stops this thread even if the test fails before setting `stopped`.
             for rate in (1_000_000..1_020_000).take_while(|_| !stopped.load(Ordering::Relaxed)) {
                 let configs = vec![AlterableConfig {
                     name: "leader.replication.throttled.rate".into(),
@@ -415,18 +424,18 @@ fn changes_wait_for_the_next_leader_of_the_metadata() {
     }
 }
 
-/// A new producer's first batch is refused while a replica is missing. Its second batch arrives when the replica is back, and is not taken
-/// before the first: that one would get error 45 for ever.
+/// A new producer's first batch is rejected while a replica is down, and its second arrives after the replica returns.
+/// The second must not be accepted first, or retries of the first would always fail with OUT_OF_ORDER_SEQUENCE_NUMBER.
 ///
 /// Proves: M17.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn no_batch_overtakes_a_first_one_that_was_refused() {
+fn no_batch_overtakes_a_rejected_first_batch() {
     let mut cluster = Cluster::start(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
     let id = create_on(&cluster, "orders", &[0, 1, 2]);
     let mut wire = Wire::open(&cluster.bootstrap[0]);
     let mut send = |batch| produce(&mut wire, 9, "orders", id, 0, batch).error_code;
-    cluster.end(2, Fall::Killed);
+    cluster.end(2, StopMode::Killed);
     eventually("the replica is missed", || send(batch(&["plain"])) == 19);
     assert_eq!(send(of_producer(7, 0, 0, 1)), 19);
     cluster.start_all(&mut || vec!["--set=min.insync.replicas=3".to_owned()]);
@@ -437,7 +446,8 @@ fn no_batch_overtakes_a_first_one_that_was_refused() {
     }
 }
 
-/// The same for the first batch of a transaction, which is refused because its coordinator cannot answer for it yet.
+/// A transaction's first batch is rejected because the coordinator cannot verify it yet. Later batches must not be
+/// accepted before it.
 ///
 /// Proves: M17.
 #[test]
@@ -451,8 +461,8 @@ fn no_batch_overtakes_one_that_waits_for_its_coordinator() {
     let mut wire = Wire::open(&cluster.bootstrap[at]);
     let mut producer = Transactional::begin(&mut wire, "writer");
     assert_eq!(producer.add(&mut wire, 3, "away", 0), 0);
-    cluster.end(away, Fall::Killed);
-    assert_eq!(patiently(|| (producer.end(&mut wire, 3, true), ())).0, 0);
+    cluster.end(away, StopMode::Killed);
+    assert_eq!(retry_coordinator_errors(|| (producer.end(&mut wire, 3, true), ())).0, 0);
     assert_eq!(producer.produce(&mut wire, 11, orders, "second"), 19);
     cluster.start_all(&mut one_coordinator);
     assert_eq!(producer.add(&mut wire, 3, "orders", 0), 0);

@@ -1,4 +1,4 @@
-//! Fetch (F).
+//! The Fetch API (checklist section F).
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,8 @@ use uuid::Uuid;
 use super::{
     batches::{bytes, headers, in_codec, of_size, records, values},
     requests::{
-        LONG_POLL_MS, batch, create, describe, end_of, ended_at_once, fetch_all, fetch_from, fresh, produce,
-        produce_to, shared,
+        LONG_POLL_MS, batch, create, describe, end_of, fetch_all, fetch_from, fresh, produce, produce_to,
+        receive_early_fetch, shared,
     },
 };
 use crate::support::{broker::Broker, wire::Wire};
@@ -42,8 +42,8 @@ fn fetch_of(topic_id: Uuid, partitions: Vec<FetchPartition>) -> FetchRequest {
     }
 }
 
-/// The contents of an answer: (partition, error, number of records).
-fn held(response: &FetchResponse) -> Vec<(i32, i16, usize)> {
+/// Summarizes a response as (partition, error code, record count).
+fn summarize(response: &FetchResponse) -> Vec<(i32, i16, usize)> {
     let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
     partitions
         .map(|partition| (partition.partition_index, partition.error_code, records(partition).len()))
@@ -52,7 +52,7 @@ fn held(response: &FetchResponse) -> Vec<(i32, i16, usize)> {
 
 /// Proves: F1, F3, F17.
 #[test]
-fn a_fetch_without_data_is_answered_when_its_time_is_over() {
+fn an_empty_fetch_returns_after_max_wait() {
     let mut wire = Wire::open(shared());
     let topic = fresh("empty");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -65,7 +65,7 @@ fn a_fetch_without_data_is_answered_when_its_time_is_over() {
         let frame = wire.frame().expect("an answer");
         assert!(began.elapsed() >= Duration::from_millis(295), "an empty answer came early");
         assert_eq!(frame[..4], correlation.to_be_bytes());
-        // "No data" is written as an empty byte string, not as null: it ends the frame, before tags.
+        // An empty record set is encoded as zero-length bytes, not null. It is the last field before the tagged fields.
         let tail: &[u8] = match version {
             4 | 11 => &[0, 0, 0, 0],
             _ => &[1, 0, 0, 0],
@@ -76,7 +76,7 @@ fn a_fetch_without_data_is_answered_when_its_time_is_over() {
 
 /// Proves: F2.
 #[test]
-fn a_long_poll_ends_with_the_byte_that_completes_it() {
+fn a_long_poll_completes_at_min_bytes() {
     let mut wire = Wire::open(shared());
     let topic = fresh("poll");
     let id = create(&mut wire, &topic, 2, &[]);
@@ -86,10 +86,10 @@ fn a_long_poll_ends_with_the_byte_that_completes_it() {
     let correlation = reader.send(&request, 13);
     let since = Instant::now();
     produce(&mut wire, 9, &topic, id, 1, batch(&["now"]));
-    let response = ended_at_once(&mut reader, 13, correlation, since);
-    assert_eq!(held(&response), [(0, 0, 0), (1, 0, 1)]);
+    let response = receive_early_fetch(&mut reader, 13, correlation, since);
+    assert_eq!(summarize(&response), [(0, 0, 0), (1, 0, 1)]);
 
-    // Both batches are needed: one alone does not end it.
+    // Set `min_bytes` so that the fetch completes only after both batches.
     let size = i32::try_from(batch(&["xxxx"]).len()).unwrap();
     let request = FetchRequest { min_bytes: 2 * size, ..request };
     let request = FetchRequest { topics: fetch_of(id, vec![wanted(0, 0), wanted(1, 1)]).topics, ..request };
@@ -97,12 +97,12 @@ fn a_long_poll_ends_with_the_byte_that_completes_it() {
     produce(&mut wire, 9, &topic, id, 0, batch(&["xxxx"]));
     let since = Instant::now();
     produce(&mut wire, 9, &topic, id, 1, batch(&["xxxx"]));
-    let response = ended_at_once(&mut reader, 13, correlation, since);
-    assert_eq!(held(&response), [(0, 0, 1), (1, 0, 1)]);
+    let response = receive_early_fetch(&mut reader, 13, correlation, since);
+    assert_eq!(summarize(&response), [(0, 0, 1), (1, 0, 1)]);
 }
 
-/// An error anywhere answers at once, although another partition has nothing yet, and so does a divergence; a topic's deletion ends the
-/// poll that waits on it.
+/// An error or diverging epoch in any partition completes the fetch immediately, even if another has no data. Deleting
+/// a topic completes its pending fetches.
 ///
 /// Proves: F2.
 #[test]
@@ -115,12 +115,12 @@ fn an_error_ends_a_long_poll() {
         let request = FetchRequest { max_wait_ms: LONG_POLL_MS, ..fetch_of(id, vec![wanted(0, 0), other]) };
         let since = Instant::now();
         let correlation = wire.send(&request, 13);
-        ended_at_once(&mut wire, 13, correlation, since)
+        receive_early_fetch(&mut wire, 13, correlation, since)
     };
-    assert_eq!(held(&poll(wanted(5, 0))), [(0, 0, 0), (5, 3, 0)]);
-    assert_eq!(held(&poll(wanted(1, 1))), [(0, 0, 0), (1, 1, 0)]);
+    assert_eq!(summarize(&poll(wanted(5, 0))), [(0, 0, 0), (5, 3, 0)]);
+    assert_eq!(summarize(&poll(wanted(1, 1))), [(0, 0, 0), (1, 1, 0)]);
     let ahead = FetchPartition { current_leader_epoch: epoch + 1, ..wanted(1, 0) };
-    assert_eq!(held(&poll(ahead)), [(0, 0, 0), (1, 75, 0)]);
+    assert_eq!(summarize(&poll(ahead)), [(0, 0, 0), (1, 75, 0)]);
     let diverging = FetchPartition { last_fetched_epoch: epoch, ..wanted(1, 9) };
     let diverging = poll(diverging).responses[0].partitions[1].diverging_epoch.clone();
     assert_eq!((diverging.epoch, diverging.end_offset), (epoch, 0));
@@ -134,24 +134,23 @@ fn an_error_ends_a_long_poll() {
         ..DeleteTopicsRequest::default()
     };
     assert_eq!(wire.call(&delete, 6).responses[0].error_code, 0);
-    let ended = one(ended_at_once(&mut reader, 13, correlation, Instant::now()));
+    let ended = one(receive_early_fetch(&mut reader, 13, correlation, Instant::now()));
     let gone =
         [ErrorCode::UnknownTopicOrPartition, ErrorCode::NotLeaderOrFollower, ErrorCode::UnknownTopicId];
     assert!(gone.contains(&code(&ended)), "{ended:?}");
 }
 
-/// Records that are appended but not committed, because their sync takes long, are visible to nobody: not to a fetch at them or beyond
-/// them, and not in the end offset. Their producer gets an error when its time is over, not later; the commit ends the poll that waits
-/// for it.
+/// Records that are appended but uncommitted because of a slow fsync are invisible to Fetch (at or beyond their offset)
+/// and to ListOffsets. The produce request times out on schedule, and the commit completes a pending fetch.
 ///
 /// Proves: F2, F3, F7, F22, L1, P13.
 #[test]
-fn what_is_not_committed_is_invisible() {
-    // A look counts only if it was over before the sync can have ended; if the machine was too busy for that, look again.
-    assert!((0..10).any(|_| looked_before_the_commit()), "this machine is too slow to look in between");
+fn uncommitted_records_are_invisible() {
+    // An attempt is valid only if it finished before the fsync could have completed. Retry if the machine was too slow.
+    assert!((0..10).any(|_| checked_before_commit()), "this machine is too slow to look in between");
 }
 
-fn looked_before_the_commit() -> bool {
+fn checked_before_commit() -> bool {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
     let (mut wire, mut reader) = (Wire::open(&broker.bootstrap), Wire::open(&broker.bootstrap));
@@ -174,7 +173,7 @@ fn looked_before_the_commit() -> bool {
         let request = FetchRequest { isolation_level, ..fetch_from(id, 0, offset, 0) };
         seen.push(one(reader.call(&request, 13)));
     }
-    // one that says it is a replica sees no more
+    // A fetch with a replica ID does not see uncommitted records either.
     let request = FetchRequest { replica_id: 1, ..fetch_from(id, 0, base, 0) };
     seen.push(one(reader.call(&request, 13)));
     let end = end_of(&mut reader, "unseen", 0);
@@ -191,7 +190,7 @@ fn looked_before_the_commit() -> bool {
     }
     let since = Instant::now();
     let correlation = reader.send(&fetch_from(id, 0, base, LONG_POLL_MS), 13);
-    let committed = one(ended_at_once(&mut reader, 13, correlation, since));
+    let committed = one(receive_early_fetch(&mut reader, 13, correlation, since));
     assert_eq!(
         (values(&committed), committed.high_watermark),
         (["a", "b", "c"].map(String::from).to_vec(), base + 3)
@@ -219,7 +218,7 @@ fn offsets_outside_of_the_log_are_out_of_range() {
 
 /// Proves: F4, F5.
 #[test]
-fn the_first_batch_comes_whole_whatever_the_limits() {
+fn the_first_batch_may_exceed_the_size_limits() {
     let mut wire = Wire::open(shared());
     let topic = fresh("limits");
     let id = create(&mut wire, &topic, 2, &[]);
@@ -242,7 +241,7 @@ fn the_first_batch_comes_whole_whatever_the_limits() {
     let two = i32::try_from(small.len() * 2 + 5).unwrap();
     let cut = sizes(limited(two, 1 << 20, 1));
     assert!(cut == small.len() * 2 || cut == small.len() * 2 + 5, "whole batches, perhaps a tail: {cut}");
-    // From the middle of a batch: the batch begins before the offset asked for, unchanged.
+    // A fetch from the middle of a batch returns the whole batch unchanged.
     let middle = one(wire.call(&fetch_of(id, vec![wanted(1, 3)]), 13));
     assert_eq!(headers(&middle)[0].base_offset, 1);
     assert_eq!(bytes(&middle.records)[16..small.len()], small[16..]);
@@ -250,7 +249,7 @@ fn the_first_batch_comes_whole_whatever_the_limits() {
 
 /// Proves: F6, F20.
 #[test]
-fn a_session_serves_all_its_partitions_in_turn_within_the_bytes() {
+fn a_session_rotates_partitions_within_max_bytes() {
     let mut wire = Wire::open(shared());
     let topic = fresh("turns");
     let id = create(&mut wire, &topic, 4, &[]);
@@ -266,7 +265,11 @@ fn a_session_serves_all_its_partitions_in_turn_within_the_bytes() {
     };
     let first = wire.call(&full, 13);
     let served = |response: &FetchResponse| -> Vec<i32> {
-        held(response).into_iter().filter(|(.., count)| *count > 0).map(|(partition, ..)| partition).collect()
+        summarize(response)
+            .into_iter()
+            .filter(|(.., count)| *count > 0)
+            .map(|(partition, ..)| partition)
+            .collect()
     };
     assert_eq!(served(&first), [0], "in the order of the request");
     let mut seen = Vec::new();
@@ -301,7 +304,7 @@ fn the_server_caps_a_response() {
 
 /// Proves: F7, F8.
 #[test]
-fn isolation_decides_what_is_said_of_transactions() {
+fn isolation_level_controls_transaction_fields() {
     let mut wire = Wire::open(shared());
     let topic = fresh("isolation");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -347,7 +350,7 @@ fn leader_epochs_fence_both_ways_and_name_the_leader() {
 
 /// Proves: F11, L8.
 #[test]
-fn divergence_is_told_where_it_is_real() {
+fn only_real_divergence_is_reported() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
@@ -388,7 +391,7 @@ fn unknown_topics_have_a_code_for_names_and_one_for_ids() {
 
 /// Proves: F14, F15.
 #[test]
-fn a_session_tells_what_changed() {
+fn incremental_fetches_return_only_changes() {
     let mut wire = Wire::open(shared());
     let topic = fresh("session");
     let id = create(&mut wire, &topic, 3, &[]);
@@ -408,11 +411,11 @@ fn a_session_tells_what_changed() {
     assert_eq!(wire.call(&full(0, -1), 13).session_id, 0, "none wanted");
     let first = wire.call(&full(0, 0), 13);
     let session = first.session_id;
-    assert!(session != 0 && held(&first) == [(0, 0, 0), (1, 0, 0), (2, 0, 0)]);
-    assert_eq!(held(&wire.call(&next(session, 1, vec![]), 13)), [], "nothing changed");
+    assert!(session != 0 && summarize(&first) == [(0, 0, 0), (1, 0, 0), (2, 0, 0)]);
+    assert_eq!(summarize(&wire.call(&next(session, 1, vec![]), 13)), [], "nothing changed");
     produce(&mut wire, 9, &topic, id, 1, batch(&["a"]));
-    assert_eq!(held(&wire.call(&next(session, 2, vec![]), 13)), [(1, 0, 1)]);
-    assert_eq!(held(&wire.call(&next(session, 3, vec![wanted(1, 1)]), 13)), []);
+    assert_eq!(summarize(&wire.call(&next(session, 2, vec![]), 13)), [(1, 0, 1)]);
+    assert_eq!(summarize(&wire.call(&next(session, 3, vec![wanted(1, 1)]), 13)), []);
     let forget = FetchRequest {
         forgotten_topics: vec![ForgottenTopic {
             topic_id: id,
@@ -422,8 +425,12 @@ fn a_session_tells_what_changed() {
         ..next(session, 4, vec![])
     };
     produce(&mut wire, 9, &topic, id, 1, batch(&["b"]));
-    assert_eq!(held(&wire.call(&forget, 13)), []);
-    assert_eq!(held(&wire.call(&next(session, 5, vec![wanted(1, 1)]), 13)), [(1, 0, 1)], "taken in again");
+    assert_eq!(summarize(&wire.call(&forget, 13)), []);
+    assert_eq!(
+        summarize(&wire.call(&next(session, 5, vec![wanted(1, 1)]), 13)),
+        [(1, 0, 1)],
+        "taken in again"
+    );
 
     let top = |response: FetchResponse| ErrorCode::from_number(response.error_code).unwrap();
     assert_eq!(top(wire.call(&next(session, 9, vec![]), 13)), ErrorCode::InvalidFetchSessionEpoch);
@@ -437,7 +444,7 @@ fn a_session_tells_what_changed() {
 
 /// Proves: F16.
 #[test]
-fn an_evicted_session_is_not_found_and_begun_again() {
+fn an_evicted_session_can_be_recreated() {
     let broker = Broker::ephemeral_with(&["--set", "max.incremental.fetch.session.cache.slots=1"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, &fresh("slots"), 2, &[]);
@@ -452,10 +459,10 @@ fn an_evicted_session_is_not_found_and_begun_again() {
     let request = FetchRequest { session_id: small, session_epoch: 1, topics: vec![], ..begin(1) };
     let lost = wire.call(&request, 13);
     assert_eq!(lost.error_code, ErrorCode::FetchSessionIdNotFound.number());
-    assert_eq!(held(&wire.call(&begin(1), 13)), [(0, 0, 0)]);
+    assert_eq!(summarize(&wire.call(&begin(1), 13)), [(0, 0, 0)]);
 }
 
-/// Kafka 4 no longer holds zstd back from clients that asked in a version before 10.
+/// As in Kafka 4, zstd batches are returned even to Fetch versions below 10.
 ///
 /// Proves: F18.
 #[test]
@@ -473,11 +480,12 @@ fn batches_are_sent_as_stored_at_every_version() {
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["a", "b"]);
 }
 
-/// `min_bytes` counts what can be read, not only the whole batches that fit, and no more than one answer can have.
+/// `min_bytes` is compared with all readable bytes, not only the whole batches that fit, and is capped at the maximum
+/// response size.
 ///
 /// Proves: F2.
 #[test]
-fn a_backlog_is_never_waited_for() {
+fn a_fetch_with_a_backlog_does_not_wait() {
     let mut wire = Wire::open(shared());
     let topic = fresh("backlog");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -495,12 +503,13 @@ fn a_backlog_is_never_waited_for() {
         };
         let since = Instant::now();
         let correlation = wire.send(&request, 13);
-        let response = ended_at_once(&mut wire, 13, correlation, since);
-        assert_eq!(held(&response), [(0, 0, batches)], "{min_bytes} of {max_bytes}");
+        let response = receive_early_fetch(&mut wire, 13, correlation, since);
+        assert_eq!(summarize(&response), [(0, 0, batches)], "{min_bytes} of {max_bytes}");
     }
 }
 
-/// A fetch request of an unusual size waits a second at most, because it keeps its part of the byte budget of all connections.
+/// An unusually large fetch request waits at most 1 s, because it holds part of the memory budget shared by all
+/// connections.
 ///
 /// Proves: fault I02.
 #[test]
@@ -516,14 +525,14 @@ fn a_large_fetch_does_not_wait_for_long() {
     };
     let since = Instant::now();
     let correlation = wire.send(&request, 13);
-    assert_eq!(held(&ended_at_once(&mut wire, 13, correlation, since)), [(0, 0, 0)]);
+    assert_eq!(summarize(&receive_early_fetch(&mut wire, 13, correlation, since)), [(0, 0, 0)]);
 }
 
-/// A partition that is named more than once is read once, as it was named last.
+/// A partition listed more than once is fetched once, using its last entry.
 ///
 /// Proves: fault I02.
 #[test]
-fn a_partition_named_twice_is_answered_once() {
+fn a_duplicate_partition_is_fetched_once() {
     let mut wire = Wire::open(shared());
     let topic = fresh("twice");
     let id = create(&mut wire, &topic, 2, &[]);
@@ -532,6 +541,6 @@ fn a_partition_named_twice_is_answered_once() {
     }
     let once = wire.call(&fetch_of(id, vec![wanted(0, 1), wanted(1, 0)]), 13);
     let twice = wire.call(&fetch_of(id, vec![wanted(0, 0), wanted(1, 0), wanted(0, 1)]), 13);
-    assert_eq!(held(&once), held(&twice));
-    assert_eq!(held(&twice).len(), 2);
+    assert_eq!(summarize(&once), summarize(&twice));
+    assert_eq!(summarize(&twice).len(), 2);
 }

@@ -1,4 +1,4 @@
-//! Frames, headers, encoding (W).
+//! Framing, headers and encoding (checklist section W).
 
 use std::{
     io::{Read, Write},
@@ -40,7 +40,7 @@ fn still_serves(bootstrap: &str) {
     assert_eq!(Wire::open(bootstrap).call(&ApiVersionsRequest::default(), 0).error_code, 0);
 }
 
-/// Impossible lengths close the connection without an answer, and cost no memory.
+/// An invalid frame length closes the connection without a response or a large allocation.
 ///
 /// Proves: W1, fault I01.
 #[test]
@@ -53,7 +53,7 @@ fn impossible_lengths_close_the_connection() {
         wire.raw(&length.to_be_bytes());
         wire.assert_closed();
     }
-    // A length within the limit whose bytes never come reserves room, but touches no memory.
+    // A valid length whose body never arrives reserves space but does not increase resident memory.
     let mut waiting: Vec<Wire> = (0..10).map(|_| Wire::open(&broker.bootstrap)).collect();
     for wire in &mut waiting {
         wire.raw(&(20_i32 << 20).to_be_bytes());
@@ -64,11 +64,11 @@ fn impossible_lengths_close_the_connection() {
     assert!(grown < 4 << 20, "{grown} bytes for frames that never came");
 }
 
-/// Counts on the wire are checked against the bytes that are there before anything is made for them.
+/// Array lengths are checked against the remaining bytes before allocating.
 ///
 /// Proves: W2, fault I02.
 #[test]
-fn counts_are_not_believed() {
+fn array_lengths_are_validated() {
     let broker = Broker::ephemeral();
     still_serves(&broker.bootstrap);
     let before = broker.peak_resident_bytes();
@@ -94,12 +94,12 @@ fn counts_are_not_believed() {
     assert!(grown < 4 << 20, "{grown} bytes for forged counts");
 }
 
-/// Every API in every version takes bodies full of counts: an array of as many elements as there are bytes, at each of the first
-/// places where a count can stand. Whatever the answer is, memory stays.
+/// Sends every API version a forged array length, equal to the body size, at each of the first few positions. Memory
+/// use must stay bounded, whatever the response.
 ///
 /// Proves: W2, W12, fault I02.
 #[test]
-fn no_api_grows_by_what_a_body_claims() {
+fn forged_array_lengths_use_bounded_memory() {
     let broker = Broker::ephemeral();
     still_serves(&broker.bootstrap);
     let before = broker.peak_resident_bytes();
@@ -127,7 +127,7 @@ fn no_api_grows_by_what_a_body_claims() {
                 let mut wire = Wire::open(&broker.bootstrap);
                 wire.raw_frame(&frame);
                 wire.finish();
-                // Either answers come or the end of the connection, never neither.
+                // The broker must respond or close the connection, not hang.
                 while wire.frame().is_some() {}
             }
         }
@@ -137,8 +137,8 @@ fn no_api_grows_by_what_a_body_claims() {
     assert!(grown < 64 << 20, "{grown} bytes for bodies of 64 KiB");
 }
 
-/// Header v1 for old versions, v2 for flexible ones, where the client id still has a 16-bit length; a null client id is fine; the
-/// answer's header follows the version, too; correlation ids come back bit by bit.
+/// Flexible versions use request header v2, whose client ID keeps its 16-bit length; older ones use v1. The client ID
+/// may be null. The response header also depends on the version, and echoes the correlation ID exactly.
 ///
 /// Proves: W3, W4, W5, W6, W9.
 #[test]
@@ -147,17 +147,17 @@ fn headers_follow_the_version() {
     for correlation in [i32::MIN, -1, 0, i32::MAX] {
         wire.raw_frame(&[header(3, 1, correlation, None), 0_i32.to_be_bytes().to_vec()].concat());
         wire.receive::<MetadataRequest>(1, correlation);
-        // Version 9: an empty tagged section behind the header; no topics (1 = empty), three flags, no tags.
+        // Metadata v9: no header tags, an empty topic array (encoded as 1), three flags, and no body tags.
         wire.raw_frame(&[header(3, 9, correlation, Some("me")), vec![0, 1, 0, 0, 0, 0]].concat());
         wire.receive::<MetadataRequest>(9, correlation);
     }
 }
 
-/// Answers leave in the order of the requests, although a long poll stands in front.
+/// Responses are sent in request order, even behind a long poll.
 ///
 /// Proves: W10.
 #[test]
-fn answers_keep_the_order_of_requests() {
+fn responses_keep_request_order() {
     let mut wire = Wire::open(shared());
     let topic = fresh("order");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -172,8 +172,8 @@ fn answers_keep_the_order_of_requests() {
     wire.receive::<ListGroupsRequest>(0, fourth);
 }
 
-/// An unknown API, a removed one and an unsupported version close the connection, and the log says what came from whom, with the software
-/// if the client has sent it.
+/// An unknown API, removed API or unsupported version closes the connection. The log identifies the request and the
+/// client, including its software name if known.
 ///
 /// Proves: W11.
 #[test]
@@ -197,12 +197,12 @@ fn unknown_requests_close_the_connection() {
     still_serves(&broker.bootstrap);
 }
 
-/// SaslHandshake has no flexible version: its header names the client in plain, also in a version that is not served. A line break in that
-/// name begins no line of the log.
+/// SaslHandshake always uses the non-flexible header, even at an unsupported version. A newline in the client ID is
+/// escaped in the log.
 ///
 /// Proves: W8.
 #[test]
-fn the_header_of_an_api_that_is_not_served_is_plain() {
+fn sasl_handshake_header_is_never_flexible() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     wire.raw_frame(&header(17, 2, 1, Some("of\nold")));
@@ -210,7 +210,8 @@ fn the_header_of_an_api_that_is_not_served_is_plain() {
     broker.wait_for_log("(key 17) version 2, client 'of\\nold'");
 }
 
-/// Bodies that are cut off or garbled close the connection and harm no other client; what follows a body is ignored, as in Kafka.
+/// A truncated or garbled body closes the connection without affecting other clients. As in Kafka, trailing bytes are
+/// ignored.
 ///
 /// Proves: W12, W15, fault I05.
 #[test]
@@ -225,7 +226,7 @@ fn malformed_bodies_close_the_connection() {
     wire.raw_frame(&[&whole[..], b"more"].concat());
     wire.receive::<MetadataRequest>(9, 1);
     let mut wire = Wire::open(shared());
-    // A null where DeleteGroups v2 wants an array.
+    // DeleteGroups v2 with null in a non-nullable array field.
     wire.raw_frame(&[header(42, 2, 1, None), vec![0, 0, 0]].concat());
     wire.assert_closed();
     for length in 0..whole.len() + 4 {
@@ -238,7 +239,7 @@ fn malformed_bodies_close_the_connection() {
     still_serves(shared());
 }
 
-/// Unknown tagged fields are passed over at every depth, and are not in the answer.
+/// Unknown tagged fields are skipped at every nesting level and are not echoed.
 ///
 /// Proves: W13.
 #[test]
@@ -256,12 +257,12 @@ fn unknown_tags_are_skipped() {
     assert_eq!(response.topics[0].error_code, 0);
 }
 
-/// A varint of five bytes is read, however few its bits are; one of six, or of more than 32 bits, is malformed.
+/// A five-byte varint is accepted even if it is not minimal. Six bytes, or more than 32 bits, is malformed.
 ///
 /// Proves: W17.
 #[test]
 fn varints_end_within_five_bytes() {
-    // Metadata v9: the number of tags in the header stands first in what follows the client id.
+    // Metadata v9: the varint under test is the header's tag count, which follows the client ID.
     let request = |tags: &[u8]| [&header(3, 9, 3, None)[..], tags, &[1, 0, 0, 0, 0]].concat();
     let mut wire = Wire::open(shared());
     wire.raw_frame(&request(&[0x80, 0x80, 0x80, 0x80, 0]));
@@ -273,7 +274,8 @@ fn varints_end_within_five_bytes() {
     }
 }
 
-/// Null and empty differ: Metadata with null topics names all, with none none; version 0 has no null, and there empty is all.
+/// In Metadata, a null topic list means all topics and an empty list means none. In v0, which has no null, empty means
+/// all.
 ///
 /// Proves: W19.
 #[test]
@@ -292,7 +294,7 @@ fn null_is_all_and_empty_is_none() {
     assert!(wire.call(&ask(Some(Vec::new())), 9).topics.is_empty());
 }
 
-/// A frame that comes byte by byte is a frame.
+/// A frame sent one byte at a time is reassembled.
 ///
 /// Proves: fault I06.
 #[test]
@@ -306,7 +308,7 @@ fn frames_may_come_in_pieces() {
     wire.receive::<MetadataRequest>(9, 77);
 }
 
-/// A large frame that comes byte by byte is a frame, too, and between the bytes of one that is not whole yet the broker rests.
+/// A large frame sent one byte at a time is reassembled, and the broker does not spin while it waits for the rest.
 ///
 /// Proves: fault I06.
 #[test]
@@ -320,20 +322,20 @@ fn a_large_frame_may_come_in_pieces() {
     for byte in first {
         wire.stream.write_all(&[*byte]).expect("a byte");
     }
-    let (began, before) = (Instant::now(), broker.processor_time());
+    let (began, before) = (Instant::now(), broker.cpu_time());
     for byte in last {
         wire.stream.write_all(&[*byte]).expect("a byte");
         thread::sleep(Duration::from_micros(200));
     }
-    let (used, elapsed) = (broker.processor_time() - before, began.elapsed());
+    let (used, elapsed) = (broker.cpu_time() - before, began.elapsed());
     assert!(4 * used < elapsed, "{used:?} of {elapsed:?}");
     let answer = wire.receive::<ProduceRequest>(9, 7);
     let answer = &answer.responses[0].partitions[0];
     assert_eq!((answer.error_code, answer.base_offset), (0, 0));
 }
 
-/// Other protocols on the plain port are closed quickly, and the log says what they look like. However many come, the log gets a few lines
-/// a second, which also say how many were left out.
+/// Non-Kafka traffic on the plaintext port is disconnected quickly, and the likely protocol is logged. These log lines
+/// are rate-limited and report how many were suppressed.
 ///
 /// Proves: W21, fault I07.
 #[test]
@@ -360,7 +362,7 @@ fn other_protocols_are_named_in_the_log() {
     };
     let began = Instant::now();
     (0..200).for_each(|_| stranger());
-    // Five lines in each second of the clock that the loop touched.
+    // Allow five lines for each wall-clock second that the loop overlapped.
     let most = 5 * (began.elapsed().as_secs() as usize + 2);
     let counted = || broker.log().lines().filter(|line| line.contains("looks like SSH")).count();
     assert!(counted() <= most, "{} lines in {:?}", counted(), began.elapsed());
@@ -373,7 +375,7 @@ fn other_protocols_are_named_in_the_log() {
     }
 }
 
-/// What is not HTTP on the admin port is closed at once, and the port goes on serving.
+/// The admin port closes non-HTTP connections immediately and keeps serving.
 ///
 /// Proves: fault I07.
 #[test]
@@ -384,7 +386,7 @@ fn the_admin_port_closes_on_other_protocols() {
         let mut wire = Wire::open(&broker.admin);
         wire.raw(bytes);
         let mut said = Vec::new();
-        // Perhaps an answer that the request was bad; then the end, before the read's time-out.
+        // Expect an optional 400 response, then EOF before the read times out.
         let read = wire.stream.read_to_end(&mut said);
         assert!(read.is_ok() || !is_time_out(&read), "{bytes:02x?} is not answered: {read:?}");
         assert!(said.is_empty() || said.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&said));
@@ -416,8 +418,8 @@ fn idle_connections_are_closed() {
     polling.receive::<FetchRequest>(16, correlation);
 }
 
-/// Records are nullable bytes with a 32-bit length before the flexible version, compact from it on: one produced in either way is read
-/// in either way.
+/// Records have a 32-bit length in non-flexible versions and a compact length in flexible ones. Records produced with
+/// either encoding can be fetched with either.
 ///
 /// Proves: W16.
 #[test]
@@ -437,15 +439,16 @@ fn records_travel_in_both_encodings() {
         assert_eq!(response.responses[0].partitions[0].high_watermark, 11, "v{version}");
         assert!(!response.responses[0].partitions[0].records.is_empty(), "v{version}");
     }
-    // ApiVersions' own key is the one whose header differs; all others follow their flexible version.
+    // Only ApiVersions has a special header. For other APIs, the first flexible version determines it.
     assert_eq!(ProduceRequest::FLEXIBLE, 9);
 }
 
-/// Requests that came before one for which the connection is closed are answered first: a client that gets no answer sends them again.
+/// Before closing a connection for a bad frame, the broker responds to the earlier requests. Otherwise the client would
+/// resend them.
 ///
 /// Proves: W1, W3, fault I02.
 #[test]
-fn what_came_before_a_bad_frame_is_answered() {
+fn requests_before_a_bad_frame_get_responses() {
     let mut wire = Wire::open(shared());
     let topic = fresh("before");
     let id = create(&mut wire, &topic, 1, &[]);

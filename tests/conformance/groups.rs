@@ -1,4 +1,4 @@
-//! Classic consumer groups and committed offsets (G, O), message by message.
+//! Classic consumer groups and committed offsets at the protocol level (checklist sections G and O).
 
 use std::{
     sync::OnceLock,
@@ -31,8 +31,8 @@ use alluvium::protocol::{
 use bytes::Bytes;
 
 use super::{
-    against_kafka::Asked,
-    requests::{batch, begin_slow_sync, create, fresh, hasty_produce, produce_to},
+    against_kafka::Prober,
+    requests::{batch, begin_slow_sync, create, fresh, produce_to, produce_with_short_timeout},
 };
 use crate::support::{
     broker::{Broker, http_get},
@@ -40,13 +40,14 @@ use crate::support::{
     wire::Wire,
 };
 
-/// The broker of [`start_for_groups`] that tests share.
+/// The address of a shared broker started by `start_for_groups`.
 pub(crate) fn groups() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
     &BROKER.get_or_init(start_for_groups).bootstrap
 }
 
-/// A broker whose groups start without delay and may have short sessions, with its coordinators ready.
+/// Starts a broker with no initial rebalance delay and a low minimum session timeout, and waits for its coordinators to
+/// load.
 pub(super) fn start_for_groups() -> Broker {
     let broker = Broker::ephemeral_until_exit(&[
         "--set",
@@ -61,7 +62,8 @@ pub(super) fn start_for_groups() -> Broker {
         assert!(Instant::now() < deadline);
         std::thread::sleep(Duration::from_millis(10));
     }
-    // Coordinators load in the background and answer 14 meanwhile: these names reach all of them.
+    // Wait until no coordinator returns COORDINATOR_LOAD_IN_PROGRESS. These group IDs cover all partitions of the
+    // offsets topic.
     let names = (0..500).map(|n| Str::from(format!("probe-{n}"))).collect();
     let describe = DescribeGroupsRequest { groups: names, ..DescribeGroupsRequest::default() };
     while wire.call(&describe, 5).groups.iter().any(|group| group.error_code != 0) {
@@ -71,7 +73,7 @@ pub(super) fn start_for_groups() -> Broker {
     broker
 }
 
-/// A join under these protocols.
+/// A JoinGroup request that offers `protocols`.
 pub(crate) fn join(group: &str, member: &Str, protocols: &[&str]) -> JoinGroupRequest {
     JoinGroupRequest {
         group_id: group.into(),
@@ -90,7 +92,7 @@ pub(crate) fn join(group: &str, member: &Str, protocols: &[&str]) -> JoinGroupRe
     }
 }
 
-/// A member id, as version 4 and later give it out before the member joins.
+/// Obtains a member ID from the MEMBER_ID_REQUIRED response of JoinGroup v4+.
 pub(crate) fn member_id(wire: &mut Wire, group: &str) -> Str {
     let given = wire.call(&join(group, &Str::default(), &["p1"]), 9);
     assert_eq!(given.error_code, 79);
@@ -120,7 +122,13 @@ pub(crate) fn sync(
     }
 }
 
-fn beat(wire: &mut Wire, group: &str, member: &Str, generation_id: i32, instance: Option<&str>) -> i16 {
+fn send_heartbeat(
+    wire: &mut Wire,
+    group: &str,
+    member: &Str,
+    generation_id: i32,
+    instance: Option<&str>,
+) -> i16 {
     let request = HeartbeatRequest {
         group_id: group.into(),
         generation_id,
@@ -130,11 +138,11 @@ fn beat(wire: &mut Wire, group: &str, member: &Str, generation_id: i32, instance
     wire.call(&request, 4).error_code
 }
 
-/// Sends heartbeats until the answer is `expected`: a member learns of a rebalance a moment after it began.
-fn beat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, expected: i16) {
+/// Sends heartbeats until the error code is `expected`, because a member learns of a rebalance shortly after it starts.
+fn heartbeat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, expected: i16) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let code = beat(wire, group, member, generation, None);
+        let code = send_heartbeat(wire, group, member, generation, None);
         if code == expected {
             return;
         }
@@ -143,8 +151,9 @@ fn beat_until(wire: &mut Wire, group: &str, member: &Str, generation: i32, expec
     }
 }
 
-/// Three members, of a protocol type that is not `consumer`: the leader alone sees the members and their metadata, most votes choose the
-/// protocol, a member without assignment gets empty bytes, a follower's rejoin changes nothing, the leader's starts anew.
+/// Three members use a protocol type other than `consumer`. Only the leader receives the member list, the protocol with
+/// most votes wins, and an unassigned member gets empty bytes. A rejoin triggers a rebalance only if it comes from the
+/// leader.
 ///
 /// Proves: G1, G4, G5, G6, G7, G8, G9, G10, G20.
 #[test]
@@ -157,9 +166,9 @@ fn three_members_agree() {
     assert_eq!(a.call(&sync(group, &alone, &[(&id_a, b"all")]), 5).assignment, &b"all"[..]);
 
     let joins = b.send(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
-    beat_until(&mut a, group, &id_a, 1, 27);
+    heartbeat_until(&mut a, group, &id_a, 1, 27);
     let joins_too = c.send(&join(group, &id_c, &["p2", "p1"]), 9);
-    // Both others must be in before the first comes back and completes the join.
+    // Wait for both other members to join before the first rejoins and completes the join phase.
     let deadline = Instant::now() + Duration::from_secs(30);
     let describe = DescribeGroupsRequest { groups: vec![group.as_str().into()], ..Default::default() };
     while a.call(&describe, 5).groups[0].members.len() < 3 {
@@ -197,13 +206,14 @@ fn three_members_agree() {
 
     let again = b.call(&join(group, &id_b, &["p2", "p1", "p3"]), 9);
     assert_eq!((again.error_code, again.generation_id), (0, 2), "nothing changed, nothing starts");
-    assert_eq!(beat(&mut b, group, &id_b, 2, None), 0);
-    assert_eq!(beat(&mut b, group, &id_b, 1, None), 22);
+    assert_eq!(send_heartbeat(&mut b, group, &id_b, 2, None), 0);
+    assert_eq!(send_heartbeat(&mut b, group, &id_b, 1, None), 22);
     a.send(&join(group, &id_a, &["p1", "p2"]), 9);
-    beat_until(&mut b, group, &id_b, 2, 27);
+    heartbeat_until(&mut b, group, &id_b, 2, 27);
 }
 
-/// Version 0 has no rebalance time-out: a member that lives but does not come back is waited for as long as its session.
+/// JoinGroup v0 has no rebalance timeout, so the session timeout limits how long the group waits for a live member to
+/// rejoin.
 ///
 /// Proves: G3, G9.
 #[test]
@@ -215,16 +225,16 @@ fn version_0_waits_for_the_session_time() {
     assert_eq!((first.error_code, first.generation_id), (0, 1));
     assert_eq!(a.call(&sync(group, &first, &[]), 0).error_code, 0);
     let joins = b.send(&request, 0);
-    beat_until(&mut a, group, &first.member_id, 1, 27);
-    // The heartbeats keep the session alive, so only the rebalance's end can remove it.
-    beat_until(&mut a, group, &first.member_id, 1, 25);
+    heartbeat_until(&mut a, group, &first.member_id, 1, 27);
+    // Heartbeats keep the session alive, so only the rebalance timeout can remove the member.
+    heartbeat_until(&mut a, group, &first.member_id, 1, 25);
     let second = b.receive::<JoinGroupRequest>(0, joins);
     assert_eq!((second.error_code, second.generation_id, second.members.len()), (0, 2, 1));
 }
 
-/// A static member that comes back under a new member id replaces the old one without a rebalance; the old one is fenced. Before
-/// version 9 the answer names the old leader, so that the member does not assign; version 9 says it outright. It is removed by
-/// its instance.
+/// A restarted static member gets a new member ID without a rebalance, and the old ID is fenced. To keep it from
+/// computing an assignment, v9 sets `skip_assignment` and older versions return the old leader ID. LeaveGroup removes
+/// it by instance ID.
 ///
 /// Proves: G11, G12, G13.
 #[test]
@@ -247,8 +257,8 @@ fn static_members_are_replaced() {
     assert_eq!((second.error_code, second.generation_id), (0, 1), "no rebalance");
     assert_ne!(second.member_id, first.member_id);
     assert_eq!(second.leader, first.member_id, "the old leader's id: do not assign");
-    assert_eq!(beat(&mut wire, group, &first.member_id, 1, Some("instance")), 82);
-    assert_eq!(beat(&mut wire, group, &second.member_id, 1, Some("instance")), 0);
+    assert_eq!(send_heartbeat(&mut wire, group, &first.member_id, 1, Some("instance")), 82);
+    assert_eq!(send_heartbeat(&mut wire, group, &second.member_id, 1, Some("instance")), 0);
     let third = wire.call(&joining, 9);
     assert_eq!((third.error_code, third.generation_id, third.skip_assignment), (0, 1, true));
     assert_eq!(third.leader, third.member_id);
@@ -268,11 +278,11 @@ fn static_members_are_replaced() {
     assert_eq!((left.error_code, codes), (0, vec![25, 0, 25]));
 }
 
-/// A member more than the group takes is refused, whatever way it comes; it gets in once there is room.
+/// Every kind of join beyond `group.max.size` is rejected until the group has room again.
 ///
 /// Proves: G2.
 #[test]
-fn a_full_group_takes_no_more() {
+fn a_full_group_rejects_new_members() {
     let broker = Broker::ephemeral_with(&["--set", "group.max.size=2"]);
     let group = "full";
     let mut wire = Wire::open(&broker.bootstrap);
@@ -289,7 +299,7 @@ fn a_full_group_takes_no_more() {
     assert_eq!(wire.call(&sync(group, &first, &[]), 5).error_code, 0);
     let mut second = Wire::open(&broker.bootstrap);
     let joins = second.send(&instance("two"), 9);
-    beat_until(&mut wire, group, &first.member_id, 1, 27);
+    heartbeat_until(&mut wire, group, &first.member_id, 1, 27);
     let again =
         JoinGroupRequest { group_instance_id: Some("one".into()), ..join(group, &first.member_id, &["p1"]) };
     let first = wire.call(&again, 9);
@@ -301,15 +311,15 @@ fn a_full_group_takes_no_more() {
     ] {
         assert_eq!(wire.call(&request, version).error_code, 81, "{what}");
     }
-    assert_eq!(beat(&mut wire, group, &first.member_id, 2, None), 0, "nothing began by it");
+    assert_eq!(send_heartbeat(&mut wire, group, &first.member_id, 2, None), 0, "nothing began by it");
     let leaving = MemberIdentity { group_instance_id: Some("two".into()), ..MemberIdentity::default() };
     let leave = LeaveGroupRequest { group_id: group.into(), members: vec![leaving], ..Default::default() };
     assert_eq!(wire.call(&leave, 5).members[0].error_code, 0);
     assert_eq!(wire.call(&join(group, &Str::default(), &["p1"]), 9).error_code, 79);
 }
 
-/// If the offsets topic cannot be created there is no coordinator yet, and the answer names no broker; the log says so, once. Keys of
-/// other types have no coordinator.
+/// If the offsets topic cannot be created, FindCoordinator returns no broker and the failure is logged once.
+/// Unsupported key types get INVALID_REQUEST.
 ///
 /// Proves: G15, G16.
 #[test]
@@ -330,14 +340,14 @@ fn without_the_offsets_topic_there_is_no_coordinator() {
         let told: Vec<_> = answers.iter().map(|one| (&*one.key, one.error_code, one.node_id)).collect();
         assert_eq!(told, [("a", 15, -1), ("b", 15, -1)], "v{version}");
     }
-    let reason = "no consumer group can be served, for __consumer_offsets cannot be created: ";
+    let reason = "consumer groups are unavailable because __consumer_offsets cannot be created: ";
     broker.wait_for_log(reason);
     assert_eq!(broker.log().matches(reason).count(), 1, "{}", broker.log());
     let codes = [2, 7].map(|key_type| wire.call(&request(key_type), 5).coordinators[0].error_code);
     assert_eq!(codes, [42, 42]);
 }
 
-/// An unknown group is dead, and an error from version 6 on.
+/// DescribeGroups reports an unknown group as Dead, and from v6 also returns an error.
 ///
 /// Proves: G17.
 #[test]
@@ -351,7 +361,8 @@ fn unknown_groups_are_dead() {
     }
 }
 
-/// Commits by a member, in every state of its group; each partition for itself. What was never committed is -1, not an error.
+/// Tests OffsetCommit in every group state, with per-partition results. A partition without a commit has offset -1 and
+/// no error.
 ///
 /// Proves: O1, O3, O4, O5, fault T12.
 #[test]
@@ -394,7 +405,7 @@ fn commits_follow_the_state_of_the_group() {
     assert_eq!(codes(&mut a, &commit(group, &id, 1), 9), [0, 12, 3, 3]);
     let other = member_id(&mut b, group);
     b.send(&join(group, &other, &["p1"]), 9);
-    beat_until(&mut a, group, &id, 1, 27);
+    heartbeat_until(&mut a, group, &id, 1, 27);
     assert_eq!(codes(&mut a, &commit(group, &id, 1), 9)[0], 0, "a rebalance that is being prepared");
     assert_eq!(codes(&mut a, &commit(group, &id, 5), 9)[0], 22);
     assert_eq!(a.call(&join(group, &id, &["p1"]), 9).generation_id, 2);
@@ -426,7 +437,7 @@ fn commits_follow_the_state_of_the_group() {
     }
 }
 
-/// The first group of a new broker: what comes after FindCoordinator is served, also to a tool that asks once.
+/// On a new broker, the first group request after FindCoordinator succeeds without a retry.
 ///
 /// Proves: G15, G16.
 #[test]
@@ -443,7 +454,7 @@ fn the_first_group_is_served_at_once() {
     }
 }
 
-/// What a group stores has to fit `max.message.bytes` of the offsets topic, which follows `message.max.bytes`.
+/// Group metadata must fit the offsets topic's `max.message.bytes`, which defaults to `message.max.bytes`.
 #[test]
 fn a_group_may_be_as_large_as_a_message() {
     let plan: &'static [u8] = vec![b'x'; 2_000_000].leak();
@@ -470,7 +481,7 @@ fn deleting_offsets(group: &str, topics: &[(&str, &[i32])]) -> OffsetDeleteReque
     OffsetDeleteRequest { group_id: group.into(), topics: topics.collect() }
 }
 
-/// The code of the whole answer, and those of its partitions by topic and partition.
+/// Sends OffsetDelete. Returns the top-level error code and a sorted list of (topic, partition, error code).
 fn deleted_offsets(wire: &mut Wire, request: &OffsetDeleteRequest) -> (i16, Vec<(String, i32, i16)>) {
     let answer = wire.call(request, 0);
     let topics = answer.topics.iter().flat_map(|topic| {
@@ -482,7 +493,7 @@ fn deleted_offsets(wire: &mut Wire, request: &OffsetDeleteRequest) -> (i16, Vec<
     (answer.error_code, partitions)
 }
 
-/// A group deletes an offset and has none; called for every version that is advertised.
+/// Commits an offset and deletes it. Called for every advertised OffsetDelete version.
 pub(crate) fn deletes_offsets(wire: &mut Wire, version: i16) {
     let (group, topic) = (fresh("deletes"), fresh("deletes"));
     create(wire, &topic, 1, &[]);
@@ -492,7 +503,7 @@ pub(crate) fn deletes_offsets(wire: &mut Wire, version: i16) {
     assert_eq!(committed_offset(wire, &group, &topic), -1);
 }
 
-/// A member of a group of consumers that reads one topic; its id and generation.
+/// Joins a consumer group with a subscription to `topic`. Returns the member ID and generation.
 fn reading(wire: &mut Wire, group: &str, topic: &str) -> (Str, i32) {
     let length = (topic.len() as u16).to_be_bytes();
     let parts: [&[u8]; 5] = [&[0; 2], &[0, 0, 0, 1], &length, topic.as_bytes(), &[0xff; 4]];
@@ -508,11 +519,12 @@ fn reading(wire: &mut Wire, group: &str, topic: &str) -> (Str, i32) {
     (id, joined.generation_id)
 }
 
-/// Offsets of topics that no member of the group reads can be deleted, each for itself; a partition without a commit is no error.
+/// Offsets can be deleted, per partition, for topics that no member subscribes to. A partition without a commit is not
+/// an error.
 ///
 /// Proves: O10.
 #[test]
-fn offsets_are_deleted_where_nobody_reads() {
+fn offsets_of_unsubscribed_topics_can_be_deleted() {
     let (group, read, other) = (&fresh("forgets"), &fresh("read"), &fresh("other"));
     let mut wire = Wire::open(groups());
     for topic in [read, other] {
@@ -551,14 +563,14 @@ fn offsets_are_deleted_where_nobody_reads() {
         |wire: &mut Wire, group: &str| deleted_offsets(wire, &deleting_offsets(group, &[(read, &[0])]));
     assert_eq!(whole(&mut wire, &fresh("unknown")), (69, vec![]));
     assert_eq!(whole(&mut wire, ""), (24, vec![]));
-    // Which topics members of another protocol type read is not known.
+    // Subscriptions are unknown for other protocol types, so the request fails with NON_EMPTY_GROUP.
     let connect = &fresh("connect");
     let id = member_id(&mut wire, connect);
     assert_eq!(wire.call(&join(connect, &id, &["p"]), 9).error_code, 0);
     assert_eq!(whole(&mut wire, connect), (68, vec![]));
 }
 
-impl Asked {
+impl Prober {
     /// OffsetDelete in every state of a group.
     pub(crate) fn deleted_offsets(&mut self) {
         let name = |what: &str| self.name(what);
@@ -571,7 +583,7 @@ impl Asked {
         let both: &[(&str, &[i32])] = &[(&read, &[0, 999]), (&other, &[0, 0]), ("no-such-topic", &[0, 1])];
         let mut ask = |wire: &mut Wire, what: &str, request: OffsetDeleteRequest| {
             let (code, partitions) = deleted_offsets(wire, &request);
-            // The names differ by a prefix of one length.
+            // Compare name lengths, because topic names differ by a fixed-length prefix.
             let partitions: Vec<_> = partitions
                 .into_iter()
                 .map(|(topic, partition, code)| (topic.len(), partition, code))
@@ -600,8 +612,8 @@ impl Asked {
     }
 }
 
-/// A coordinator that was killed comes back with its groups: the member goes on in its generation, with its assignment and commits. Until
-/// the coordinator has loaded, it answers so.
+/// A killed coordinator restores its groups: the member keeps its generation, assignment and offsets. While loading,
+/// the coordinator returns COORDINATOR_LOAD_IN_PROGRESS.
 ///
 /// Proves: G15, O6.
 #[test]
@@ -643,7 +655,8 @@ fn groups_survive_their_coordinator() {
     broker.kill();
     broker = Broker::on(data.path(), &settings);
     let mut wire = Wire::open(&broker.bootstrap);
-    // Heartbeats are answered with 0 while the group is loaded (Kafka does the same), so only a sync shows when it is.
+    // As in Kafka, heartbeats succeed while the group is still loading, so use SyncGroup to detect when loading is
+    // done.
     let mut synced = wire.call(&sync("kept", &joined, &[]), 5);
     while synced.error_code == 14 {
         assert!(Instant::now() < deadline);
@@ -651,7 +664,7 @@ fn groups_survive_their_coordinator() {
         synced = wire.call(&sync("kept", &joined, &[]), 5);
     }
     assert_eq!((synced.error_code, &synced.assignment[..]), (0, &b"plan"[..]));
-    assert_eq!(beat(&mut wire, "kept", &id, joined.generation_id, None), 0);
+    assert_eq!(send_heartbeat(&mut wire, "kept", &id, joined.generation_id, None), 0);
     let fetch = OffsetFetchRequest {
         group_id: "kept".into(),
         topics: Some(vec![OffsetFetchRequestTopic { name: "kept".into(), partition_indexes: vec![0] }]),
@@ -660,24 +673,23 @@ fn groups_survive_their_coordinator() {
     assert_eq!(wire.call(&fetch, 7).topics[0].partitions[0].committed_offset, 42);
 }
 
-/// While the disk takes its time, no answer is sent about entries that are not on it: a commit, a generation's assignment and a static
-/// member's successor are answered once they are there, and so is a client that reads the offset meanwhile. A group that waits for nothing
-/// is served.
+/// During a slow fsync, no response exposes state that is not yet durable. OffsetCommit, OffsetFetch, SyncGroup and a
+/// static member's rejoin all wait. A group with no pending writes is still served.
 ///
 /// Proves: O6.
 #[test]
-fn answers_wait_until_their_entries_are_committed() {
-    // A look counts only if it was over before the sync was; if the machine was too busy for that, look again.
-    assert!((0..10).any(|_| looked_before_the_commit()), "this machine is too slow to look in between");
+fn responses_wait_for_their_entries_to_commit() {
+    // An attempt is valid only if it finished before the fsync did. Retry if the machine was too slow.
+    assert!((0..10).any(|_| checked_before_commit()), "this machine is too slow to look in between");
 }
 
-fn looked_before_the_commit() -> bool {
+fn checked_before_commit() -> bool {
     let data = tempfile::tempdir().expect("a data directory");
     let settings = ["--set", "group.initial.rebalance.delay.ms=0", "--simulate-power-cuts", "slow-sync=300"];
     let broker = Broker::on(data.path(), &settings);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "slow", 1, &[]);
-    // Each in its own partition of the offsets topic: none waits for the entry of another.
+    // Each group maps to a different partition of the offsets topic, so none waits for another's writes.
     let (committing, assigning, replacing, idle) = ("a", "b", "c", "d");
     for group in [committing, assigning, replacing, idle] {
         find_coordinator(&mut wire, group);
@@ -703,7 +715,7 @@ fn looked_before_the_commit() -> bool {
 
     let [produces, commits, reads, assigns, replaces] = &mut asking;
     begin_slow_sync(&mut wire, "slow", id);
-    // This batch goes to the disk before the others, which are not answered before it.
+    // This batch is written first, so none of the later writes can be acknowledged before it.
     let produced = produces.send(&produce_to("slow", id, 0, batch(&["x"])), 9);
     assert_eq!(committed_offset(&mut wire, idle, "slow"), 3);
     let committed = commits.send(&committing_offset(committing, "slow", 4), 8);
@@ -711,10 +723,10 @@ fn looked_before_the_commit() -> bool {
     let read = reads.send(&fetching_offset(committing, "slow"), 7);
     let assigned = assigns.send(&sync(assigning, &unassigned, &[(&member, b"plan")]), 5);
     let joined = replaces.send(&instance(&Str::default()), 9);
-    // This answer comes when its time is over, so any answer that is given at once is there before it.
-    hasty_produce(&mut wire, "slow", id);
-    let told = [&*commits, reads, assigns, replaces].map(|wire| wire.has_something());
-    let in_between = !produces.has_something();
+    // Wait for this produce to time out. Any premature response has arrived by then.
+    produce_with_short_timeout(&mut wire, "slow", id);
+    let told = [&*commits, reads, assigns, replaces].map(|wire| wire.is_readable());
+    let in_between = !produces.is_readable();
     if in_between {
         assert_eq!(told, [false; 4], "commit, read, assignment, successor");
     }
@@ -728,8 +740,8 @@ fn looked_before_the_commit() -> bool {
     in_between
 }
 
-/// The partition of `__consumer_offsets` stays bounded: commits that supersede each other are rewritten and trimmed away, a load replays
-/// little, and what was committed last is there after a kill.
+/// A `__consumer_offsets` partition stays bounded: live offsets are rewritten and superseded ones trimmed, so loading
+/// replays little. The latest offsets survive a kill.
 ///
 /// Proves: O6, fault T11.
 #[test]
@@ -765,7 +777,7 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     for round in 1..=rounds {
         assert!(committed(wire.call(&commit(round), 8)), "round {round}");
     }
-    // 64 MB were committed, 0.8 MB of it is alive: the log start moves up behind the last rewrite.
+    // Only 0.8 MB of the 64 MB committed is live, so the log start offset advances with each rewrite.
     let offsets = ListOffsetsRequest {
         topics: vec![ListOffsetsTopic {
             name: "__consumer_offsets".into(),
@@ -794,7 +806,8 @@ fn the_offsets_log_is_rewritten_and_trimmed() {
     }
 }
 
-/// What a new coordinator has to replay does not grow with the number of commits, so an old cluster fails over as fast as a new one.
+/// The log that a new coordinator has to replay does not grow with the number of commits, so an old cluster fails over
+/// as fast as a new one.
 #[test]
 fn small_commits_leave_a_short_log() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -821,7 +834,7 @@ fn small_commits_leave_a_short_log() {
     eventually("most of the 30,000 records are trimmed", || offset_at(-1) - offset_at(-2) < 7000);
 }
 
-/// Asks until the coordinator of this group is there and loaded.
+/// Waits until the group's coordinator exists and has loaded.
 pub(crate) fn find_coordinator(wire: &mut Wire, group: &str) {
     let find = FindCoordinatorRequest { key: group.into(), ..FindCoordinatorRequest::default() };
     eventually("a coordinator is found", || wire.call(&find, 3).error_code == 0);
@@ -829,7 +842,7 @@ pub(crate) fn find_coordinator(wire: &mut Wire, group: &str) {
     eventually("the coordinator has loaded", || wire.call(&describe, 5).groups[0].error_code == 0);
 }
 
-/// Commits an offset of partition 0 for a group without members; the code.
+/// Commits an offset for partition 0 without joining the group. Returns the error code.
 pub(crate) fn commit_offset(wire: &mut Wire, group: &str, topic: &str, committed_offset: i64) -> i16 {
     let commit = committing_offset(group, topic, committed_offset);
     wire.call(&commit, 8).topics[0].partitions[0].error_code
@@ -866,11 +879,12 @@ fn delete_topic(wire: &mut Wire, topic: &str) {
     assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
 }
 
-/// A topic that is created again has no commits, also if the broker is killed right after the deletion; those of other topics stay.
+/// A recreated topic has no committed offsets, even if the broker is killed right after the deletion. Other topics keep
+/// theirs.
 ///
 /// Proves: O11.
 #[test]
-fn commits_go_with_their_topic() {
+fn topic_deletion_removes_committed_offsets() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
@@ -896,11 +910,11 @@ fn commits_go_with_their_topic() {
     assert_eq!(committed_offset(&mut wire, "g", "recreated"), -1);
 }
 
-/// A group or a partition that a request names again and again is answered once.
+/// A group or partition that is repeated in a request appears once in the response.
 ///
 /// Proves: fault I02.
 #[test]
-fn what_is_named_again_is_answered_once() {
+fn duplicate_entries_get_one_result() {
     let mut wire = Wire::open(groups());
     let (group, topic) = (&fresh("again"), &fresh("again"));
     create(&mut wire, topic, 2, &[]);
@@ -920,7 +934,7 @@ fn what_is_named_again_is_answered_once() {
     let answers: Vec<_> = answers.map(|one| (one.partition_index, one.committed_offset)).collect();
     assert_eq!(answers, [(0, 4), (1, -1)]);
 
-    // Also if the request asks for something else along with it each time.
+    // This also holds when each repetition requests a different set of partitions.
     let asked = |topics: Option<Vec<i32>>| OffsetFetchRequestGroup {
         group_id: group.as_str().into(),
         topics: topics.map(|partition_indexes| {
@@ -940,7 +954,7 @@ fn what_is_named_again_is_answered_once() {
     assert_eq!(answers, [vec![0, 5], vec![6], vec![0], vec![]]);
 }
 
-/// Commits go on while topics are created and deleted: every acknowledged commit for a topic that exists is there.
+/// No acknowledged offset commit is lost while other topics are created and deleted.
 ///
 /// Proves: O11.
 #[test]
@@ -968,11 +982,11 @@ fn commits_survive_the_deletion_of_other_topics() {
     }
 }
 
-/// Topics that are created, read by groups and deleted leave nothing: no offset, no series, and no memory that grows with their number.
+/// Repeatedly creating, consuming and deleting topics leaks no offsets, metric series or memory.
 ///
 /// Proves: O11, fault M04.
 #[test]
-fn topics_that_come_and_go_leave_nothing() {
+fn topic_churn_leaks_nothing() {
     const TOPICS: usize = 150;
     let broker = Broker::ephemeral_with(&["--set", "offsets.topic.num.partitions=5"]);
     let mut wire = Wire::open(&broker.bootstrap);
@@ -1003,13 +1017,13 @@ fn topics_that_come_and_go_leave_nothing() {
         let topics = wire.call(&all, 7).topics;
         assert_eq!(topics.iter().map(|topic| &*topic.name).collect::<Vec<_>>(), ["lasting"]);
     }
-    // The first round fills buffers and the allocator's pools.
+    // Ignore the first iteration, which warms up buffers and allocator pools.
     let [_, second, third] = after_rounds;
     assert!(third - second < 5e6, "{after_rounds:?} bytes after each {TOPICS} topics");
 }
 
-/// When the offsets topic is deleted its coordinators end, and waiting clients get an error at once. With a new offsets topic they begin
-/// with nothing.
+/// Deleting the offsets topic stops its coordinators and fails pending requests immediately. After the topic is
+/// recreated, they start with empty state.
 ///
 /// Proves: D22.
 #[test]
@@ -1021,7 +1035,7 @@ fn coordinators_end_with_their_topic() {
     assert_eq!(commit_offset(&mut wire, "g", "read", 4), 0);
     let [first, second] = [(); 2].map(|()| member_id(&mut wire, "held"));
     assert_eq!(wire.call(&join("held", &first, &["p"]), 9).error_code, 0);
-    // The first does not come back: the second waits for the rebalance's half minute.
+    // The first member never rejoins, so the second would wait for the 30 s rebalance timeout.
     let mut waiting = Wire::open(&broker.bootstrap);
     let waits = waiting.send(&join("held", &second, &["p"]), 9);
     let describe = DescribeGroupsRequest { groups: vec!["held".into()], ..DescribeGroupsRequest::default() };

@@ -1,4 +1,4 @@
-//! Hostile clients (faults I and K): what they send costs them their connection, and costs other clients nothing.
+//! Misbehaving clients (fault sections I and K) may lose their own connection, but must not affect other clients.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -32,7 +32,7 @@ use crate::support::{
 
 const MIB: u64 = 1 << 20;
 
-fn unharmed(broker: &Broker) {
+fn assert_still_serving(broker: &Broker) {
     let mut wire = Wire::open(&broker.bootstrap);
     let topic = fresh("unharmed");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -40,7 +40,7 @@ fn unharmed(broker: &Broker) {
     assert_eq!(end_of(&mut wire, &topic, 0), 1);
 }
 
-/// The broker stops reading from a client that sends and never reads, so that its answers do not pile up.
+/// The broker stops reading from a client that sends and never reads, so that its responses do not pile up.
 ///
 /// Proves: fault I10.
 #[test]
@@ -71,17 +71,17 @@ fn a_client_that_never_reads_is_not_read_from() {
     assert!(matches!(stopped, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{stopped:?}");
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for a client that reads nothing", grown / MIB);
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// A long name of a topic that does not exist, with as many partitions as fit a frame of a megabyte: neither the answer nor a fetch
-/// session stores the name once for each of them.
+/// A 1 MB request lists many partitions of an unknown topic with a long name. Neither the response nor a fetch session
+/// may copy the name per partition.
 ///
 /// Proves: fault I02, F16.
 #[test]
 fn a_long_name_of_many_partitions_costs_little_memory() {
     let broker = Broker::ephemeral();
-    unharmed(&broker);
+    assert_still_serving(&broker);
     let before = broker.peak_resident_bytes();
     let mut wire = Wire::open(&broker.bootstrap);
     let name = "x".repeat(32_767);
@@ -94,7 +94,7 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
         assert!(answer.partitions.iter().all(|partition| partition.error_code == 3));
     }
     for version in [4, 7, 11, 12] {
-        // Each on a connection of its own, which a session would outlive.
+        // Use a new connection each time. Any fetch session would outlive it.
         for _ in 0..4 {
             let mut request = fetch_from(Uuid::nil(), 0, 0, 0);
             request.session_epoch = 0;
@@ -109,10 +109,11 @@ fn a_long_name_of_many_partitions_costs_little_memory() {
     }
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for a few long names", grown / MIB);
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// A commit under a long group id that names a partition again and again: each record would repeat the id.
+/// An OffsetCommit has a long group ID and lists one partition many times. Writing a record per entry would copy the ID
+/// each time.
 ///
 /// Proves: fault I02.
 #[test]
@@ -136,16 +137,16 @@ fn a_long_group_id_of_many_commits_costs_little_memory() {
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for a commit", grown / MIB);
     assert_eq!(commit_offset(&mut wire, "any", "read", 3), 0);
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// A string longer than Kafka's longest closes the connection, whatever a compact length could say.
+/// A string over Kafka's limit of 32,767 bytes closes the connection, even though a compact length can encode more.
 ///
 /// Proves: W2 (string sizes), W12.
 #[test]
 fn a_string_of_a_megabyte_is_malformed() {
     let broker = Broker::ephemeral();
-    // Produce 9: no transactional id, acks, time-out, one topic, whose name has 2^20 - 1 bytes.
+    // Produce v9: null transactional ID, acks, timeout, and one topic with a name of 2^20 - 1 bytes.
     let mut body = b"\x00\x00\x00\x09\x00\x00\x00\x01\xff\xff\x00".to_vec();
     body.extend(b"\x00\xff\xff\x00\x00\x00\x01\x02\x80\x80\x40");
     body.resize(body.len() + (1 << 20) - 1, b'x');
@@ -154,36 +155,36 @@ fn a_string_of_a_megabyte_is_malformed() {
     wire.raw_frame(&body);
     wire.assert_closed();
     broker.wait_for_log("32,767");
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// Announced frames take from the budget before their bytes come, and only a part of it: small requests of other clients pass, and a
-/// client that announces a frame and sends nothing is closed.
+/// A length prefix reserves request memory before the body arrives, but cannot exhaust the budget: other clients' small
+/// requests still succeed. A client that never sends the body is disconnected.
 ///
 /// Proves: fault I01.
 #[test]
-fn announced_frames_do_not_stop_others_and_are_given_up() {
+fn incomplete_frames_time_out_without_blocking_others() {
     let broker = Broker::ephemeral();
-    unharmed(&broker);
+    assert_still_serving(&broker);
     let before = broker.peak_resident_bytes();
     let mut greedy: Vec<Wire> = (0..8).map(|_| Wire::open(&broker.bootstrap)).collect();
     for wire in &mut greedy {
         wire.raw(&(100_i32 << 20).to_be_bytes());
         wire.raw(&[0; 1_000]);
         // Another request in between, so that the broker sees the frames in this order.
-        unharmed(&broker);
+        assert_still_serving(&broker);
     }
     for _ in 0..12 {
-        unharmed(&broker);
+        assert_still_serving(&broker);
     }
     let grown = broker.peak_resident_bytes() - before;
     assert!(grown < 64 * MIB, "{} MiB for frames that never came", grown / MIB);
-    // The first of them has its share of the budget; it is closed because its frame does not go on.
+    // The first connection holds a reservation, and is closed because its frame has stalled.
     greedy[0].assert_closed();
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// A connection cut at any byte of a request leaves nothing behind.
+/// Closing a connection at any byte of a request leaks nothing.
 ///
 /// Proves: fault I05.
 #[test]
@@ -207,7 +208,7 @@ fn connections_cut_anywhere_leave_nothing_behind() {
     assert!(grown < 16 * MIB, "{} MiB after {} cut requests", grown / MIB, frame.len());
 }
 
-/// A panic in a handler ends its connection, and nothing else.
+/// A panic in a request handler closes only that connection.
 ///
 /// Proves: fault K09.
 #[cfg(debug_assertions)]
@@ -224,10 +225,10 @@ fn a_panic_is_contained_to_its_connection() {
     broker.wait_for_log("panicked");
     assert_eq!(other.call(&ApiVersionsRequest::default(), 0).error_code, 0);
     await_open_connections(&broker, 1);
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// Waits until the admin port reports this number of open connections: those that were closed no longer count.
+/// Waits until the connection count metric equals `expected`.
 fn await_open_connections(broker: &Broker, expected: u64) {
     const NAME: &str = "kafka_server_socket_server_metrics_connection_count ";
     for _ in 0..1_000 {
@@ -242,11 +243,12 @@ fn await_open_connections(broker: &Broker, expected: u64) {
     panic!("connections stay open");
 }
 
-/// A connection that its client ends behind a fetch is closed at once, however long the fetch might wait.
+/// If the client closes its side right after sending a fetch, the broker closes the connection without waiting for
+/// `max_wait_ms`.
 ///
 /// Proves: fault I02.
 #[test]
-fn a_fetch_that_came_with_the_end_waits_for_nobody() {
+fn eof_cancels_a_pending_fetch() {
     let broker = Broker::ephemeral();
     let id = create(&mut Wire::open(&broker.bootstrap), "quiet", 1, &[]);
     let fetch = FetchRequest { min_bytes: i32::MAX, max_wait_ms: i32::MAX, ..fetch_from(id, 0, 1, 0) };
@@ -262,11 +264,11 @@ fn a_fetch_that_came_with_the_end_waits_for_nobody() {
     drop(left);
 }
 
-/// The memory of a large frame is freed with it, also if the beginning of another frame follows at once.
+/// A large frame's buffer is freed even if the first bytes of the next frame follow immediately.
 ///
 /// Proves: fault I02.
 #[test]
-fn the_memory_of_a_large_frame_goes_with_it() {
+fn a_large_frame_buffer_is_freed() {
     const FRAME: usize = 24 << 20;
     let broker = Broker::ephemeral();
     create(&mut Wire::open(&broker.bootstrap), "there", 1, &[]);
@@ -284,12 +286,12 @@ fn the_memory_of_a_large_frame_goes_with_it() {
         })
         .collect();
     let grown = broker.peak_resident_bytes() - before;
-    // Each connection is done with its large frame when the next one sends its own.
+    // The frames were sent one after another, so peak memory should not grow with the number of connections.
     assert!(grown < 4 * FRAME as u64, "{} MiB for {} connections of three bytes", grown / MIB, open.len());
-    unharmed(&broker);
+    assert_still_serving(&broker);
 }
 
-/// The longest of fifty produces of a client that does nothing wrong.
+/// The maximum latency of 50 produce requests from a well-behaved client.
 fn longest_produce(broker: &Broker) -> Duration {
     let mut wire = Wire::open(&broker.bootstrap);
     let topic = fresh("honest");
@@ -302,7 +304,7 @@ fn longest_produce(broker: &Broker) -> Duration {
     produces.max().unwrap_or_default()
 }
 
-/// Consumers of old records that take them a few bytes at a time cost the broker no memory.
+/// Consumers that read large responses a few bytes at a time use little broker memory.
 ///
 /// Proves: fault M01.
 #[test]
@@ -313,12 +315,12 @@ fn slow_consumers_cost_little_memory() {
 /// Proves: fault M01.
 #[test]
 #[ignore = ".ci/run timing"]
-fn slow_consumers_hold_up_nobody() {
+fn slow_consumers_do_not_delay_others() {
     let longest = beside_slow_consumers();
     assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
 }
 
-/// Returns the longest produce of another client.
+/// Runs slow consumers and returns another client's maximum produce latency.
 fn beside_slow_consumers() -> Duration {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
@@ -340,12 +342,12 @@ fn beside_slow_consumers() -> Duration {
         longest = longest.max(longest_produce(&broker));
     }
     let grown = broker.peak_resident_bytes() - before;
-    // 200 answers are 4.8 GB.
+    // Buffering all 200 responses would take 4.8 GB.
     assert!(grown < 64 * MIB, "{} MiB for {} slow consumers", grown / MIB, slow.len());
     longest
 }
 
-/// Idle connections, connections that pause within a frame, and connections that come and go.
+/// Covers idle connections, connections that stall mid-frame, and connection churn.
 ///
 /// Proves: fault M03.
 #[test]
@@ -356,15 +358,15 @@ fn idle_and_slow_connections_cost_little() {
 /// Proves: fault M03.
 #[test]
 #[ignore = ".ci/run timing"]
-fn idle_and_slow_connections_hold_up_nobody() {
+fn idle_and_slow_connections_do_not_delay_others() {
     let longest = beside_idle_and_slow_connections();
     assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
 }
 
-/// Returns the longest produce of another client.
+/// Opens idle and slow connections and returns another client's maximum produce latency.
 fn beside_idle_and_slow_connections() -> Duration {
     let broker = Broker::ephemeral();
-    unharmed(&broker);
+    assert_still_serving(&broker);
     let before = broker.peak_resident_bytes();
     let idle: Vec<Wire> = (0..300).map(|_| Wire::open(&broker.bootstrap)).collect();
     let mut slow: Vec<Wire> = (0..100).map(|_| Wire::open(&broker.bootstrap)).collect();
@@ -374,7 +376,8 @@ fn beside_idle_and_slow_connections() -> Duration {
         slow.iter_mut().for_each(|wire| wire.raw(&frame[..=at]));
         (0..50).for_each(|_| drop(Wire::open(&broker.bootstrap)));
         longest = longest.max(longest_produce(&broker));
-        // The broker closes a connection whose frame trickles for ten seconds, and all rounds together may take longer.
+        // Complete the frame in each iteration. The broker closes a connection whose frame trickles in for 10 s, and
+        // the whole loop may take longer.
         slow.iter_mut().for_each(|wire| wire.raw(&frame[at + 1..]));
     }
     await_open_connections(&broker, (idle.len() + slow.len()) as u64);
@@ -383,7 +386,8 @@ fn beside_idle_and_slow_connections() -> Duration {
     longest
 }
 
-/// Endless records, each of them valid, in a few kilobytes: rejected at the bound, in little memory.
+/// A small batch that decompresses to gigabytes of valid records is rejected at the decompression limit, using little
+/// memory.
 ///
 /// Proves: fault I03.
 #[test]
@@ -394,24 +398,24 @@ fn a_bomb_of_good_records_is_rejected() {
 /// Proves: fault I03.
 #[test]
 #[ignore = ".ci/run timing"]
-fn a_bomb_of_good_records_holds_up_nobody() {
+fn a_decompression_bomb_does_not_delay_others() {
     let longest = beside_bombs_of_good_records();
     assert!(longest < Duration::from_secs(1), "a produce took {longest:?}");
 }
 
-/// Returns the longest produce of another client.
+/// Sends decompression bombs and returns another client's maximum produce latency.
 fn beside_bombs_of_good_records() -> Duration {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "bombs", 1, &[]);
-    unharmed(&broker);
+    assert_still_serving(&broker);
     let mut records = BatchBuilder::new(Codec::Zstd);
     for _ in 0..1_000 {
         records.append(now(), None, Some(&vec![0; 128 << 10]), &[]);
     }
     let good = records.build();
     let mut bomb = good.head.to_vec();
-    // A reader of zstd goes on with the next frame: 18 times 125 MiB.
+    // zstd decoders accept concatenated frames, so this decompresses to 18 x 125 MiB.
     bomb.extend(good.records.repeat(18));
     let length = i32::try_from(bomb.len() - 12).expect("a short batch");
     bomb[8..12].copy_from_slice(&length.to_be_bytes());
@@ -437,7 +441,7 @@ fn beside_bombs_of_good_records() -> Duration {
     longest
 }
 
-/// Joins that wait for minutes in a rebalance do not keep other requests from being read, however large they are.
+/// Large JoinGroup requests that wait in a long rebalance do not keep other requests from being read.
 ///
 /// Proves: fault I02.
 #[test]
@@ -481,6 +485,6 @@ fn held_joins_leave_the_byte_budget_to_others() {
         assert!(Instant::now() < deadline, "they are not all read");
         std::thread::sleep(Duration::from_millis(10));
     }
-    unharmed(&broker);
+    assert_still_serving(&broker);
     drop(held);
 }

@@ -1,4 +1,4 @@
-//! Idempotent producers (I).
+//! Idempotent producers (checklist section I).
 
 use std::time::{Duration, Instant};
 
@@ -94,7 +94,7 @@ fn an_unknown_producer_may_begin_anywhere() {
 
 /// Proves: I5.
 #[test]
-fn each_of_the_last_five_batches_is_recognised_when_it_comes_again() {
+fn the_last_five_batches_are_deduplicated() {
     let mut wire = Wire::open(shared());
     let topic = fresh("again");
     let topic_id = create(&mut wire, &topic, 1, &[]);
@@ -114,7 +114,7 @@ fn each_of_the_last_five_batches_is_recognised_when_it_comes_again() {
     assert_eq!(end_of(&mut wire, &topic, 0), 14);
 }
 
-/// Where the broker stamps batches, a duplicate is answered with the stamp of the original, too.
+/// With LogAppendTime, the response to a duplicate has the original batch's timestamp.
 ///
 /// Proves: I5.
 #[test]
@@ -126,7 +126,7 @@ fn a_duplicate_has_the_time_of_the_original() {
     let mut send = |sequence| produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, sequence, 2));
     let original = send(0);
     assert_eq!((original.error_code, original.base_offset), (0, 0));
-    // Another batch with a later stamp in between: the clock has moved on.
+    // Append more batches until the broker's clock has advanced.
     let mut sequence = 2;
     while send(sequence).log_append_time_ms == original.log_append_time_ms && sequence < 8 {
         sequence += 2;
@@ -139,11 +139,11 @@ fn a_duplicate_has_the_time_of_the_original() {
     );
 }
 
-/// A batch and its duplicate in flight together are one batch with two answers.
+/// If a batch and its duplicate are in flight together, the batch is stored once and both get the same response.
 ///
 /// Proves: I5, P12.
 #[test]
-fn duplicates_in_flight_are_answered_alike() {
+fn in_flight_duplicates_get_the_same_response() {
     use alluvium::protocol::messages::produce::ProduceRequest;
     let mut wire = Wire::open(shared());
     let topic = fresh("in-flight");
@@ -207,7 +207,8 @@ fn duplicates_are_recognised_after_a_stop_and_after_a_kill() {
     }
 }
 
-/// Only a transactional producer keeps its id and gets the next epoch: without a transactional id Kafka gives a new one.
+/// As in Kafka, InitProducerId without a transactional ID always returns a new producer ID instead of bumping the
+/// epoch.
 ///
 /// Proves: I8.
 #[test]
@@ -229,14 +230,14 @@ fn a_known_producer_gets_a_new_id() {
 
 /// Proves: I9.
 #[test]
-fn a_silent_producer_is_forgotten() {
+fn idle_producer_state_expires() {
     let broker = Broker::ephemeral_with(&["--set", "producer.id.expiration.ms=200"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let topic = fresh("forgotten");
     let topic_id = create(&mut wire, &topic, 1, &[]);
     let id = fresh_id(&mut wire);
     assert_eq!(produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 0, 1)).error_code, 0);
-    // A gap is refused as long as the producer is remembered, and taken once it is not.
+    // A sequence gap is rejected until the producer's state expires.
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let answer = produce(&mut wire, 9, &topic, topic_id, 0, of_producer(id, 0, 17, 1));

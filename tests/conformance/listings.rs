@@ -1,4 +1,5 @@
-//! Requests that list what there is: disk use, topics page by page, configurations, reassignments, producers, quotas (A, D).
+//! APIs that list log directories, topic partitions, config resources, reassignments, producers and quotas (checklist
+//! sections A and D).
 
 use std::path::Path;
 
@@ -25,11 +26,12 @@ use super::{
 };
 use crate::support::{broker::Broker, wire::Wire};
 
-/// One directory with its absolute path, the bytes of each partition that is here, and from version 4 on the disk's own numbers.
+/// DescribeLogDirs returns one directory with its absolute path and the size of each local partition. v4 adds the
+/// disk's total and usable bytes.
 ///
 /// Proves: A10, D23, W19.
 #[test]
-fn log_dirs_tell_what_partitions_take() {
+fn log_dirs_report_partition_sizes() {
     let mut wire = Wire::open(shared());
     let (full, empty) = (fresh("full"), fresh("empty"));
     let id = create(&mut wire, &full, 2, &[]);
@@ -76,7 +78,7 @@ fn log_dirs_tell_what_partitions_take() {
     assert!(topics(&none).is_empty(), "no topics are not all topics");
 }
 
-/// Topics in the order of their names, a page at a time; the pages together are what Metadata says.
+/// DescribeTopicPartitions pages through topics in name order. The combined pages match Metadata.
 ///
 /// Proves: A16.
 #[test]
@@ -114,7 +116,7 @@ fn topics_are_described_page_by_page() {
         (1, described.partitions[1].leader_epoch, &vec![1], &vec![1])
     );
 
-    // Pages of two, each from where the one before says.
+    // Follow the cursor with a page size of two.
     let (mut pages, mut cursor) = (Vec::new(), None);
     loop {
         let page = wire.call(&ask(&[], 2, cursor), 0);
@@ -155,7 +157,7 @@ fn topics_are_described_page_by_page() {
     );
 }
 
-/// No partition is ever being moved, and asking for it is no error.
+/// With no reassignment in progress, ListPartitionReassignments returns an empty list and no error.
 ///
 /// Proves: A12 (the list).
 #[test]
@@ -172,11 +174,11 @@ fn no_partition_is_being_moved() {
     }
 }
 
-/// Version 0 knows client metrics alone, version 1 takes types; one that the version does not know is refused.
+/// ListConfigResources v0 lists only client metrics. v1 filters by resource type and rejects unknown types.
 ///
 /// Proves: A17.
 #[test]
-fn what_has_configurations_is_listed() {
+fn config_resources_are_listed() {
     let mut wire = Wire::open(shared());
     let topic = fresh("configured");
     create(&mut wire, &topic, 1, &[]);
@@ -199,7 +201,7 @@ fn what_has_configurations_is_listed() {
     assert_eq!(list(&[2, 77], 1), (35, vec![]));
 }
 
-/// Each idempotent producer with its epoch and last sequence.
+/// DescribeProducers lists each idempotent producer with its epoch and last sequence number.
 #[test]
 fn producers_of_a_partition_are_described() {
     let mut wire = Wire::open(shared());
@@ -228,9 +230,9 @@ fn producers_of_a_partition_are_described() {
     }
 }
 
-/// There are no quotas, and the answer says so, because tools ask; an impossible filter is refused.
+/// With no quotas set, DescribeClientQuotas returns an empty result, which tools rely on. Invalid filters are rejected.
 #[test]
-fn nobody_has_quotas() {
+fn quotas_are_empty_by_default() {
     let mut wire = Wire::open(shared());
     let part = |entity_type: &str, match_type: i8, name: Option<&str>| ComponentData {
         entity_type: entity_type.into(),

@@ -1,4 +1,4 @@
-//! Metadata and bootstrap (M).
+//! Metadata and bootstrap (checklist section M).
 
 use std::{
     collections::HashSet,
@@ -25,11 +25,11 @@ use super::{
 };
 use crate::support::{broker::Broker, wire::Wire};
 
-/// Brokers are named as clients reach them, never by a bind address: the answers have the advertised address.
+/// Responses contain the advertised address, never the bind address.
 ///
 /// Proves: M1, M8, M14.
 #[test]
-fn brokers_are_named_as_clients_reach_them() {
+fn metadata_has_advertised_addresses() {
     let mut wire = Wire::open(shared());
     let response = wire.call(&named(&[]), 12);
     let (host, port) = shared().rsplit_once(':').expect("host:port");
@@ -52,8 +52,8 @@ fn brokers_are_named_as_clients_reach_them() {
     assert_eq!(told, ("broker.example", port.to_owned(), Some("r1")));
 }
 
-/// Node id, cluster id, topic ids and partitions are the same after a restart; the leader epoch rises with each, and is the one by which
-/// Fetch judges what a client knows.
+/// The node ID, cluster ID, topic IDs and partitions survive a restart. Each restart increases the leader epoch, which
+/// Fetch uses for fencing.
 ///
 /// Proves: M2, M6, R1.
 #[test]
@@ -76,7 +76,7 @@ fn identities_survive_a_restart() {
                 "the epoch that Metadata tells is the one checked"
             );
             assert_eq!(fetch_knowing(partition, epoch + 1), 75);
-            // -1 stands for no check.
+            // An epoch of -1 disables the check.
             assert_eq!(fetch_knowing(partition, epoch - 1), if *epoch == 0 { 0 } else { 74 });
         }
         ((response.cluster_id, response.brokers[0].node_id, response.topics[0].topic_id), epochs)
@@ -103,11 +103,11 @@ fn identities_survive_a_restart() {
     }
 }
 
-/// An unknown topic and an illegal name have their errors in the list, with no partitions, and are never left out.
+/// Unknown and invalid topics are listed with an error and no partitions, never omitted.
 ///
 /// Proves: M3, M4.
 #[test]
-fn unknown_and_illegal_names_are_answered() {
+fn unknown_and_invalid_topics_get_errors() {
     let mut wire = Wire::open(shared());
     let long = "x".repeat(250);
     for (name, error) in
@@ -121,16 +121,17 @@ fn unknown_and_illegal_names_are_answered() {
     assert_eq!(describe(&mut wire, "no-such-topic").error_code, 3, "asking did not create it");
 }
 
-/// A topic is created because a client asks for it, if broker and request allow that, and it serves when the answer says so.
+/// Metadata auto-creates a topic if both the broker and the request allow it. The topic is usable once it is listed
+/// without an error.
 ///
 /// Proves: M4, M17.
 #[test]
-fn topics_are_created_when_asked_for() {
+fn metadata_auto_creates_topics() {
     let mut wire = Wire::open(shared());
     for version in [0, 4, 13] {
         let name = fresh("auto");
         let mut topic = wire.call(&named(&[&name]), version).topics.remove(0);
-        // Error 3 means that the topic does not serve yet and the client should ask again. In the end it must serve.
+        // Retry on UNKNOWN_TOPIC_OR_PARTITION until the topic is ready.
         let deadline = Instant::now() + Duration::from_secs(30);
         while topic.error_code == 3 && Instant::now() < deadline {
             topic = wire.call(&named(&[&name]), version).topics.remove(0);
@@ -146,11 +147,12 @@ fn topics_are_created_when_asked_for() {
     assert_eq!(topic.error_code, 3);
 }
 
-/// A partition whose log has lost records, which nobody serves, keeps its place in the list, so that keys keep their partitions.
+/// A partition that is offline after losing records is still listed, so that the key-to-partition mapping does not
+/// change.
 ///
 /// Proves: M5.
 #[test]
-fn a_partition_without_a_leader_keeps_its_place() {
+fn a_leaderless_partition_is_still_listed() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
@@ -176,7 +178,8 @@ fn a_partition_without_a_leader_keeps_its_place() {
     assert_eq!(produce(&mut wire, 9, "split", id, 2, batch(&["c"])).error_code, 0);
 }
 
-/// Topic ids: given, found by, and new when a topic is created again. Versions 10 and 11 carry ids but do not look up by them.
+/// Topics can be looked up by ID, and a recreated topic gets a new ID. Metadata v10 and v11 return IDs but do not
+/// support lookup by ID.
 ///
 /// Proves: M7.
 #[test]
@@ -206,8 +209,6 @@ fn topic_ids_identify_topics() {
     assert_eq!(wire.call(&ask(id, None), 12).topics[0].error_code, 100);
 }
 
-/// Authorized operations are in the answer if the request asks for them, and only then.
-///
 /// Proves: M9.
 #[test]
 fn authorized_operations_only_when_asked() {
@@ -227,7 +228,7 @@ fn authorized_operations_only_when_asked() {
     assert_eq!(response.topics[0].topic_authorized_operations, 0b1101_1111_1000);
 }
 
-/// The offsets topic is internal, others are not. It appears at the first FindCoordinator, not before.
+/// The offsets topic is marked internal, unlike user topics. It is created by the first FindCoordinator request.
 ///
 /// Proves: M10, A19.
 #[test]
@@ -248,12 +249,12 @@ fn internal_topics_are_marked() {
     assert!(!describe(&mut wire, &name).is_internal);
 }
 
-/// Clients of each listener get that listener's address, in Metadata and in answers that name the leader. So every leader can be reached
-/// from the listener that was asked, and the error for a leader that cannot be is never needed.
+/// Metadata and leader hints give the address of the listener that the client connected to, so LISTENER_NOT_FOUND is
+/// never needed.
 ///
 /// Proves: M1, M13, F12.
 #[test]
-fn each_listener_is_told_to_its_own_clients() {
+fn clients_get_their_listeners_address() {
     let (broker, [inside, outside]) = two_listeners(&[
         "--advertise",
         "PLAINTEXT://inside.example:0",
@@ -306,7 +307,7 @@ fn two_listeners(arguments: &[&str]) -> (Broker, [String; 2]) {
     (broker, [inside, outside])
 }
 
-/// The limit of connections from one address counts all listeners together.
+/// `max.connections.per.ip` applies across all listeners.
 #[test]
 fn connections_of_an_address_are_counted_over_all_listeners() {
     let (broker, [inside, outside]) = two_listeners(&["--set", "max.connections.per.ip=2"]);
@@ -358,13 +359,14 @@ fn replicas_name_the_preferred_leader() {
     }
 }
 
-/// Metadata does not wait for other requests: while a thousand partitions are created it is answered again and again.
+/// Metadata requests keep completing while 1,000 partitions are being created.
 ///
 /// Proves: M15.
 #[test]
-fn metadata_is_answered_while_partitions_are_made() {
+fn partition_creation_does_not_block_metadata() {
     let broker = Broker::ephemeral();
-    // The machine may be too busy to let us ask in time; a broker that lets Metadata wait never passes.
+    // Retry, because a busy machine may send too few requests in time. A broker that blocks Metadata fails every
+    // attempt.
     let passes = |round| answers_during_a_creation(&broker, round) >= 5;
     assert!((0..10).any(passes), "it is answered when the partitions are there, not before");
 }
@@ -387,12 +389,12 @@ fn answers_during_a_creation(broker: &Broker, round: u32) -> u32 {
     created.join().expect("the creation");
     let topic = describe(&mut wire, &name);
     assert!(topic.error_code == 0 && topic.partitions.iter().all(|partition| partition.leader_id == 1));
-    // The last one may have come with the end of the creation.
+    // Exclude the last response, which may have arrived after creation finished.
     u32::saturating_sub(answers, 1)
 }
 
-/// The codes that clients are known to retry are marked as such, those that no retry helps are not; Kafka's own classes for all of them
-/// are compared by the differential tests.
+/// Checks the classification of well-known retriable and non-retriable errors. The differential tests compare all codes
+/// with Kafka's exception classes.
 ///
 /// Proves: M16.
 #[test]
@@ -406,12 +408,12 @@ fn retriable_codes_are_kafkas() {
     }
 }
 
-/// Every partition of a topic takes a produce the moment CreateTopics says success: an idempotent producer that sends two batches to each
-/// at once has both accepted, in order.
+/// Every partition accepts writes as soon as CreateTopics succeeds: two pipelined idempotent batches per partition are
+/// both accepted, in order.
 ///
 /// Proves: M17, A2.
 #[test]
-fn created_means_serving() {
+fn a_created_topic_is_immediately_writable() {
     let mut wire = Wire::open(shared());
     let name = fresh("serving");
     let id = create(&mut wire, &name, 100, &[]);
@@ -432,7 +434,7 @@ fn created_means_serving() {
     }
 }
 
-/// A topic that would need more descriptors than the process may have is not auto-created either.
+/// A topic that would exceed the file descriptor limit is not auto-created.
 #[test]
 fn auto_creation_keeps_within_the_limits_of_the_process() {
     let broker = Broker::ephemeral_with_descriptors(2_000, &["--set", "num.partitions=5000"]);
@@ -442,11 +444,11 @@ fn auto_creation_keeps_within_the_limits_of_the_process() {
     assert_eq!(describe(&mut wire, &name).error_code, 3);
 }
 
-/// The kept answer about all topics is the one that the broker would make now, in every version, after each topic that comes or goes.
+/// The cached all-topics response is up to date, in every version, after each topic creation or deletion.
 ///
 /// Proves: M3.
 #[test]
-fn all_topics_are_told_as_they_are_now() {
+fn cached_metadata_is_never_stale() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let names = ["one", "two", "three"];
@@ -481,19 +483,19 @@ fn all_topics_are_told_as_they_are_now() {
     assert!(told.topics.iter().map(|topic| topic.name.as_deref().unwrap_or_default()).eq(["one", "three"]));
 }
 
-/// Many clients that refresh thousands of partitions at once do not delay another client's produce.
+/// Many concurrent Metadata requests for thousands of partitions do not delay another client's produce.
 ///
-/// Proves: fault M04 (the part of Metadata).
+/// Proves: fault M04 (Metadata only).
 #[test]
 #[ignore = ".ci/run timing"]
-fn refreshing_all_at_once_holds_up_nobody() {
+fn metadata_storms_do_not_delay_others() {
     const PARTITIONS: i32 = 2_000;
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     create(&mut wire, "many", PARTITIONS, &[]);
     let id = create(&mut wire, "beside", 1, &[]);
     let mut clients: Vec<Wire> = (0..100).map(|_| Wire::open(&broker.bootstrap)).collect();
-    let before = broker.processor_time();
+    let before = broker.cpu_time();
     let sent: Vec<i32> = clients.iter_mut().map(|wire| wire.send(&MetadataRequest::default(), 12)).collect();
     let begun = Instant::now();
     assert_eq!(produce(&mut wire, 9, "beside", id, 0, batch(&["x"])).error_code, 0);
@@ -505,19 +507,19 @@ fn refreshing_all_at_once_holds_up_nobody() {
             PARTITIONS as usize + 1
         );
     }
-    let together = broker.processor_time() - before;
+    let together = broker.cpu_time() - before;
     assert!(waited < Duration::from_millis(500), "a produce waited {waited:?}");
     assert!(together < Duration::from_secs(1), "{together:?} of processor for 100 answers");
 }
 
-/// One topic more and one less cost the same beside none and beside thousands.
+/// The cost of creating and deleting a topic does not grow with the number of existing topics.
 #[test]
 #[ignore = ".ci/run timing"]
-fn a_topic_costs_the_same_beside_thousands() {
+fn topic_creation_cost_is_independent_of_topic_count() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let come_and_go = |wire: &mut Wire| {
-        let before = broker.processor_time();
+        let before = broker.cpu_time();
         for _ in 0..200 {
             let name = fresh("passing");
             create(wire, &name, 1, &[]);
@@ -528,7 +530,7 @@ fn a_topic_costs_the_same_beside_thousands() {
             };
             assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
         }
-        broker.processor_time() - before
+        broker.cpu_time() - before
     };
     come_and_go(&mut wire);
     let few = come_and_go(&mut wire);

@@ -1,5 +1,6 @@
-//! Behaviour on the wire, item by item, against the real binary. Each test names the items that it proves; the letters are those of the
-//! checklist: W framing, V versions, M metadata, P produce, I idempotence, F fetch, L offsets, G groups, O commits, A administration.
+//! Wire protocol conformance tests against the real binary. Each test lists the checklist items that it proves. The
+//! sections are: W framing, V versions, M metadata, P produce, I idempotence, F fetch, L offsets, G groups, O commits,
+//! A administration.
 
 mod admin;
 mod against_kafka;

@@ -1,4 +1,4 @@
-//! Random requests that are all valid, against a model of what a broker keeps (fault I08).
+//! Sends random valid requests and compares the responses with a model of the broker's state (fault I08).
 //!
 //! `ALLUVIUM_SEED=N` repeats a run, `ALLUVIUM_CASES=N` makes it N steps long.
 
@@ -26,20 +26,20 @@ use crate::support::wire::Wire;
 const NAMES: [&str; 4] = ["red", "green", "blue.1", "blue-2"];
 const GROUPS: [&str; 3] = ["readers", "writers", "others"];
 
-/// What a partition holds: (timestamp, value) by offset.
+/// A partition's records as (timestamp, value), indexed by offset.
 type Log = Vec<(i64, String)>;
 
-/// What the broker must know.
+/// The expected broker state.
 #[derive(Default)]
 struct Model {
     topics: BTreeMap<&'static str, (Uuid, Vec<Log>)>,
     committed: BTreeMap<(&'static str, &'static str), i64>,
 }
 
-/// Numbers by Knuth's generator.
-struct Dice(u64);
+/// A linear congruential generator with Knuth's constants.
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.0 >> 33) as usize) % bound
@@ -49,7 +49,7 @@ impl Dice {
         choices[self.below(choices.len())]
     }
 
-    /// One of the versions that carry what the test compares.
+    /// Picks a random API version from the range.
     fn version(&mut self, versions: std::ops::RangeInclusive<i16>) -> i16 {
         let versions: Vec<i16> = versions.collect();
         self.of(&versions)
@@ -62,20 +62,20 @@ fn random_valid_requests_agree_with_a_model() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = crate::support::seed::seed();
     let mut wires: Vec<Wire> = (0..3).map(|_| Wire::open(groups())).collect();
-    let (mut dice, mut model) = (Dice(seed), Model::default());
+    let (mut rng, mut model) = (Lcg(seed), Model::default());
     for step in 0..number("ALLUVIUM_CASES").unwrap_or(1_500) {
-        let wire = dice.below(wires.len());
-        model.step(&mut wires[wire], &mut dice, step as i64);
+        let wire = rng.below(wires.len());
+        model.step(&mut wires[wire], &mut rng, step as i64);
     }
 }
 
 impl Model {
-    fn step(&mut self, wire: &mut Wire, dice: &mut Dice, step: i64) {
-        let name = dice.of(&NAMES);
-        let kind = dice.below(100);
+    fn step(&mut self, wire: &mut Wire, rng: &mut Lcg, step: i64) {
+        let name = rng.of(&NAMES);
+        let kind = rng.below(100);
         let Some((id, partitions)) = self.topics.get_mut(name) else {
             if kind < 50 {
-                let partitions = 1 + dice.below(3);
+                let partitions = 1 + rng.below(3);
                 let id = create(wire, name, partitions as i32, &[]);
                 self.topics.insert(name, (id, vec![Log::new(); partitions]));
             } else {
@@ -84,28 +84,28 @@ impl Model {
             return;
         };
         let id = *id;
-        let partition = dice.below(partitions.len());
+        let partition = rng.below(partitions.len());
         let log = &mut partitions[partition];
         let index = partition as i32;
         match kind {
-            0..45 => produce(wire, dice, (name, id, index), log, step),
-            45..70 => fetch(wire, dice, (name, id, index), log),
-            70..85 => offsets(wire, dice, (name, index), log),
+            0..45 => produce(wire, rng, (name, id, index), log, step),
+            45..70 => fetch(wire, rng, (name, id, index), log),
+            70..85 => offsets(wire, rng, (name, index), log),
             85..90 => {
-                let group = dice.of(&GROUPS);
-                let offset = dice.below(log.len() + 1) as i64;
+                let group = rng.of(&GROUPS);
+                let offset = rng.below(log.len() + 1) as i64;
                 assert_eq!(commit_offset(wire, group, name, offset), 0);
                 self.committed.insert((group, name), offset);
             }
             90..96 => {
-                let group = dice.of(&GROUPS);
+                let group = rng.of(&GROUPS);
                 let topic = OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] };
                 let request = OffsetFetchRequest {
                     group_id: group.into(),
                     topics: Some(vec![topic]),
                     ..OffsetFetchRequest::default()
                 };
-                let answer = wire.call(&request, dice.version(2..=7));
+                let answer = wire.call(&request, rng.version(2..=7));
                 let expected = self.committed.get(&(group, name)).copied().unwrap_or(-1);
                 assert_eq!(answer.topics[0].partitions[0].committed_offset, expected, "{group} of {name}");
             }
@@ -121,7 +121,7 @@ impl Model {
                 };
                 assert_eq!(wire.call(&request, 5).responses[0].error_code, 0);
                 self.topics.remove(name);
-                // Offsets go with their topic.
+                // Deleting a topic deletes its committed offsets.
                 self.committed.retain(|(_, topic), _| *topic != name);
             }
         }
@@ -130,33 +130,33 @@ impl Model {
 
 fn produce(
     wire: &mut Wire,
-    dice: &mut Dice,
+    rng: &mut Lcg,
     (name, id, partition): (&str, Uuid, i32),
     log: &mut Log,
     step: i64,
 ) {
-    let mut builder = BatchBuilder::new(dice.of(&Codec::ALL));
+    let mut builder = BatchBuilder::new(rng.of(&Codec::ALL));
     let end = log.len() as i64;
-    for record in 0..1 + dice.below(5) {
+    for record in 0..1 + rng.below(5) {
         let entry = (1_000 * step + record as i64, format!("{name}-{step}-{record}"));
         builder.append(entry.0, None, Some(entry.1.as_bytes()), &[]);
         log.push(entry);
     }
     let request = ProduceRequest {
-        acks: dice.of(&[-1, 1]),
+        acks: rng.of(&[-1, 1]),
         ..produce_to(name, id, partition, builder.build().to_bytes())
     };
-    // Before version 7 there is no zstd.
-    let answer = wire.call(&request, dice.version(7..=13));
+    // zstd requires Produce v7 or later.
+    let answer = wire.call(&request, rng.version(7..=13));
     let answer = &answer.responses[0].partitions[0];
     assert_eq!((answer.error_code, answer.base_offset), (0, end), "{name}-{partition}");
 }
 
-fn fetch(wire: &mut Wire, dice: &mut Dice, (name, id, partition): (&str, Uuid, i32), log: &Log) {
-    let offset = dice.below(log.len() + 2);
+fn fetch(wire: &mut Wire, rng: &mut Lcg, (name, id, partition): (&str, Uuid, i32), log: &Log) {
+    let offset = rng.below(log.len() + 2);
     let mut request = fetch_from(id, partition, offset as i64, 0);
     request.topics[0].name = Str::from(name);
-    let answer = wire.call(&request, dice.version(11..=17));
+    let answer = wire.call(&request, rng.version(11..=17));
     let answer = &answer.responses[0].partitions[0];
     if offset > log.len() {
         assert_eq!(ErrorCode::from_number(answer.error_code), Some(ErrorCode::OffsetOutOfRange));
@@ -168,15 +168,15 @@ fn fetch(wire: &mut Wire, dice: &mut Dice, (name, id, partition): (&str, Uuid, i
     assert_eq!(read, log[offset..], "{name}-{partition} from {offset}");
 }
 
-fn offsets(wire: &mut Wire, dice: &mut Dice, (name, partition): (&str, i32), log: &Log) {
-    let time = log.get(dice.below(log.len() + 1)).map_or(i64::MAX, |(time, _)| *time);
+fn offsets(wire: &mut Wire, rng: &mut Lcg, (name, partition): (&str, i32), log: &Log) {
+    let time = log.get(rng.below(log.len() + 1)).map_or(i64::MAX, |(time, _)| *time);
     for (timestamp, expected) in
         [(-1, Some(log.len())), (-2, Some(0)), (time, log.iter().position(|(other, _)| *other >= time))]
     {
         let wanted = ListOffsetsPartition { partition_index: partition, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: name.into(), partitions: vec![wanted] }];
         let request = ListOffsetsRequest { topics, ..ListOffsetsRequest::default() };
-        let answer = wire.call(&request, dice.version(1..=10));
+        let answer = wire.call(&request, rng.version(1..=10));
         let answer = &answer.topics[0].partitions[0];
         let expected = expected.map_or(-1, |offset| offset as i64);
         assert_eq!((answer.error_code, answer.offset), (0, expected), "{name}-{partition} at {timestamp}");

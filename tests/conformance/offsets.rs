@@ -1,4 +1,4 @@
-//! Offsets, epochs, terms (L, R).
+//! Offsets, leader epochs and Raft terms (checklist sections L and R).
 
 use std::time::{Duration, Instant};
 
@@ -54,7 +54,7 @@ fn epoch_end(wire: &mut Wire, version: i16, topic: &str, epoch: i32, current: i3
 
 /// Proves: L1.
 #[test]
-fn the_negative_times_have_their_meanings() {
+fn special_timestamps_are_resolved() {
     let mut wire = Wire::open(shared());
     let topic = fresh("meanings");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -102,7 +102,8 @@ fn a_time_finds_the_first_record_at_or_after_it() {
     let topic = fresh("times");
     let id = create(&mut wire, &topic, 1, &[]);
     let first = now() - 10_000;
-    // Times that go back between batches: the first record that is late enough counts, not the nearest.
+    // Timestamps are out of order across batches. The result is the first record at or after the target time, not the
+    // closest one.
     for (count, at) in [(3, 0), (2, 5_000), (2, 1_000), (1, 9_000)] {
         produce(&mut wire, 9, &topic, id, 0, batch_at(&vec!["x"; count], first + at));
     }
@@ -136,7 +137,7 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
         let id = *id.get_or_insert_with(|| create(&mut wire, "terms", 1, &[]));
         let epoch = describe(&mut wire, "terms").partitions[0].leader_epoch;
         assert!(ends.last().is_none_or(|(last, _): &(i32, i64)| *last < epoch), "epochs rise");
-        // One round writes nothing: its epoch has no records.
+        // Skip the write once, to get an epoch without records.
         if round != 2 {
             produce(&mut wire, 9, "terms", id, 0, batch(&["a", "b"]));
         }
@@ -179,7 +180,7 @@ fn epochs_end_where_the_next_begins_also_after_restarts() {
     }
 }
 
-/// Elections and restarts cost no offset, and what was seen as committed stays what it was.
+/// Elections and restarts consume no offsets, and committed records never change.
 ///
 /// Proves: L6, L7, L9.
 #[test]
@@ -207,7 +208,7 @@ fn offsets_have_no_gaps_and_never_go_back() {
 
 /// Proves: L12.
 #[test]
-fn a_partition_named_twice_is_an_invalid_request_for_itself() {
+fn only_the_duplicate_partition_gets_invalid_request() {
     let mut wire = Wire::open(shared());
     let topic = fresh("twice");
     create(&mut wire, &topic, 2, &[]);
@@ -230,8 +231,6 @@ fn a_partition_named_twice_is_an_invalid_request_for_itself() {
     assert!(!named_twice.is_empty() && named_twice.iter().all(|(_, code)| *code == twice));
 }
 
-/// The answers about a partition that does not exist.
-///
 /// Proves: L1.
 #[test]
 fn unknown_partitions_have_their_code() {
@@ -245,8 +244,8 @@ fn unknown_partitions_have_their_code() {
     assert_eq!(epoch_end(&mut wire, 4, "no-such-topic", 0, -1).error_code, unknown);
 }
 
-/// Old segments are deleted by size. The log start only moves forward, every answer has it, also that to a produce, and below it there is
-/// nothing to fetch and no lag.
+/// Size-based retention advances the log start offset, which never decreases and appears in every response, including
+/// Produce. Earlier records cannot be fetched and do not count as lag.
 ///
 /// Proves: L11, P15, D15.
 #[test]

@@ -1,4 +1,4 @@
-//! What operators see: metrics, health, a stop in good order.
+//! Metrics, health checks and graceful shutdown.
 
 use std::{
     collections::HashMap,
@@ -30,9 +30,9 @@ use crate::support::{
     wire::Wire,
 };
 
-/// The families that dashboards and alerts are built on are there, with the values of the log.
+/// The metric families that dashboards and alerts use exist and match the log's state.
 #[test]
-fn metrics_tell_what_the_log_holds() {
+fn metrics_match_the_log() {
     let broker = Broker::ephemeral_with(&["--set", "metrics.partition.level=all"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "orders", 2, &[]);
@@ -93,8 +93,8 @@ fn metrics_tell_what_the_log_holds() {
     assert_eq!(disk_bytes, !log_store::sys::IS_PORTABLE);
 }
 
-/// Every request is counted once in each phase, under its API, and its time in the phase that took it: a fetch waits in its handler, a
-/// request behind it on the connection waits for its turn.
+/// Each request is counted once per phase under its API, and time is attributed to the right phase: a long poll waits
+/// in its handler, while the next request on the connection waits in the queue.
 #[test]
 fn requests_are_timed_by_api_and_phase() {
     const WAIT: Duration = Duration::from_millis(300);
@@ -108,7 +108,7 @@ fn requests_are_timed_by_api_and_phase() {
     wire.raw(&frames.concat());
     wire.receive::<FetchRequest>(13, 1);
     wire.receive::<MetadataRequest>(12, 2);
-    // This answer comes after the earlier requests of the connection were counted to their end.
+    // Once this response arrives, the metrics of the connection's earlier requests have been recorded.
     assert_eq!(produce(&mut wire, 9, "timed", id, 0, batch(&["b"])).error_code, 0);
     let text = http_get(&broker.admin, "/metrics");
     let value = |what: &str, api: &str, phase: &str| -> f64 {
@@ -129,9 +129,8 @@ fn requests_are_timed_by_api_and_phase() {
     }
 }
 
-/// Partitions have series of their own, and so has each group for those that it reads, which is what the dashboards of
-/// kafka_exporter show: unless they are switched off, or are too many. Then a topic lacks all of its series or none, and a number
-/// says how many are missing.
+/// Per-partition and per-group-partition series, which kafka_exporter dashboards use, are exported unless disabled or
+/// over the limit. At the limit, whole topics are omitted, and a metric counts the omitted series.
 #[test]
 fn metrics_of_partitions_have_a_bound() {
     const OFFSETS_TOPIC: usize = 10 * 8;
@@ -184,9 +183,10 @@ fn metrics_of_partitions_have_a_bound() {
     }
 }
 
-/// The lag of a group is one reading of its commit and of the end: while both move it is never negative, and at rest it is exact.
+/// Lag comes from a consistent reading of the committed and end offsets. It is never negative under load, and is exact
+/// when idle.
 #[test]
-fn lag_is_told_and_never_negative() {
+fn lag_metric_is_never_negative() {
     let broker = Broker::ephemeral_with(&[
         "--set",
         "offsets.topic.num.partitions=2",
@@ -248,9 +248,8 @@ fn lag_is_told_and_never_negative() {
     assert!(told.contains(&format!("member {id} joined")), "{events}");
 }
 
-/// Once clients are served.
 #[test]
-fn health_is_told_by_three_paths() {
+fn health_endpoints_succeed_after_startup() {
     let broker = Broker::ephemeral();
     for (path, words) in [("/livez", "ok"), ("/readyz", "ready"), ("/healthz", "\"healthy\":true")] {
         let text = http_get(&broker.admin, path);
@@ -259,14 +258,14 @@ fn health_is_told_by_three_paths() {
     assert!(http_get(&broker.admin, "/nothing").starts_with("HTTP/1.1 404"));
 }
 
-/// A broker that is starting is alive and not ready; the admin port is served before anything of the data directory is.
+/// A starting broker is live but not ready. The admin port is served before the data directory is read.
 #[test]
-fn a_start_is_told_before_its_end() {
+fn a_starting_broker_is_live_but_not_ready() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
     broker.terminate();
     assert!(broker.wait().success());
-    // A process that opens a pipe for reading waits for a writer, and none comes: the start waits here.
+    // Block startup by replacing `meta.toml` with a FIFO that has no writer.
     let meta = data.path().join("meta.toml");
     std::fs::remove_file(&meta).expect("removing the identity");
     assert!(Command::new("mkfifo").arg(&meta).status().expect("mkfifo").success());
@@ -282,15 +281,15 @@ fn a_start_is_told_before_its_end() {
         ("/healthz", 503, "\"check\":\"recovery\",\"ok\":false,\"reason\":\"not begun\""),
         ("/metrics", 503, "the broker is starting\n"),
     ] {
-        assert_told(path, &http_get(&starting.admin, path), code, words);
+        assert_http_response(path, &http_get(&starting.admin, path), code, words);
     }
 }
 
-fn assert_told(path: &str, text: &str, code: u16, words: &str) {
+fn assert_http_response(path: &str, text: &str, code: u16, words: &str) {
     assert!(text.starts_with(&format!("HTTP/1.1 {code} ")) && text.contains(words), "{path}: {text}");
 }
 
-/// A server that the test does not wait for, on a data directory; killed when it is dropped.
+/// A server spawned without waiting for readiness. It is killed on drop.
 struct Starting {
     child: Child,
     admin: String,
@@ -298,7 +297,8 @@ struct Starting {
 
 impl Starting {
     fn on(data: &Path) -> Self {
-        // Nothing is printed before the end of the start: the port must be known. The address is this process's own.
+        // The server prints its addresses only after startup, so use a fixed port on a loopback address derived from
+        // this process's PID.
         let [.., a, b, c] = std::process::id().to_be_bytes();
         let admin = format!("127.{}.{b}.{}:9644", a | 0x80, c.clamp(1, 254));
         let child = Command::new(env!("CARGO_BIN_EXE_alluvium"))
@@ -319,16 +319,17 @@ impl Drop for Starting {
     }
 }
 
-/// SIGTERM: long polls are answered, the exit code is 0, and the next start has nothing to recover from; one after a kill has.
+/// On SIGTERM, the broker completes long polls and exits with status 0. The next start needs no recovery, unlike a
+/// start after a kill.
 #[test]
-fn a_stop_answers_what_waits_and_exits_0() {
+fn shutdown_completes_pending_fetches() {
     let data = tempfile::tempdir().expect("a data directory");
     let mut broker = Broker::on(data.path(), &[]);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "stopping", 1, &[]);
     assert_eq!(produce(&mut wire, 9, "stopping", id, 0, batch(&["kept"])).error_code, 0);
     let correlation = wire.send(&fetch_from(id, 0, 1, 25_000), 13);
-    // The broker waits on the fetch by the time that it serves a later connection.
+    // Once a later connection has been served, the first fetch is pending in the broker.
     Wire::open(&broker.bootstrap).call(&fetch_from(id, 0, 0, 0), 13);
     broker.terminate();
     wire.receive::<FetchRequest>(13, correlation);
@@ -349,15 +350,15 @@ fn a_stop_answers_what_waits_and_exits_0() {
     assert_eq!(super::batches::values(&fetch_all(&mut wire, id, 0)), ["kept", "kept, too"]);
 }
 
-/// SIGTERM while the disk takes its time: a produce that waits for the disk is answered as usual, and its record is there. Until then the
-/// broker lives, says that it stops, and is not ready.
+/// On SIGTERM during a slow fsync, a pending produce still succeeds and is durable. Meanwhile the broker reports itself
+/// as live, stopping and not ready.
 #[test]
-fn a_stop_finishes_what_it_has_taken() {
-    // A try counts only if the sync was not over; if the machine was too busy for that, try again.
+fn shutdown_completes_pending_writes() {
+    // An attempt is valid only if the fsync was still running. Retry if the machine was too slow.
     assert!((0..10).any(|_| stopped_in_a_slow_sync()), "this machine is too slow to look in between");
 }
 
-/// While a sync takes seconds, a produce runs into its timeout. Metadata and fetches are answered before the sync ends.
+/// During a slow fsync, a produce times out, but Metadata and Fetch do not wait for the fsync.
 ///
 /// Proves: R8.
 #[test]
@@ -372,7 +373,7 @@ fn a_slow_disk_holds_up_only_writes() {
         let partition = super::requests::describe(&mut reader, "slow").partitions.remove(0);
         assert_eq!((partition.error_code, partition.leader_id), (0, partition.replica_nodes[0]));
         assert_eq!(super::requests::fetch_all(&mut reader, id, 0).error_code, 0);
-        !writer.has_something()
+        !writer.is_readable()
     };
     assert!((0..10).any(answers_meanwhile), "the sync always ended first");
 }
@@ -384,7 +385,7 @@ fn stopped_in_a_slow_sync() -> bool {
     let id = create(&mut wire, "slow", 1, &[]);
     begin_slow_sync(&mut other, "slow", id);
     let correlation = wire.send(&produce_to("slow", id, 0, batch(&["last"])), 9);
-    // The broker has taken the produce once a later request of another connection is answered.
+    // Once a later request on another connection completes, the broker has read the produce request.
     other.call(&fetch_from(id, 0, 0, 0), 13);
     broker.terminate();
     broker.wait_for_log("stopping: finishing requests");
@@ -395,10 +396,10 @@ fn stopped_in_a_slow_sync() -> bool {
         ("/metrics", 200, "kafka_brokers 1\n"),
     ];
     let told = expected.map(|(path, ..)| try_http_get(&broker.admin, path));
-    let in_between = !wire.has_something();
+    let in_between = !wire.is_readable();
     if in_between {
         for ((path, code, words), text) in expected.into_iter().zip(told) {
-            assert_told(path, &text.expect("an answer of the admin port"), code, words);
+            assert_http_response(path, &text.expect("an answer of the admin port"), code, words);
         }
     }
     let answer = wire.receive::<ProduceRequest>(9, correlation);
@@ -411,7 +412,7 @@ fn stopped_in_a_slow_sync() -> bool {
     in_between
 }
 
-/// Each line on stderr is one object, whatever the values in it are.
+/// Each line on stderr is one JSON object, even if values contain quotes or newlines.
 #[test]
 fn log_lines_are_objects_where_json_is_set() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -442,12 +443,13 @@ fn log_lines_are_objects_where_json_is_set() {
     assert_eq!(ready["data_dir"], data.to_str().expect("a path in UTF-8"));
 }
 
-/// The data of an ephemeral server is removed when it stops; that of a killed one at the next start.
+/// An ephemeral server removes its data on shutdown. If it is killed, the next ephemeral server removes the data on
+/// startup.
 #[test]
-fn ephemeral_data_goes() {
+fn ephemeral_data_is_removed() {
     let folder = tempfile::tempdir().expect("a folder");
     let start = || {
-        // The folder is the process's own: tests that run beside this one have another.
+        // Use a private temporary directory, so that concurrent tests do not interfere.
         Broker::ephemeral_in(folder.path())
     };
     let left = || std::fs::read_dir(folder.path()).expect("the folder").count();
@@ -464,8 +466,8 @@ fn ephemeral_data_goes() {
     drop(living);
 }
 
-/// As in Kafka, more replicas by default than there are brokers stop the creation of topics, by themselves or asked for; those that
-/// say a number, and the offsets topic, are none the worse.
+/// As in Kafka, a `default.replication.factor` above the broker count makes both automatic and explicit topic creation
+/// fail. Topics with an explicit factor, and the offsets topic, are unaffected.
 #[test]
 fn default_replication_factor_is_kept_or_refused() {
     let broker = Broker::ephemeral_with(&["--set", "default.replication.factor=2"]);

@@ -1,4 +1,4 @@
-//! Produce (P), and malformed record batches (fault I04).
+//! The Produce API (checklist section P) and malformed record batches (fault I04).
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ fn code(response: &PartitionResponse) -> ErrorCode {
 
 /// Proves: P1.
 #[test]
-fn acks_other_than_the_three_are_refused_on_every_partition() {
+fn invalid_acks_fails_every_partition() {
     let mut wire = Wire::open(shared());
     let topic = fresh("acks");
     let id = create(&mut wire, &topic, 2, &[]);
@@ -44,7 +44,7 @@ fn acks_other_than_the_three_are_refused_on_every_partition() {
     assert_eq!(end_of(&mut wire, &topic, 0), 0);
 }
 
-/// Nothing is ever answered to acks=0; what fails closes the connection.
+/// With acks=0 the broker never responds. On an error it closes the connection.
 ///
 /// Proves: P2.
 #[test]
@@ -55,7 +55,8 @@ fn acks_0_gets_no_answer_and_a_failure_closes() {
     for value in ["a", "b", "c"] {
         wire.send(&ProduceRequest { acks: 0, ..produce_to(&topic, id, 0, batch(&[value])) }, 9);
     }
-    // The next answer on this connection is to this request. No answer says when the batches are committed, so wait for the end offset.
+    // The next response on this connection belongs to ListOffsets. With acks=0, polling the end offset is the only way
+    // to wait for the commit.
     while end_of(&mut wire, &topic, 0) < 3 {}
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), ["a", "b", "c"]);
     let mut failing = Wire::open(shared());
@@ -66,7 +67,7 @@ fn acks_0_gets_no_answer_and_a_failure_closes() {
 
 /// Proves: P3, fault I04.
 #[test]
-fn exactly_one_batch_of_magic_2_is_taken() {
+fn exactly_one_v2_batch_is_required() {
     let mut wire = Wire::open(shared());
     let topic = fresh("one-batch");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -87,7 +88,7 @@ fn exactly_one_batch_of_magic_2_is_taken() {
         request.topics[0].partitions[0].records = records;
         for version in [3, 9, 13] {
             let response = wire.call(&request, version);
-            // A format that does not exist counts as damage, as in Kafka.
+            // As in Kafka, an unknown magic value is CORRUPT_MESSAGE.
             let expected = match what {
                 "magic 3" => ErrorCode::CorruptMessage,
                 _ => ErrorCode::InvalidRecord,
@@ -98,22 +99,22 @@ fn exactly_one_batch_of_magic_2_is_taken() {
     assert_eq!(end_of(&mut wire, &topic, 0), 0);
 }
 
-/// Every way in which the header of a batch can contradict its records, or a record itself.
+/// Covers every inconsistency between a batch header and its records, or within a record.
 ///
 /// Proves: P4, fault I04.
 #[test]
-fn batches_that_lie_are_refused_and_the_log_is_unchanged() {
+fn inconsistent_batches_are_rejected() {
     let mut wire = Wire::open(shared());
     let topic = fresh("liars");
     let id = create(&mut wire, &topic, 1, &[]);
-    let honest = batch(&["a", "b", "c"]);
+    let well_formed = batch(&["a", "b", "c"]);
     let i32s = |value: i32| value.to_be_bytes().to_vec();
     let i64s = |value: i64| value.to_be_bytes().to_vec();
-    let mut bad_crc = honest.to_vec();
+    let mut bad_crc = well_formed.to_vec();
     bad_crc[40] ^= 1;
-    let mut bad_length = honest.to_vec();
+    let mut bad_length = well_formed.to_vec();
     bad_length[8..12].copy_from_slice(&10_i32.to_be_bytes());
-    let mut liars = vec![
+    let mut invalid_batches = vec![
         ("crc".to_owned(), Bytes::from(bad_crc), ErrorCode::CorruptMessage),
         ("length below a header".to_owned(), Bytes::from(bad_length), ErrorCode::CorruptMessage),
     ];
@@ -139,28 +140,28 @@ fn batches_that_lie_are_refused_and_the_log_is_unchanged() {
         ("producer without sequence", 43, i64s(5)),
     ];
     for (what, at, bytes) in changes {
-        let mut lie = with(&honest, at, &bytes);
+        let mut invalid_batch = with(&well_formed, at, &bytes);
         if what == "count and delta one less" {
-            lie = with(&lie, 57, &i32s(2));
+            invalid_batch = with(&invalid_batch, 57, &i32s(2));
         }
-        liars.push((what.to_owned(), lie, ErrorCode::InvalidRecord));
+        invalid_batches.push((what.to_owned(), invalid_batch, ErrorCode::InvalidRecord));
     }
-    // Inside of the records: lengths, attributes, deltas, key, value and header lengths, byte by byte.
-    for at in 61..honest.len() {
+    // Mutate each byte of the records: lengths, attributes, deltas, and key, value and header lengths.
+    for at in 61..well_formed.len() {
         for value in [0x01, 0x7f, 0x80, 0xff] {
-            if honest[at] != value {
-                liars.push((
+            if well_formed[at] != value {
+                invalid_batches.push((
                     format!("byte {at} = {value:#x}"),
-                    with(&honest, at, &[value]),
+                    with(&well_formed, at, &[value]),
                     ErrorCode::InvalidRecord,
                 ));
             }
         }
     }
     let mut taken = 0;
-    for (what, lie, expected) in liars {
-        let response = produce(&mut wire, 9, &topic, id, 0, lie);
-        // A changed byte of a value or a timestamp makes another valid batch.
+    for (what, invalid_batch, expected) in invalid_batches {
+        let response = produce(&mut wire, 9, &topic, id, 0, invalid_batch);
+        // Changing a value or timestamp byte still gives a well-formed batch.
         if what.starts_with("byte")
             && matches!(code(&response), ErrorCode::None | ErrorCode::InvalidTimestamp)
         {
@@ -171,9 +172,10 @@ fn batches_that_lie_are_refused_and_the_log_is_unchanged() {
         assert_eq!((response.base_offset, response.log_append_time_ms), (-1, -1), "{what}");
     }
     assert_eq!(end_of(&mut wire, &topic, 0), taken);
-    let response = produce(&mut wire, 9, &topic, id, 0, with(&honest, 21, &TRANSACTIONAL_BIT.to_be_bytes()));
+    let response =
+        produce(&mut wire, 9, &topic, id, 0, with(&well_formed, 21, &TRANSACTIONAL_BIT.to_be_bytes()));
     assert_ne!(response.error_code, 0, "a transactional batch outside of a transaction");
-    assert_eq!(produce(&mut wire, 9, &topic, id, 0, honest).base_offset, taken);
+    assert_eq!(produce(&mut wire, 9, &topic, id, 0, well_formed).base_offset, taken);
 }
 
 /// Proves: P5.
@@ -186,7 +188,7 @@ fn too_large_has_two_codes() {
     assert_eq!(code(&answer(2_000_000)), ErrorCode::MessageTooLarge);
     assert_eq!(code(&answer(1_500_000)), ErrorCode::RecordListTooLarge);
     assert_eq!(code(&answer(1_000_000)), ErrorCode::None);
-    // The limit is on the bytes as they are stored: a compressible batch passes.
+    // The limit applies to the stored size, so a highly compressed batch is accepted.
     let zeros = "0".repeat(3_000_000);
     assert_eq!(produce(&mut wire, 9, &topic, id, 0, in_codec(Codec::Zstd, &[&zeros])).error_code, 0);
     let default = fresh("default-size");
@@ -200,7 +202,7 @@ fn too_large_has_two_codes() {
     assert_eq!(sent(1), ErrorCode::MessageTooLarge);
 }
 
-/// Only the base offset and the leader epoch are written, both in front of what the CRC covers.
+/// The broker rewrites only the base offset and leader epoch, which the CRC does not cover.
 ///
 /// Proves: P6, L8.
 #[test]
@@ -251,15 +253,15 @@ fn log_append_time_is_the_brokers() {
 
 /// Proves: P8.
 #[test]
-fn a_wrong_largest_timestamp_is_put_right() {
+fn a_wrong_max_timestamp_is_corrected() {
     let mut wire = Wire::open(shared());
     let topic = fresh("max-timestamp");
     let id = create(&mut wire, &topic, 1, &[]);
     let first = now() - 1_000;
-    let honest = batch_at(&["a", "b", "c"], first);
+    let well_formed = batch_at(&["a", "b", "c"], first);
     for wrong in [first + 500, first, -1] {
         assert_eq!(
-            produce(&mut wire, 9, &topic, id, 0, with(&honest, 35, &wrong.to_be_bytes())).error_code,
+            produce(&mut wire, 9, &topic, id, 0, with(&well_formed, 35, &wrong.to_be_bytes())).error_code,
             0
         );
     }
@@ -274,7 +276,7 @@ fn a_wrong_largest_timestamp_is_put_right() {
 
 /// Proves: P9.
 #[test]
-fn timestamps_too_far_from_now_are_named_record_by_record() {
+fn invalid_timestamps_are_reported_per_record() {
     let mut wire = Wire::open(shared());
     let topic = fresh("far");
     let hour = "3600000";
@@ -320,7 +322,7 @@ fn a_compacted_topic_refuses_the_batch_with_a_null_key() {
 
 /// Proves: P11.
 #[test]
-fn codecs_are_kept_or_changed_as_the_topic_says() {
+fn compression_type_selects_the_stored_codec() {
     let mut wire = Wire::open(shared());
     let topic = fresh("kept");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -367,11 +369,11 @@ fn pipelined_batches_are_appended_in_order_of_arrival() {
     assert_eq!(values(&fetch_all(&mut wire, id, 0)), values_sent);
 }
 
-/// The smaller of the setting and the number of replicas counts: with one replica it never refuses anything.
+/// `min.insync.replicas` is capped at the replication factor, so it never rejects a write to a single replica.
 ///
 /// Proves: P13, R5.
 #[test]
-fn more_replicas_in_sync_than_there_are_cannot_be_demanded() {
+fn min_isr_is_capped_at_the_replication_factor() {
     let mut wire = Wire::open(shared());
     let topic = fresh("in-sync");
     let id = create(&mut wire, &topic, 1, &[("min.insync.replicas", "2")]);
@@ -382,12 +384,12 @@ fn more_replicas_in_sync_than_there_are_cannot_be_demanded() {
     }
 }
 
-/// Kafka's own producer fills batches by their compressed size: records that are all alike become hundreds of megabytes. They are taken
-/// in their order, while others are served, and are found by time.
+/// The Java producer fills batches by compressed size, so identical records can decompress to hundreds of megabytes.
+/// Such batches are appended in order, do not block other clients, and can be searched by timestamp.
 ///
 /// Proves: P11, P12, L2.
 #[test]
-fn batches_that_inflate_far_are_taken_in_order() {
+fn highly_compressed_batches_are_appended_in_order() {
     const RECORDS: i64 = 50_000;
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
@@ -404,7 +406,7 @@ fn batches_that_inflate_far_are_taken_in_order() {
         let long = builder.build().to_bytes();
         assert!(long.len() < 1 << 20, "{codec}: {} bytes", long.len());
         sent.push(wire.send(&produce_to("alike", id, 0, long), 9));
-        // A short one right behind it.
+        // Pipeline a small batch right after the large one.
         let short = batches::of_producer(4_000, 0, number * (RECORDS as i32 + 1) + RECORDS as i32, 1);
         sent.push(wire.send(&produce_to("alike", id, 0, short), 9));
     }
@@ -447,11 +449,11 @@ fn an_lz4_frame_without_its_end_is_refused() {
     assert_eq!(code(&produce(&mut wire, 9, &topic, id, 0, whole)), ErrorCode::None);
 }
 
-/// Error 6, for a partition that another node leads, cannot come about with one node.
+/// NOT_LEADER_OR_FOLLOWER is not covered here, because it cannot occur on a single node.
 ///
-/// Proves: P14 (the codes of what does not exist).
+/// Proves: P14 (errors for unknown topics and partitions).
 #[test]
-fn what_does_not_exist_has_a_code_for_names_and_one_for_ids() {
+fn unknown_names_and_ids_have_distinct_errors() {
     let mut wire = Wire::open(shared());
     let topic = fresh("exists");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -470,7 +472,7 @@ fn what_does_not_exist_has_a_code_for_names_and_one_for_ids() {
 
 /// Proves: P15.
 #[test]
-fn partitions_succeed_and_fail_by_themselves() {
+fn partitions_fail_independently() {
     let mut wire = Wire::open(shared());
     let topic = fresh("mixed");
     let id = create(&mut wire, &topic, 3, &[]);
@@ -512,7 +514,7 @@ fn internal_topics_take_writes_from_the_admin_client_alone() {
         FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..FindCoordinatorRequest::default() };
     while wire.call(&find, 4).coordinators[0].error_code != 0 {}
     let mut builder = BatchBuilder::default();
-    // A key of a version that no coordinator knows, so that coordinators skip it.
+    // Use an unknown key version, so that the coordinator skips the record.
     builder.append(now(), Some(&[0x7f, 0xff]), Some(b"v"), &[]);
     let records = builder.build().to_bytes();
     let response = produce(&mut wire, 9, "__consumer_offsets", Uuid::nil(), 49, records.clone());
@@ -521,11 +523,11 @@ fn internal_topics_take_writes_from_the_admin_client_alone() {
     assert_eq!(produce(&mut admin, 9, "__consumer_offsets", Uuid::nil(), 49, records).error_code, 0);
 }
 
-/// A batch of a transaction in a request without a transactional id.
+/// A transactional batch is rejected if the request has no transactional ID.
 ///
 /// Proves: P17.
 #[test]
-fn a_batch_of_a_transaction_comes_with_its_id() {
+fn a_transactional_batch_requires_a_transactional_id() {
     let mut wire = Wire::open(shared());
     let topic = fresh("transactional");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -557,7 +559,7 @@ fn headers_survive_as_they_are() {
     }
 }
 
-/// Bombs of all codecs are refused within the memory that one batch may take, and the client beside them is served as before.
+/// Decompression bombs in every codec are rejected within the per-batch memory limit, without affecting another client.
 ///
 /// Proves: fault I03.
 #[test]
@@ -570,7 +572,7 @@ fn decompression_bombs_are_refused_within_bounds() {
     let bombs: Vec<(String, Bytes)> = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd]
         .into_iter()
         .map(|codec| (format!("{codec:?}"), bomb(codec, 200 << 20)))
-        .chain([("Snappy that announces 4 GiB".to_owned(), boast())])
+        .chain([("Snappy that announces 4 GiB".to_owned(), snappy_with_forged_length())])
         .collect();
     let before = broker.peak_resident_bytes();
     for (what, bomb) in &bombs {
@@ -592,27 +594,27 @@ fn decompression_bombs_are_refused_within_bounds() {
     assert_eq!(values(&fetch_all(&mut other, other_id, 0)), ["x"; 15]);
 }
 
-/// A bomb that would go on for long costs no more processor than valid records that inflate as far as a batch may.
+/// Rejecting a decompression bomb takes no more CPU time than accepting a valid batch at the decompression limit.
 ///
 /// Proves: fault I03.
 #[test]
 #[ignore = ".ci/run timing"]
-fn a_bomb_costs_no_more_than_honest_records() {
+fn a_bomb_costs_no_more_cpu_than_valid_records() {
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "bombs", 1, &[("max.message.bytes", "8388608")]);
     for codec in [Codec::Gzip, Codec::Lz4, Codec::Zstd] {
-        let mut honest = BatchBuilder::new(codec);
-        honest.append(now(), None, Some(&vec![0; 60 << 20]), &[]);
-        let honest = honest.build().to_bytes();
+        let mut well_formed = BatchBuilder::new(codec);
+        well_formed.append(now(), None, Some(&vec![0; 60 << 20]), &[]);
+        let well_formed = well_formed.build().to_bytes();
         let bomb = bomb(codec, 1 << 30);
-        let taken = processor(&broker, || {
+        let taken = cpu_time_during(&broker, || {
             for _ in 0..4 {
-                let response = produce(&mut wire, 9, "bombs", id, 0, honest.clone());
+                let response = produce(&mut wire, 9, "bombs", id, 0, well_formed.clone());
                 assert_eq!(code(&response), ErrorCode::None, "{response:?}");
             }
         });
-        let refused = processor(&broker, || {
+        let refused = cpu_time_during(&broker, || {
             for _ in 0..4 {
                 let response = produce(&mut wire, 9, "bombs", id, 0, bomb.clone());
                 assert_eq!(code(&response), ErrorCode::InvalidRecord, "{response:?}");
@@ -622,13 +624,13 @@ fn a_bomb_costs_no_more_than_honest_records() {
     }
 }
 
-/// The broker inflates once, so it never meets a bomb inside of what is inflated. As the value of a record such a bomb is the client's own;
-/// in the place of records, alone or in message sets of the old format, it is no record.
+/// The broker decompresses only one level. A bomb nested in a record value is opaque data. One in place of the records,
+/// bare or in a legacy message set, is invalid.
 ///
 /// Proves: fault I03.
 #[test]
 #[ignore = ".ci/run timing"]
-fn nested_bombs_are_not_inflated() {
+fn nested_bombs_are_not_decompressed() {
     const ROUNDS: usize = 20;
     let broker = Broker::ephemeral();
     let mut wire = Wire::open(&broker.bootstrap);
@@ -641,12 +643,12 @@ fn nested_bombs_are_not_inflated() {
         outer.build().to_bytes()
     };
     let batch_inside = compressed_batch(Codec::Gzip, &inner);
-    // The value of a compressed message was a message set, which may be compressed again.
+    // In the legacy format, a compressed message wraps a message set, which may itself be compressed.
     let old = message_of_version_1(Codec::Gzip, &zip(&message_of_version_1(Codec::Gzip, &inner)));
     let in_place = [&inner, &old].map(|bytes| compressed_batch(Codec::Gzip, &zip(bytes)));
 
     let mut send = |records: &Bytes, partition, expected| {
-        processor(&broker, || {
+        cpu_time_during(&broker, || {
             for _ in 0..ROUNDS {
                 let response = produce(&mut wire, 9, "nested", id, partition, records.clone());
                 assert_eq!(code(&response), expected, "{response:?}");
@@ -674,11 +676,11 @@ fn nested_bombs_are_not_inflated() {
     }
 }
 
-/// Processor time that a broker uses meanwhile.
-fn processor(broker: &Broker, work: impl FnOnce()) -> Duration {
-    let before = broker.processor_time();
+/// The CPU time that the broker uses while `work` runs.
+fn cpu_time_during(broker: &Broker, work: impl FnOnce()) -> Duration {
+    let before = broker.cpu_time();
     work();
-    broker.processor_time() - before
+    broker.cpu_time() - before
 }
 
 /// A message set of one compressed message of version 1.
@@ -687,7 +689,8 @@ fn message_of_version_1(codec: Codec, value: &[u8]) -> Vec<u8> {
     let body =
         [&[1, codec as u8][..], &now().to_be_bytes(), &(-1_i32).to_be_bytes(), &length.to_be_bytes(), value]
             .concat();
-    // Both formats count the same CRC-32: gzip ends with it, the other way round, and the length.
+    // Legacy messages use the same CRC-32 as gzip. Take it from the gzip trailer, where it is little-endian and
+    // precedes the length.
     let zipped = compression::deflate(Codec::Gzip, None, &body);
     let mut crc = zipped[zipped.len() - 8..][..4].to_vec();
     crc.reverse();
@@ -695,11 +698,11 @@ fn message_of_version_1(codec: Codec, value: &[u8]) -> Vec<u8> {
     [&0_i64.to_be_bytes()[..], &size.to_be_bytes(), &crc, &body].concat()
 }
 
-/// A batch whose compressed records become `size` zero bytes, or as many as fit where the codec does not shrink so far.
+/// A batch that decompresses to `size` zero bytes, or fewer if the codec's compression ratio is too low.
 fn bomb(codec: Codec, size: usize) -> Bytes {
     let compressed = match codec {
         Codec::Snappy => {
-            // A zero, and copies of 64 bytes from one byte before.
+            // One literal zero, followed by 64-byte back-references at distance 1.
             let copies = 2_500_000;
             let mut length = 1 + 64 * copies;
             let mut compressed = Vec::new();
@@ -716,8 +719,8 @@ fn bomb(codec: Codec, size: usize) -> Bytes {
     compressed_batch(codec, &compressed)
 }
 
-/// A small batch in Snappy whose header announces 4 GiB.
-fn boast() -> Bytes {
+/// A small Snappy batch whose header claims an uncompressed size of 4 GiB.
+fn snappy_with_forged_length() -> Bytes {
     let compressed = [&[0x80, 0x80, 0x80, 0x80, 0x0f][..], &[0xfe, 1, 0].repeat(1_000)].concat();
     compressed_batch(Codec::Snappy, &compressed)
 }
@@ -730,18 +733,18 @@ fn compressed_batch(codec: Codec, compressed: &[u8]) -> Bytes {
     with(&batch.into(), 61, &[])
 }
 
-/// A produce that timed out behind one that may still wait keeps its place and makes no work: the broker does not spin.
+/// When a produce times out behind one that is still pending, its response stays in order and the broker does not spin.
 ///
 /// Proves: P13.
 #[test]
 #[ignore = ".ci/run timing"]
-fn a_timeout_behind_a_longer_wait_costs_no_processor() {
+fn a_timeout_behind_a_pending_produce_does_not_spin() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
     let mut wire = Wire::open(&broker.bootstrap);
     let id = create(&mut wire, "slow", 1, &[]);
     for _ in 0..1_000 {
-        let (begun, before) = (Instant::now(), broker.processor_time());
+        let (begun, before) = (Instant::now(), broker.cpu_time());
         let pair = [30_000, 100].map(|timeout_ms| {
             let request = ProduceRequest { timeout_ms, ..produce_to("slow", id, 0, batch(&["x"])) };
             wire.send(&request, 9)
@@ -751,7 +754,7 @@ fn a_timeout_behind_a_longer_wait_costs_no_processor() {
             code(&answer.responses[0].partitions[0])
         });
         if begun.elapsed() >= SLOW_SYNC / 2 && codes == [ErrorCode::None, ErrorCode::RequestTimedOut] {
-            let busy = broker.processor_time() - before;
+            let busy = broker.cpu_time() - before;
             assert!(busy < SLOW_SYNC / 4, "{busy:?} of processor for waiting");
             return;
         }
@@ -759,11 +762,12 @@ fn a_timeout_behind_a_longer_wait_costs_no_processor() {
     panic!("no sync was slow");
 }
 
-/// Only `acks=all` is answered with error 7: a client that waits for one disk would send again what is in the log already.
+/// Only `acks=all` can fail with REQUEST_TIMED_OUT. An `acks=1` client would resend records that are already in the
+/// log.
 ///
 /// Proves: P13.
 #[test]
-fn a_timeout_is_for_those_who_wait_for_all() {
+fn only_acks_all_times_out() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &["--simulate-power-cuts", "slow-sync=60"]);
     let mut wire = Wire::open(&broker.bootstrap);

@@ -1,4 +1,4 @@
-//! Requests that many tests send, and the broker they share.
+//! Common request builders and the shared test broker.
 
 use std::{
     sync::{
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::support::{broker::Broker, wire::Wire};
 
-/// A broker that tests share which neither restart it nor change its settings.
+/// The address of a shared broker. Tests must not restart or reconfigure it.
 pub(crate) fn shared() -> &'static str {
     static BROKER: OnceLock<Broker> = OnceLock::new();
     &BROKER.get_or_init(|| Broker::ephemeral_until_exit(&[])).bootstrap
@@ -36,7 +36,6 @@ pub(crate) fn fresh(what: &str) -> String {
     format!("{what}-{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// A topic to create.
 pub(crate) fn new_topic(name: &str, partitions: i32, configs: &[(&str, &str)]) -> CreatableTopic {
     CreatableTopic {
         name: Str::from(name),
@@ -68,7 +67,7 @@ pub(crate) fn describe(wire: &mut Wire, name: &str) -> MetadataTopic {
     wire.call(&request, 12).topics.remove(0)
 }
 
-/// Asks for topics by name.
+/// A Metadata request for the named topics.
 pub(crate) fn named(names: &[&str]) -> MetadataRequest {
     let topic = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), topic_id: Uuid::nil() };
     MetadataRequest { topics: Some(names.iter().map(topic).collect()), ..MetadataRequest::default() }
@@ -91,11 +90,12 @@ pub(crate) fn fetch_from(topic_id: Uuid, partition: i32, offset: i64, wait_ms: i
     }
 }
 
-/// How long a poll may wait if something else must end it.
+/// `max_wait_ms` for a fetch that the test expects to complete before its timeout.
 pub(crate) const LONG_POLL_MS: i32 = 25_000;
 
-/// Reads the answer to a poll of [`LONG_POLL_MS`] that an event at `since` must have ended, and not its own time.
-pub(crate) fn ended_at_once(
+/// Reads the response to a `LONG_POLL_MS` fetch, and asserts that it completed soon after the event at `since` instead
+/// of timing out.
+pub(crate) fn receive_early_fetch(
     wire: &mut Wire,
     version: i16,
     correlation: i32,
@@ -107,7 +107,7 @@ pub(crate) fn ended_at_once(
     response
 }
 
-/// A produce of one batch with acks=all; name and id are both given, the version takes the one it carries.
+/// A Produce request for one batch with acks=all. It sets both topic name and ID, so it works with any version.
 pub(crate) fn produce_to(topic: &str, topic_id: Uuid, partition: i32, records: Bytes) -> ProduceRequest {
     let partitions = vec![PartitionData { index: partition, records: Some(records) }];
     ProduceRequest {
@@ -118,18 +118,18 @@ pub(crate) fn produce_to(topic: &str, topic_id: Uuid, partition: i32, records: B
     }
 }
 
-/// Produces until a sync takes long: the slow one of the broker's simulated disk (`slow-sync`), or one on a machine that is too busy.
+/// Produces until a request times out on a slow fsync, caused by the simulated disk (`slow-sync`) or by a busy machine.
 pub(crate) fn begin_slow_sync(wire: &mut Wire, topic: &str, topic_id: Uuid) {
-    assert!((0..1_000).any(|_| hasty_produce(wire, topic, topic_id) == 7), "no sync was slow");
+    assert!((0..1_000).any(|_| produce_with_short_timeout(wire, topic, topic_id) == 7), "no sync was slow");
 }
 
-/// The code of a produce that waits for no more than 200 ms.
-pub(crate) fn hasty_produce(wire: &mut Wire, topic: &str, topic_id: Uuid) -> i16 {
+/// Produces with a 200 ms timeout and returns the error code.
+pub(crate) fn produce_with_short_timeout(wire: &mut Wire, topic: &str, topic_id: Uuid) -> i16 {
     let request = ProduceRequest { timeout_ms: 200, ..produce_to(topic, topic_id, 0, batch(&["x"])) };
     wire.call(&request, 9).responses[0].partitions[0].error_code
 }
 
-/// A plain batch of records with these values, stamped now.
+/// An uncompressed batch with these values and the current timestamp.
 pub(crate) fn batch(values: &[&str]) -> Bytes {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970").as_millis() as i64;
     batch_at(values, now)
@@ -144,7 +144,7 @@ pub(crate) fn batch_at(values: &[&str], first: i64) -> Bytes {
     builder.build().to_bytes()
 }
 
-/// Produces one batch with acks=all and returns the partition's answer.
+/// Produces one batch with acks=all and returns the partition's response.
 pub(crate) fn produce(
     wire: &mut Wire,
     version: i16,
@@ -157,7 +157,7 @@ pub(crate) fn produce(
     wire.call(&request, version).responses.remove(0).partitions.remove(0)
 }
 
-/// Everything of a partition from its start, up to 64 MiB.
+/// Fetches a partition from offset 0, up to 64 MiB.
 pub(crate) fn fetch_all(wire: &mut Wire, topic_id: Uuid, partition: i32) -> PartitionRecords {
     let mut request = fetch_from(topic_id, partition, 0, 0);
     request.max_bytes = 64 << 20;
@@ -167,7 +167,7 @@ pub(crate) fn fetch_all(wire: &mut Wire, topic_id: Uuid, partition: i32) -> Part
     response
 }
 
-/// The end of a partition as consumers see it.
+/// The latest offset of a partition, according to ListOffsets.
 pub(crate) fn end_of(wire: &mut Wire, topic: &str, partition: i32) -> i64 {
     let wanted =
         ListOffsetsPartition { partition_index: partition, timestamp: -1, ..ListOffsetsPartition::default() };

@@ -1,4 +1,4 @@
-//! Settings as clients see them (D): in Kafka's normal form, with Kafka's sources and synonyms.
+//! DescribeConfigs returns Kafka's canonical values, sources and synonyms (checklist section D).
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ fn describe(bootstrap: &str, resource_type: i8, name: &str) -> BTreeMap<String, 
     result.configs.into_iter().map(entry).collect()
 }
 
-/// Kafka's own tool asks for the settings of each group and of each subscription to client metrics.
+/// kafka-configs describes the configs of every group and client metrics subscription, so any name must work.
 ///
 /// Proves: A7.
 #[test]
@@ -48,7 +48,8 @@ fn any_group_has_default_settings() {
     assert!(group.values().all(|(_, source, ..)| *source == 5));
 }
 
-/// Tools that compare the settings that they want with those that are set would otherwise alter such a topic at each run.
+/// Values are returned in canonical form. Otherwise, tools that compare desired and actual configs would alter the
+/// topic on every run.
 ///
 /// Proves: A7.
 #[test]
@@ -75,8 +76,8 @@ fn settings_of_a_topic_come_back_in_their_normal_form() {
     }
 }
 
-/// What differs from Kafka for a reason.
-const ON_PURPOSE: &[(&str, &str)] = &[
+/// Configs that intentionally differ from Kafka, with the reason.
+const INTENDED_DIFFERENCES: &[(&str, &str)] = &[
     ("advertised.listeners", "other addresses"),
     ("broker.id", "it is another name of node.id here, without a default of -1"),
     ("listeners", "other addresses"),
@@ -92,14 +93,14 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("ssl.truststore.type", "only PEM is read"),
 ];
 
-/// Every setting that both have, of a broker, a topic and a group: value, source, type and synonyms.
+/// Compares value, source, type and synonyms of every broker, topic and group config that both Kafka and Alluvium have.
 ///
 /// Proves: A7.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_real_kafka_describes_its_settings_the_same() {
     let kafka = toolchain::kafka();
-    // What tests/peers/kafka-start sets.
+    // The same settings as in `tests/peers/kafka-start`.
     let set = [
         "node.id=1",
         "num.partitions=1",
@@ -117,7 +118,7 @@ fn a_real_kafka_describes_its_settings_the_same() {
         if kind == TOPIC {
             for bootstrap in [&kafka.bootstrap, &broker.bootstrap] {
                 create(&mut Wire::open(bootstrap), &topic, 1, &[("segment.ms", "5000")]);
-                // Kafka answers before its broker knows the topic
+                // Kafka responds to CreateTopics before the topic reaches the broker's metadata.
                 eventually("the topic is known", || {
                     super::requests::describe(&mut Wire::open(bootstrap), &topic).error_code == 0
                 });
@@ -128,7 +129,7 @@ fn a_real_kafka_describes_its_settings_the_same() {
         for (name, theirs) in theirs {
             let Some(ours) = ours.get(&name) else { continue };
             compared += 1;
-            if *ours != theirs && !ON_PURPOSE.iter().any(|(other, _)| *other == name) {
+            if *ours != theirs && !INTENDED_DIFFERENCES.iter().any(|(other, _)| *other == name) {
                 differences.push(format!("{name}\n    Kafka: {theirs:?}\n    ours:  {ours:?}"));
             }
         }

@@ -1,4 +1,4 @@
-//! Transactions on the wire: of producers that add partitions themselves and keep their epoch, and of those of Kafka 4 (KIP-98, KIP-890).
+//! Protocol tests for transactions v1 (KIP-98: explicit AddPartitionsToTxn, fixed epoch) and v2 (KIP-890, Kafka 4).
 
 use std::time::{Duration, Instant};
 
@@ -36,8 +36,9 @@ use super::{
 };
 use crate::support::{broker::Broker, wait::eventually, wire::Wire};
 
-/// Repeats a call while it says that the coordinator is loading, or that the last transaction is still being ended.
-pub(crate) fn patiently<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
+/// Retries `call` on COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR and
+/// CONCURRENT_TRANSACTIONS.
+pub(crate) fn retry_coordinator_errors<T>(mut call: impl FnMut() -> (i16, T)) -> (i16, T) {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let (code, answer) = call();
@@ -60,11 +61,11 @@ pub(crate) struct Transactional {
 
 impl Transactional {
     pub(crate) fn begin(wire: &mut Wire, id: &str) -> Self {
-        patiently(|| {
+        retry_coordinator_errors(|| {
             let find = FindCoordinatorRequest { key: id.into(), key_type: 1, ..Default::default() };
             (wire.call(&find, 3).error_code, ())
         });
-        let (code, answer) = patiently(|| {
+        let (code, answer) = retry_coordinator_errors(|| {
             let request = InitProducerIdRequest {
                 transactional_id: Some(id.into()),
                 transaction_timeout_ms: 600_000,
@@ -94,7 +95,7 @@ impl Transactional {
         }
     }
 
-    /// Asks, as a partition's leader does, whether the partition belongs to the transaction.
+    /// Sends a verify-only AddPartitionsToTxn request, as a partition leader does, and returns the error code.
     pub(crate) fn verify(&self, wire: &mut Wire, version: i16, topic: &str, partition: i32) -> i16 {
         let mut request = self.add_request(topic, partition);
         request.transactions[0].verify_only = true;
@@ -112,7 +113,7 @@ impl Transactional {
             };
             (topics[0].results_by_partition[0].partition_error_code, ())
         };
-        patiently(add).0
+        retry_coordinator_errors(add).0
     }
 
     pub(crate) fn batch(&self, epoch: i16, key: Option<&str>, value: &str) -> Bytes {
@@ -135,13 +136,14 @@ impl Transactional {
     ) -> i16 {
         let mut request = produce_to(topic.0, topic.1, 0, self.batch(self.epoch, record.0, record.1));
         request.transactional_id = Some(self.id.as_str().into());
-        let (code, ()) =
-            patiently(|| (wire.call(&request, version).responses[0].partitions[0].error_code, ()));
+        let (code, ()) = retry_coordinator_errors(|| {
+            (wire.call(&request, version).responses[0].partitions[0].error_code, ())
+        });
         self.sequence += i32::from(code == 0);
         code
     }
 
-    /// A commit of an offset of partition 0 for the group of the topic's name.
+    /// A TxnOffsetCommit request for partition 0. The group ID is the topic name.
     pub(crate) fn offset_request(&self, topic: &str, offset: i64) -> TxnOffsetCommitRequest {
         let partition = TxnOffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
         TxnOffsetCommitRequest {
@@ -160,7 +162,7 @@ impl Transactional {
             let described = wire.call(&request, 0).transaction_states.remove(0);
             (described.error_code, described)
         };
-        patiently(describe).1
+        retry_coordinator_errors(describe).1
     }
 
     /// Waits until the markers of a decided transaction are written, and describes the transactional id.
@@ -192,14 +194,14 @@ impl Transactional {
     }
 }
 
-/// What a reader of committed records gets: values in batches that were not aborted, the last stable offset and the high watermark.
+/// Fetches with `read_committed`. Returns the non-aborted values, the last stable offset and the high watermark.
 fn committed(wire: &mut Wire, id: Uuid) -> (Vec<String>, i64, i64) {
     let request = FetchRequest { isolation_level: 1, ..fetch_from(id, 0, 0, 0) };
     let answer = wire.call(&request, 13).responses.remove(0).partitions.remove(0);
     let aborted = answer.aborted_transactions.clone().expect("a list");
-    // markers have binary values
+    // Drop transaction markers, recognizable by their binary values.
     let all: Vec<String> = values(&answer).into_iter().filter(|value| !value.contains('\0')).collect();
-    // aborted values name themselves, so that they can be taken out as a client does by their producers
+    // Tests prefix aborted values with "aborted", so filter by prefix instead of by producer ID as a real client would.
     let is_aborted = |value: &String| value.starts_with("aborted");
     assert_eq!(aborted.is_empty(), !all.iter().any(is_aborted), "{aborted:?} {all:?}");
     let kept = all.into_iter().filter(|value| !is_aborted(value)).collect();
@@ -220,13 +222,13 @@ pub(crate) fn settled(wire: &mut Wire, id: Uuid) -> Vec<String> {
 
 /// Proves: F7, F8, T2, T3, T4, T5, T6, T7, T21.
 #[test]
-fn a_producer_that_adds_partitions_itself() {
+fn v1_transactions_add_partitions_explicitly() {
     let mut wire = Wire::open(shared());
     let topic = fresh("transactional");
     let id = create(&mut wire, &topic, 1, &[]);
     let mut producer = Transactional::begin(&mut wire, &topic);
     let place = (topic.as_str(), id);
-    // it was not added
+    // The partition has not been added to the transaction yet.
     assert_eq!(producer.produce(&mut wire, 9, place, "refused"), ErrorCode::InvalidTxnState.number());
     assert_eq!(producer.produce(&mut wire, 11, place, "refused"), ErrorCode::TransactionAbortable.number());
     for version in 0..=3 {
@@ -243,7 +245,7 @@ fn a_producer_that_adds_partitions_itself() {
     assert_eq!(settled(&mut wire, id), ["committed 0", "committed 2"]);
     assert_eq!(producer.add(&mut wire, 3, "no-such-topic", 0), 3);
     assert_eq!(producer.add(&mut wire, 3, "__consumer_offsets", 0), 29);
-    // another producer takes the id
+    // A new producer with the same transactional ID fences this one.
     assert_eq!(producer.add(&mut wire, 3, &topic, 0), 0);
     assert_eq!(producer.produce(&mut wire, 9, place, "aborted by the next one"), 0);
     let next = Transactional::begin(&mut wire, &topic);
@@ -255,7 +257,7 @@ fn a_producer_that_adds_partitions_itself() {
 
 /// Proves: U2, U3, U6, U7, U8.
 #[test]
-fn a_producer_whose_partitions_join_by_themselves() {
+fn v2_transactions_add_partitions_implicitly() {
     let mut wire = Wire::open(shared());
     let topic = fresh("transactional");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -269,7 +271,7 @@ fn a_producer_whose_partitions_join_by_themselves() {
         assert_eq!(producer.end(&mut wire, 5, commits), 0);
     }
     assert_eq!(settled(&mut wire, id), ["committed 0", "committed 0", "committed 1", "committed 1"]);
-    // what was under way when its transaction ended is too late
+    // A late batch from the previous transaction is fenced.
     producer.epoch -= 1;
     producer.sequence = 2;
     let code = producer.produce(&mut wire, 12, place, "late");
@@ -282,12 +284,12 @@ fn a_producer_whose_partitions_join_by_themselves() {
     assert_eq!(known[0].current_txn_start_offset, -1);
 }
 
-/// A copy of an EndTxn arrives in the middle of the next transaction, and again after it. It ends nothing. Before version 5 all transactions
-/// of a producer have one epoch, so no broker can tell such a copy from a new request.
+/// A duplicate EndTxn has no effect if it arrives during or after the next transaction. This needs v5: in older
+/// versions the epoch does not change, so a duplicate looks like a new request.
 ///
 /// Proves: fault T03.
 #[test]
-fn a_late_end_does_not_tear_the_next_transaction() {
+fn a_duplicate_end_txn_does_not_affect_the_next_transaction() {
     let mut wire = Wire::open(shared());
     for (commits, first, next) in [(true, "committed", "aborted"), (false, "aborted", "committed")] {
         let topic = fresh("late-end");
@@ -306,7 +308,7 @@ fn a_late_end_does_not_tear_the_next_transaction() {
     }
 }
 
-/// One topic of a transaction is deleted, and another is made again with fewer partitions. The transaction ends all the same.
+/// A transaction completes even if one of its topics is deleted and another is recreated with fewer partitions.
 ///
 /// Proves: T16.
 #[test]
@@ -329,7 +331,8 @@ fn deleted_partitions_block_no_transaction() {
     assert_eq!(&*producer.ended(&mut wire).transaction_state, "CompleteCommit");
 }
 
-/// A broker that announces level 2 adds partitions and raises epochs by itself, also with Kafka's setting that turns verification off.
+/// At `transaction.version` 2, the broker adds partitions implicitly and bumps epochs, even if partition verification
+/// is disabled.
 ///
 /// Proves: V9, U14, U17.
 #[test]
@@ -352,11 +355,12 @@ fn the_announced_level_is_served() {
     assert_eq!(settled(&mut wire, id), ["committed"]);
 }
 
-/// A leader asks about several transactions at once, and gets a code for each partition of each.
+/// One AddPartitionsToTxn request can verify several transactions, and returns an error code for each partition of
+/// each.
 ///
 /// Proves: U10, U13.
 #[test]
-fn leaders_ask_about_several_transactions() {
+fn verification_requests_can_be_batched() {
     let mut wire = Wire::open(shared());
     let topic = fresh("verified");
     create(&mut wire, &topic, 2, &[]);
@@ -379,8 +383,8 @@ fn leaders_ask_about_several_transactions() {
     }
 }
 
-/// Three first batches of one transactional id wait for its coordinator together. That of an earlier epoch is fenced. A batch and its
-/// repetition are both answered, and stored once.
+/// Three first batches of one transactional ID wait for the coordinator concurrently. The one with a stale epoch is
+/// fenced. The other two are duplicates: both succeed, and one copy is stored.
 ///
 /// Proves: U13.
 #[test]
@@ -406,11 +410,11 @@ fn batches_of_one_id_wait_for_its_coordinator_together() {
     assert_eq!(settled(&mut wire, id), ["once"]);
 }
 
-/// An operator ends a transaction that its coordinator has forgotten; an older coordinator or producer ends none.
+/// An operator can end a hanging transaction with WriteTxnMarkers, but not with a stale coordinator or producer epoch.
 ///
 /// Proves: T14.
 #[test]
-fn markers_by_hand() {
+fn write_txn_markers_ends_a_hanging_transaction() {
     let mut wire = Wire::open(shared());
     let topic = fresh("hanging");
     let id = create(&mut wire, &topic, 1, &[]);
@@ -447,7 +451,7 @@ fn write_marker(
     answer.markers[0].topics[0].partitions[0].error_code
 }
 
-/// Commits an offset of partition 0 for the group of the topic's name.
+/// Commits an offset for partition 0 within the transaction. The group ID is the topic name.
 pub(crate) fn commit_offset(
     wire: &mut Wire,
     version: i16,
@@ -455,16 +459,16 @@ pub(crate) fn commit_offset(
     topic: &str,
     offset: i64,
 ) -> i16 {
-    // as clients do; the first one makes the topic of offsets
-    patiently(|| {
+    // Send FindCoordinator first, as clients do. The first such request creates the offsets topic.
+    retry_coordinator_errors(|| {
         let find = FindCoordinatorRequest { key: topic.into(), ..FindCoordinatorRequest::default() };
         (wire.call(&find, 3).error_code, ())
     });
     let request = producer.offset_request(topic, offset);
-    patiently(|| (wire.call(&request, version).topics[0].partitions[0].error_code, ())).0
+    retry_coordinator_errors(|| (wire.call(&request, version).topics[0].partitions[0].error_code, ())).0
 }
 
-/// The offset that a group has stored for partition 0 of the topic of its name.
+/// The error code and committed offset for partition 0 of the topic named after the group.
 pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) -> (i16, i64) {
     let topic = OffsetFetchRequestTopic { name: group.into(), partition_indexes: vec![0] };
     let request = OffsetFetchRequest {
@@ -473,7 +477,7 @@ pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) 
         require_stable,
         ..OffsetFetchRequest::default()
     };
-    let (code, answer) = patiently(|| {
+    let (code, answer) = retry_coordinator_errors(|| {
         let answer = wire.call(&request, 7);
         (answer.error_code, answer)
     });
@@ -482,7 +486,7 @@ pub(crate) fn stored_offset(wire: &mut Wire, group: &str, require_stable: bool) 
     (partition.error_code, partition.committed_offset)
 }
 
-/// Offsets are stored with the transaction, and until then a group that asks for stable ones has to wait.
+/// Offsets take effect when the transaction commits. Until then, OffsetFetch with `require_stable` must be retried.
 ///
 /// Proves: T8, T18, O8, U9.
 #[test]
@@ -518,14 +522,14 @@ pub(crate) fn add_offsets(wire: &mut Wire, version: i16, producer: &Transactiona
         producer_epoch: producer.epoch,
         group_id: group.into(),
     };
-    patiently(|| (wire.call(&request, version).error_code, ())).0
+    retry_coordinator_errors(|| (wire.call(&request, version).error_code, ())).0
 }
 
-/// A transactional id that is not legal, and time-outs that are not.
+/// InitProducerId rejects invalid transactional IDs and timeouts.
 ///
 /// Proves: T1, T10.
 #[test]
-fn what_no_producer_may_begin_with() {
+fn init_producer_id_validates_its_input() {
     let mut wire = Wire::open(shared());
     let name = fresh("id");
     drop(Transactional::begin(&mut wire, &name));
@@ -543,7 +547,7 @@ fn what_no_producer_may_begin_with() {
     assert_eq!(unknown.add(&mut wire, 4, "t", 0), ErrorCode::InvalidProducerIdMapping.number());
 }
 
-/// One call of an API in a version.
+/// Tests one version of a transaction API.
 pub(crate) fn call_in(wire: &mut Wire, key: i16, version: i16) {
     let topic = fresh("every-version");
     let id = create(wire, &topic, 1, &[]);

@@ -1,4 +1,4 @@
-//! ApiVersions and what is advertised (V).
+//! ApiVersions and the advertised version ranges (checklist section V).
 
 use alluvium::protocol::{
     Request, Str,
@@ -28,11 +28,12 @@ fn range(response: &ApiVersionsResponse, key: i16) -> Option<(i16, i16)> {
     response.api_keys.iter().find(|api| api.api_key == key).map(|api| (api.min_version, api.max_version))
 }
 
-/// A version from the future is answered in version 0 with error 35 and the range of ApiVersions itself; its body is not parsed.
+/// An unknown ApiVersions version gets a v0 response with UNSUPPORTED_VERSION and the supported ApiVersions range. The
+/// request body is not parsed.
 ///
 /// Proves: V1.
 #[test]
-fn an_unsupported_version_is_answered_in_version_0() {
+fn an_unsupported_version_gets_a_v0_response() {
     let mut wire = Wire::open(shared());
     let frame = [
         &ApiVersionsRequest::KEY.to_be_bytes()[..],
@@ -65,7 +66,7 @@ fn client_software_is_checked() {
     }
 }
 
-/// The time is there from version 1 on; the response header is never flexible, whatever the body is.
+/// The response includes `throttle_time_ms` from v1. Its header is never flexible, even if the body is.
 ///
 /// Proves: V4, W7, W6.
 #[test]
@@ -82,7 +83,8 @@ fn every_version_has_its_own_form() {
     assert_eq!(frame.len(), 4 + 2 + 4 + 6 * keys, "correlation id, error, keys and no throttle time");
 }
 
-/// Produce is advertised from 0 although only 3 and later are served; group APIs from 0; nothing unstable.
+/// Produce is advertised from v0, although only v3+ is supported. Group APIs start at v0. Unstable versions are not
+/// advertised.
 ///
 /// Proves: V5, V6, V8, U15.
 #[test]
@@ -101,7 +103,7 @@ fn ranges_are_what_old_clients_need() {
     assert_eq!(range(&response, 22), Some((0, 5)), "InitProducerId 6 is unstable");
 }
 
-/// Exactly what has tests is advertised, in exactly those versions: `every_version.rs` calls each of them.
+/// The broker advertises exactly the API versions that `every_version.rs` tests.
 ///
 /// Proves: V7.
 #[test]
@@ -177,7 +179,7 @@ fn nothing_else_is_advertised() {
     );
 }
 
-/// No feature whose least version is 0 in version 3.
+/// ApiVersions v3 omits features whose minimum version is 0.
 ///
 /// Proves: V10.
 #[test]
@@ -188,11 +190,9 @@ fn features_are_left_out_where_old_clients_fail_on_them() {
     }
 }
 
-/// ApiVersions is answered on every new connection, also several times.
-///
 /// Proves: V3.
 #[test]
-fn it_is_answered_on_every_connection_at_any_time() {
+fn api_versions_can_be_repeated_on_a_connection() {
     let mut wire = Wire::open(shared());
     for _ in 0..3 {
         assert_eq!(wire.call(&software("test", "1.0"), 4).error_code, 0);

@@ -1,4 +1,4 @@
-//! The clients of a crash run: idempotent producers that resend until they get an answer, and readers at the tail.
+//! Clients for crash tests: idempotent producers that retry until they get a response, and tailing consumers.
 
 use std::{
     collections::VecDeque,
@@ -29,18 +29,17 @@ use super::{
 };
 use crate::support::peer::{self, Connection};
 
-/// The topic of every run.
 const TOPIC: &str = "crashes";
-/// What Kafka's clients keep in flight per connection with idempotence on.
+/// The maximum number of in-flight requests per connection for Kafka's idempotent producers.
 const IN_FLIGHT: usize = 5;
-/// How long a client goes on without reaching the broker before the run fails.
+/// The test fails if a client cannot reach a broker for this long.
 const UNREACHABLE: Duration = Duration::from_secs(90);
 
 fn topic() -> TopicName {
     TopicName(StrBytes::from_static_str(TOPIC))
 }
 
-/// Connects to the leader of a partition. Of a single broker nothing is asked: it leads whatever it has.
+/// Connects to a partition's leader. With a single broker, the metadata lookup is skipped.
 fn open(bootstrap: &str, partition: i32) -> io::Result<Connection> {
     match bootstrap.contains(',') {
         true => Connection::open(&peer::leader(bootstrap, TOPIC, partition)?),
@@ -48,8 +47,8 @@ fn open(bootstrap: &str, partition: i32) -> io::Result<Connection> {
     }
 }
 
-/// Repeats `attempt` until it works, on a new connection to the leader of a partition each time.
-fn insist<T>(
+/// Retries `attempt` until it succeeds, reconnecting to the partition's leader each time.
+fn retry_on_leader<T>(
     bootstrap: &str,
     partition: i32,
     mut attempt: impl FnMut(&mut Connection) -> io::Result<T>,
@@ -64,23 +63,22 @@ fn insist<T>(
     }
 }
 
-/// Creates the topic.
 pub(crate) fn create_topic(bootstrap: &str, partitions: i32) {
     let first = bootstrap.split(',').next().expect("a broker");
-    let code = insist(first, 0, |connection| peer::create_topic(connection, TOPIC, partitions));
+    let code = retry_on_leader(first, 0, |connection| peer::create_topic(connection, TOPIC, partitions));
     assert!([0, 36].contains(&code), "error {code}");
 }
 
-/// A batch on its way.
+/// An in-flight batch.
 struct Batch {
     sequence: i32,
     values: Vec<Value>,
     bytes: Bytes,
 }
 
-/// The batches of one partition that this producer still has to get acknowledged.
+/// A producer's unacknowledged batches for one partition.
 #[derive(Default)]
-struct Lane {
+struct PartitionQueue {
     partition: i32,
     next: u64,
     in_flight: VecDeque<Batch>,
@@ -88,8 +86,8 @@ struct Lane {
     sent: usize,
 }
 
-/// Produces into the partitions, which all have the same leader, until `stop`, then until everything is answered; waits for a moment before each
-/// batch. Notes every value in the history, and when each batch was acknowledged.
+/// Produces to `partitions`, which must share a leader, until `stop` is set and all responses have arrived. Sleeps for
+/// `pause` before each batch. Records every value in `history` and acknowledgement times in `acks`.
 pub(crate) fn produce(
     bootstrap: &str,
     producer: u32,
@@ -101,7 +99,7 @@ pub(crate) fn produce(
 ) {
     let mut random = Random::new(seed);
     let first = partitions.start;
-    let identity = insist(bootstrap, first, |connection| {
+    let identity = retry_on_leader(bootstrap, first, |connection| {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(None)
             .with_transaction_timeout_ms(60_000)
@@ -113,13 +111,22 @@ pub(crate) fn produce(
             Err(io::Error::other("not yet"))
         }
     });
-    let mut lanes: Vec<Lane> = partitions.map(|partition| Lane { partition, ..Lane::default() }).collect();
+    let mut queues: Vec<PartitionQueue> =
+        partitions.map(|partition| PartitionQueue { partition, ..PartitionQueue::default() }).collect();
     let deadline_after_stop = |stopped: Option<Instant>| stopped.is_none_or(|at| at.elapsed() < UNREACHABLE);
     let mut stopped = None;
     while deadline_after_stop(stopped) {
-        let finished = insist(bootstrap, first, |connection| {
-            lanes.iter_mut().for_each(|lane| lane.sent = 0);
-            Ok(talk(connection, (producer, identity), &mut lanes, &mut random, stop, (history, acks), pause))
+        let finished = retry_on_leader(bootstrap, first, |connection| {
+            queues.iter_mut().for_each(|queue| queue.sent = 0);
+            Ok(produce_on_connection(
+                connection,
+                (producer, identity),
+                &mut queues,
+                &mut random,
+                stop,
+                (history, acks),
+                pause,
+            ))
         });
         if finished {
             return;
@@ -131,11 +138,12 @@ pub(crate) fn produce(
     panic!("producer {producer}: batches still unanswered {UNREACHABLE:?} after the last restart");
 }
 
-/// Works on one connection until it breaks or an answer makes it useless (false), or everything is answered after `stop` (true).
-fn talk(
+/// Produces over one connection. Returns true once `stop` is set and all responses have arrived, or false if the caller
+/// must reconnect.
+fn produce_on_connection(
     connection: &mut Connection,
     (producer, identity): (u32, (i64, i16)),
-    lanes: &mut [Lane],
+    queues: &mut [PartitionQueue],
     random: &mut Random,
     stop: &AtomicBool,
     (history, acks): (&Mutex<History>, &Mutex<Vec<Instant>>),
@@ -145,27 +153,27 @@ fn talk(
     let mut awaited: VecDeque<usize> = VecDeque::new();
     loop {
         while awaited.len() < IN_FLIGHT {
-            let resend = (0..lanes.len()).find(|lane| lanes[*lane].sent < lanes[*lane].in_flight.len());
+            let resend = (0..queues.len()).find(|queue| queues[*queue].sent < queues[*queue].in_flight.len());
             let partition = match resend {
                 Some(partition) => partition,
                 None if stop.load(Ordering::Relaxed) => break,
                 None => {
                     thread::sleep(pause);
-                    let partition = random.below(lanes.len() as u64) as usize;
-                    let batch = new_batch(&mut lanes[partition], producer, identity, random);
-                    lanes[partition].in_flight.push_back(batch);
+                    let partition = random.below(queues.len() as u64) as usize;
+                    let batch = new_batch(&mut queues[partition], producer, identity, random);
+                    queues[partition].in_flight.push_back(batch);
                     partition
                 }
             };
-            let lane = &mut lanes[partition];
+            let queue = &mut queues[partition];
             let data = PartitionProduceData::default()
-                .with_index(lane.partition)
-                .with_records(Some(lane.in_flight[lane.sent].bytes.clone()));
+                .with_index(queue.partition)
+                .with_records(Some(queue.in_flight[queue.sent].bytes.clone()));
             let request =
                 ProduceRequest::default().with_acks(-1).with_timeout_ms(30_000).with_topic_data(vec![
                     TopicProduceData::default().with_name(topic()).with_partition_data(vec![data]),
                 ]);
-            lane.sent += 1;
+            queue.sent += 1;
             awaited.push_back(partition);
             if connection.send(&request, VERSION).is_err() {
                 return false;
@@ -174,40 +182,41 @@ fn talk(
         let Some(partition) = awaited.pop_front() else { return true };
         let Ok(response) = connection.receive::<ProduceRequest>(VERSION) else { return false };
         let answer = &response.responses[0].partition_responses[0];
-        assert_eq!(answer.index, lanes[partition].partition, "answers out of order");
+        assert_eq!(answer.index, queues[partition].partition, "answers out of order");
         match answer.error_code {
             0 => {
                 acks.lock().expect("the acknowledgements").push(Instant::now());
-                let lane = &mut lanes[partition];
-                lane.sent -= 1;
-                let batch = lane.in_flight.pop_front().expect("a batch in flight");
+                let queue = &mut queues[partition];
+                queue.sent -= 1;
+                let batch = queue.in_flight.pop_front().expect("a batch in flight");
                 let mut history = history.lock().expect("the history");
                 for (value, offset) in batch.values.into_iter().zip(answer.base_offset..) {
                     history.sent(value, Outcome::Acked(offset));
                 }
             }
-            // Retriable: everything in flight goes out again, in order, on a new connection.
+            // Retriable errors: reconnect and resend all in-flight batches in order.
             2 | 3 | 5 | 6 | 7 | 15 | 19 | 20 | 56 => {
                 thread::sleep(Duration::from_millis(5));
                 return false;
             }
             code => panic!(
                 "producer {producer}, partition {partition}, sequence {}: error {code}",
-                lanes[partition].in_flight[0].sequence
+                queues[partition].in_flight[0].sequence
             ),
         }
     }
 }
 
-fn new_batch(lane: &mut Lane, producer: u32, identity: (i64, i16), random: &mut Random) -> Batch {
+fn new_batch(queue: &mut PartitionQueue, producer: u32, identity: (i64, i16), random: &mut Random) -> Batch {
     let count = 1 + random.below(8);
-    // now and then so many bytes that the broker syncs the segments instead of writing them twice
+    // Occasionally write enough that the broker fsyncs the segments directly instead of also copying the data to the
+    // WAL.
     let most = if random.below(if minutes() > 0 { 100 } else { 6 }) == 0 { 100_000 } else { 300 };
-    let sequence = lane.next as i32;
-    let partition = lane.partition;
+    let sequence = queue.next as i32;
+    let partition = queue.partition;
     let values: Vec<Value> =
-        (0..count).map(|n| Value { producer, partition, number: lane.next + n }).collect();
-    lane.next += count;
+        (0..count).map(|n| Value { producer, partition, number: queue.next + n }).collect();
+    queue.next += count;
     let records: Vec<Record> = values
         .iter()
         .enumerate()
@@ -246,8 +255,8 @@ fn coordinator(brokers: &str, group: &str) -> io::Result<Connection> {
     Err(io::Error::other(format!("no broker names a coordinator: {errors:?}")))
 }
 
-/// Commits ever higher offsets for a group until `stop`, and reads them back, last of all after everybody has come back. None that was
-/// acknowledged is forgotten.
+/// Commits increasing offsets for a group until `stop`, and reads them back to check that no acknowledged commit is
+/// lost. The last check runs after all nodes have restarted.
 pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicBool) {
     let (mut sent, mut known) = (0, 0);
     let begun = Instant::now();
@@ -296,7 +305,7 @@ pub(crate) fn commit(brokers: &str, group: &str, pause: Duration, stop: &AtomicB
     }
 }
 
-/// Records of one fetch of `partition` from `offset`, and the high watermark; an empty answer at the end.
+/// Fetches once from `offset`. Returns the records (none at the log end) and the high watermark.
 fn fetch(
     connection: &mut Connection,
     partition: i32,
@@ -304,7 +313,7 @@ fn fetch(
     wait_ms: i32,
 ) -> io::Result<(Vec<(i64, Value)>, i64)> {
     let fetched = peer::fetch(connection, TOPIC, partition, offset, wait_ms)?;
-    // Error 1 would mean that records that were read before are deleted: committed records never are.
+    // OFFSET_OUT_OF_RANGE would mean that committed records, which this client already read, were lost.
     assert_ne!(fetched.error_code, 1, "partition {partition}: offset {offset} is out of range");
     if fetched.error_code != 0 {
         return Err(io::Error::other(format!("error {}", fetched.error_code)));
@@ -316,7 +325,8 @@ fn fetch(
     Ok((values.collect(), fetched.high_watermark))
 }
 
-/// Follows partitions, which all have the same leader, at the tail until `stop`, through restarts; what it saw once must stay.
+/// Tails `partitions`, which must share a leader, across restarts until `stop`. Records that were read once must never
+/// disappear.
 pub(crate) fn follow(
     bootstrap: &str,
     reader: u32,
@@ -333,14 +343,14 @@ pub(crate) fn follow(
         };
         let mut partition = partitions.start;
         while !stop.load(Ordering::Relaxed) {
-            let lane = (partition - partitions.start) as usize;
-            let Ok((records, watermark)) = fetch(&mut connection, partition, offsets[lane], 20) else {
+            let queue = (partition - partitions.start) as usize;
+            let Ok((records, watermark)) = fetch(&mut connection, partition, offsets[queue], 20) else {
                 break;
             };
-            assert!(watermarks[lane] <= watermark, "the high watermark of partition {partition} fell");
-            watermarks[lane] = watermark;
+            assert!(watermarks[queue] <= watermark, "the high watermark of partition {partition} fell");
+            watermarks[queue] = watermark;
             if let Some((last, _)) = records.last() {
-                offsets[lane] = last + 1;
+                offsets[queue] = last + 1;
                 history.lock().expect("the history").polled(Poll {
                     reader,
                     partition,
@@ -362,7 +372,7 @@ pub(crate) fn read_all(bootstrap: &str, reader: u32, partitions: i32, history: &
         let mut offset = 0;
         loop {
             let (records, watermark) =
-                insist(bootstrap, partition, |connection| fetch(connection, partition, offset, 0));
+                retry_on_leader(bootstrap, partition, |connection| fetch(connection, partition, offset, 0));
             if let Some((last, _)) = records.last() {
                 history.polled(Poll { reader, partition, records: records.clone(), seeked: offset == 0 });
                 offset = last + 1;

@@ -1,5 +1,5 @@
-//! Three nodes with three replicas of everything, of which one at a time is killed, stopped, paused, or cut off from the power or from the
-//! others: nothing acknowledged is lost, nothing appears twice, order holds, and the others go on.
+//! Crash tests on three nodes with replication factor 3. One node at a time is killed, stopped, paused, powered off or
+//! isolated. The cluster must stay available, with no lost, duplicated or reordered records.
 
 use std::{
     path::PathBuf,
@@ -14,33 +14,33 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{Disk, clients, history::History, judge, print_outages, random::Random, rounds, router};
+use super::{Disk, clients, history::History, print_outages, random::Random, rounds, router, verify};
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer,
     seed::seed,
 };
 
-/// Each partition has producers and a reader of its own, which follow its leader.
+/// Each partition has its own producers and consumer, which follow leader changes.
 const PARTITIONS: i32 = 3;
 
-/// What happens to nodes.
+/// The kind of fault that a run injects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trouble {
-    /// They end.
-    Falls,
-    /// They run, and are not heard for a time.
+enum Scenario {
+    /// Nodes are killed or stopped, then restarted.
+    Crashes,
+    /// Nodes are temporarily paused or partitioned from the network.
     Silence,
-    /// They stop in good order.
+    /// Nodes shut down gracefully.
     Stops,
-    /// They stop in good order, and go on as another version of the program.
+    /// Nodes shut down gracefully and restart with a different version.
     Upgrades,
     /// The leader of a partition is killed.
     Leaders,
 }
 
-/// Builds the last landed version, or that of the given commit.
+/// Builds the broker at `commit`, or at the default of `tests/upgrade/earlier`, and returns the binary's path.
 fn earlier(commit: Option<&str>) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/upgrade/earlier");
     let built = Command::new(script).args(commit).output().expect("tests/upgrade/earlier");
@@ -48,24 +48,25 @@ fn earlier(commit: Option<&str>) -> PathBuf {
     String::from_utf8(built.stdout).expect("a path in UTF-8").trim_end().into()
 }
 
-/// The last commit that knows no feature levels.
+/// The last commit without support for feature levels.
 const BEFORE_LEVELS: &str = "3cb94c7";
 
-/// Lets a node fall, and now and then all.
-fn fall(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
-    let fall = if random.below(4) == 0 { Fall::Stopped } else { Fall::Killed };
+/// Kills or stops a random node, then restarts it. Every sixth iteration kills all nodes.
+fn crash(cluster: &mut Cluster, round: u64, disk: Disk, random: &mut Random) {
+    let crash = if random.below(4) == 0 { StopMode::Stopped } else { StopMode::Killed };
     let at = random.below(3) as usize;
-    cluster.end(at, fall);
+    cluster.end(at, crash);
     if round % 6 == 5 {
-        (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     } else {
-        // long enough for the others to notice, or not
+        // The downtime may or may not be long enough for the other nodes to detect the failure.
         thread::sleep(Duration::from_millis(random.below(3000)));
     }
     cluster.start_all(&mut || disk.arguments(random));
 }
 
-/// Pauses a node, or cuts what the others send to it, or what it sends to them, or both. Or pauses all but one, which is killed.
+/// Pauses a node, or blocks its inbound traffic, outbound traffic or both. Alternatively, kills one node while all
+/// others are paused.
 pub(crate) fn silence(cluster: &mut Cluster, more: &mut dyn FnMut() -> Vec<String>, random: &mut Random) {
     let count = cluster.nodes.len();
     let at = random.below(count as u64) as usize;
@@ -84,7 +85,7 @@ pub(crate) fn silence(cluster: &mut Cluster, more: &mut dyn FnMut() -> Vec<Strin
     if kind == 4 {
         signal(cluster, &|node| node != at, Signal::STOP);
         thread::sleep(time / 2);
-        cluster.end(at, Fall::Killed);
+        cluster.end(at, StopMode::Killed);
         signal(cluster, &|node| node != at, Signal::CONT);
         thread::sleep(time / 2);
         return cluster.start_all(more);
@@ -95,7 +96,7 @@ pub(crate) fn silence(cluster: &mut Cluster, more: &mut dyn FnMut() -> Vec<Strin
     cluster.gates.iter().for_each(|gate| gate.shut(false));
 }
 
-/// Clients that work all the time: producers, readers, and groups that commit.
+/// The background workload: producers, consumers and groups that commit offsets.
 pub(crate) struct Load {
     brokers: String,
     seed: u64,
@@ -137,74 +138,74 @@ impl Load {
         Self { brokers, seed, history, stop, running, acks }
     }
 
-    /// Ends the clients. Then `restart` ends all nodes and starts them again, and what everybody saw is judged. Returns how many records were
-    /// acknowledged; `falls` says when nodes had trouble.
-    pub(crate) fn judge(self, falls: &[(Instant, Instant)], restart: impl FnOnce()) -> usize {
+    /// Stops the clients, calls `restart` to restart all nodes, and checks the history. `fault_times` holds the start and end
+    /// time of each fault. Returns the number of acknowledged records.
+    pub(crate) fn verify(self, fault_times: &[(Instant, Instant)], restart: impl FnOnce()) -> usize {
         thread::sleep(Duration::from_millis(200));
         self.stop.store(true, Ordering::Relaxed);
         self.running.into_iter().for_each(|client| client.join().expect("a client"));
         restart();
-        let acked = judge(self.history, &self.brokers, (200, PARTITIONS), self.seed);
+        let acked = verify(self.history, &self.brokers, (200, PARTITIONS), self.seed);
         for acks in self.acks {
-            print_outages(std::mem::take(&mut acks.lock().expect("the acknowledgements")), falls);
+            print_outages(std::mem::take(&mut acks.lock().expect("the acknowledgements")), fault_times);
         }
         acked
     }
 }
 
-/// Gives nodes trouble under producers and readers. Then reads everything and judges the history.
-fn cluster_run(disk: Disk, trouble: Trouble) {
+/// Injects faults under load, then reads all records and checks the history.
+fn cluster_run(disk: Disk, scenario: Scenario) {
     let seed = seed();
     let mut random = Random::new(seed);
     let mut more = || disk.arguments(&mut random);
-    let mut cluster = match trouble {
-        Trouble::Silence => Cluster::behind_gates(&mut more),
-        Trouble::Falls | Trouble::Stops | Trouble::Leaders => Cluster::start(&mut more),
-        Trouble::Upgrades => Cluster::start_as(earlier(None)),
+    let mut cluster = match scenario {
+        Scenario::Silence => Cluster::behind_gates(&mut more),
+        Scenario::Crashes | Scenario::Stops | Scenario::Leaders => Cluster::start(&mut more),
+        Scenario::Upgrades => Cluster::start_as(earlier(None)),
     };
     let brokers = cluster.brokers();
-    // a long run has to fit the disk
+    // Throttle long runs, so that they do not fill the disk.
     let pause = Duration::from_millis(if rounds() > 200 { 40 } else { 0 });
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
-    // a stop in good order takes longer than the others
-    let rounds = match trouble {
-        Trouble::Stops | Trouble::Leaders => rounds().div_ceil(6),
-        Trouble::Upgrades => rounds().next_multiple_of(6),
-        Trouble::Falls | Trouble::Silence => rounds(),
+    // Run fewer iterations of slow scenarios such as graceful shutdown.
+    let rounds = match scenario {
+        Scenario::Stops | Scenario::Leaders => rounds().div_ceil(6),
+        Scenario::Upgrades => rounds().next_multiple_of(6),
+        Scenario::Crashes | Scenario::Silence => rounds(),
     };
-    let mut falls = Vec::new();
+    let mut fault_times = Vec::new();
     for round in 0..rounds {
         thread::sleep(Duration::from_millis(100 + random.below(400)));
-        let fell = Instant::now();
-        match trouble {
-            Trouble::Falls => fall(&mut cluster, round, disk, &mut random),
-            Trouble::Silence => silence(&mut cluster, &mut Vec::new, &mut random),
-            Trouble::Leaders => {
+        let fault_start = Instant::now();
+        match scenario {
+            Scenario::Crashes => crash(&mut cluster, round, disk, &mut random),
+            Scenario::Silence => silence(&mut cluster, &mut Vec::new, &mut random),
+            Scenario::Leaders => {
                 let leader = peer::leader(&brokers, "crashes", 0).expect("a leader");
                 let at = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
-                cluster.end(at, Fall::Killed);
+                cluster.end(at, StopMode::Killed);
                 thread::sleep(Duration::from_secs(2));
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
-            Trouble::Upgrades => {
-                cluster.end((round % 3) as usize, Fall::Stopped);
+            Scenario::Upgrades => {
+                cluster.end((round % 3) as usize, StopMode::Stopped);
                 let is_newer = round % 6 < 3;
                 cluster.program = if is_newer { program() } else { earlier(None) };
                 cluster.start_all(&mut Vec::new);
                 thread::sleep(Duration::from_secs(1));
             }
-            Trouble::Stops => {
-                cluster.end((round % 3) as usize, Fall::Stopped);
+            Scenario::Stops => {
+                cluster.end((round % 3) as usize, StopMode::Stopped);
                 cluster.start_all(&mut Vec::new);
-                // leaders move back to it
+                // Give leadership time to move back to the restarted node.
                 thread::sleep(Duration::from_secs(6));
             }
         }
-        falls.push((fell, Instant::now()));
+        fault_times.push((fault_start, Instant::now()));
     }
-    let acked = load.judge(&falls, || {
-        (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    let acked = load.verify(&fault_times, || {
+        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
         cluster.start_all(&mut || disk.arguments(&mut random));
     });
     println!("{acked} records acknowledged while nodes had trouble {rounds} times");
@@ -213,31 +214,31 @@ fn cluster_run(disk: Disk, trouble: Trouble) {
 /// Proves: fault K01, fault K03, fault T01.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_cluster_survives_the_end_of_any_node() {
-    cluster_run(Disk::Real, Trouble::Falls);
+fn a_cluster_survives_node_crashes() {
+    cluster_run(Disk::Real, Scenario::Crashes);
 }
 
 /// Proves: R4, fault P01, fault P02.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_power_cuts() {
-    cluster_run(Disk::PowerCuts, Trouble::Falls);
+    cluster_run(Disk::PowerCuts, Scenario::Crashes);
 }
 
 /// Proves: fault K05, fault K06, fault N01, fault N04.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_cluster_survives_silent_nodes() {
-    cluster_run(Disk::Real, Trouble::Silence);
+    cluster_run(Disk::Real, Scenario::Silence);
 }
 
-/// The leader of a partition is killed, and another one takes records soon: the run prints how soon.
+/// After a partition's leader is killed, a new leader accepts writes. The test prints the failover time.
 #[test]
 fn another_leader_is_there_soon() {
-    cluster_run(Disk::Real, Trouble::Leaders);
+    cluster_run(Disk::Real, Scenario::Leaders);
 }
 
-/// Producers that never pause cause no election.
+/// Sustained produce load causes no elections.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_loaded_cluster_holds_no_election() {
@@ -247,33 +248,34 @@ fn a_loaded_cluster_holds_no_election() {
         let topics = router::metadata(&cluster.bootstrap[0]).expect("the metadata").topics;
         Vec::from_iter(topics.iter().flat_map(|it| &it.partitions).map(|it| it.leader_epoch))
     };
-    // the offsets topic is created, and leaders are balanced
+    // Wait for the offsets topic to be created and leaders to be balanced.
     thread::sleep(Duration::from_secs(8));
     let (before, begun) = (epochs(), Instant::now());
     thread::sleep(Duration::from_secs(20));
     assert_eq!(epochs(), before);
-    println!("{} records acknowledged", load.judge(&[(begun, Instant::now())], || {}));
+    println!("{} records acknowledged", load.verify(&[(begun, Instant::now())], || {}));
 }
 
-/// Each node in turn hands its leaders over and stops, and gets them back.
+/// In a rolling restart, each node transfers its leaderships before stopping and regains them afterwards.
 ///
 /// Proves: fault O01, fault R12.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn leaders_move_in_good_order() {
-    cluster_run(Disk::Real, Trouble::Stops);
+fn rolling_restart_transfers_leadership() {
+    cluster_run(Disk::Real, Scenario::Stops);
 }
 
-/// A cluster of the last version becomes one of this version, node by node, and one of the last version again.
+/// A rolling upgrade from the previous version, followed by a rolling downgrade.
 ///
 /// Proves: fault O02.
 #[test]
 #[ignore = ".ci/run system"]
 fn nodes_of_two_versions_work_together() {
-    cluster_run(Disk::Real, Trouble::Upgrades);
+    cluster_run(Disk::Real, Scenario::Upgrades);
 }
 
-/// A feature's level rises once all nodes know it. From then on a node that does not is refused; until then it can come back.
+/// A feature level can be raised once all nodes support it. An older node can rejoin before that, but is rejected
+/// afterwards.
 ///
 /// Proves: A18, V12.
 #[test]
@@ -291,7 +293,7 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
     for at in [0, 1, 2] {
         let raised = raise();
         assert!(!raised.status.success(), "{at} nodes are new: {raised:?}");
-        cluster.end(at, Fall::Stopped);
+        cluster.end(at, StopMode::Stopped);
         cluster.start_all(&mut Vec::new);
     }
     let begun = Instant::now();
@@ -303,7 +305,7 @@ fn nodes_of_two_versions_until_a_level_is_raised() {
         assert!(begun.elapsed() < Duration::from_secs(30), "{raised:?}");
         thread::sleep(Duration::from_millis(200));
     }
-    cluster.end(0, Fall::Stopped);
+    cluster.end(0, StopMode::Stopped);
     let refused = Command::new(earlier)
         .args(["server", "--port", "0", "--admin-listen", "127.0.0.1:0", "--data-dir"])
         .arg(cluster.folder.path().join("1"))

@@ -1,4 +1,4 @@
-//! Compacted topics through crashes of nodes and moves of replicas: the newest record of each key stays, on every replica.
+//! Compacted topics under node crashes and replica moves. Every replica must keep the latest record of each key.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use log_store::{RecordBatch, batch::BatchBuilder, compression::Codec};
 use super::{Disk, random::Random, rounds, router};
 use crate::support::{
     broker::{http_get, program},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer,
     ports::free_addresses,
     seed::seed,
@@ -26,7 +26,7 @@ use crate::support::{
 pub(super) const TOPIC: &str = "state";
 const KEYS: u64 = 40;
 
-/// The number that a key has, and its offset if that is known.
+/// Maps each key to its latest value and, if known, its offset.
 type Newest = BTreeMap<u64, (u64, Option<i64>)>;
 
 fn alluvium(line: &str, brokers: &str) {
@@ -35,7 +35,7 @@ fn alluvium(line: &str, brokers: &str) {
     assert!(told.status.success(), "{line}: {told:?}");
 }
 
-/// Gives keys ever larger numbers. Returns the last acknowledged one of each key.
+/// Writes increasing values to the keys. Returns the last acknowledged value of each key.
 pub(super) fn write(brokers: &str, seed: u64, pause: Duration, stop: &AtomicBool) -> Newest {
     let (mut random, mut newest, mut connection) = (Random::new(seed), Newest::new(), None);
     for number in 1.. {
@@ -63,7 +63,7 @@ pub(super) fn write(brokers: &str, seed: u64, pause: Duration, stop: &AtomicBool
                 }
             }
             _ => {
-                // it may be in the log all the same
+                // The failed write may still have reached the log.
                 connection = None;
                 thread::sleep(Duration::from_millis(20));
             }
@@ -72,12 +72,12 @@ pub(super) fn write(brokers: &str, seed: u64, pause: Duration, stop: &AtomicBool
     newest
 }
 
-/// What one broker has of the topic: the newest number of each key with its offset, and how many records there are.
+/// Reads one broker's replica. Returns each key's latest value and offset, and the total record count.
 fn read(broker: &str) -> std::io::Result<(Newest, usize)> {
     let mut connection = peer::Connection::open(broker)?;
     let (mut offset, mut newest, mut count) = (0, Newest::new(), 0);
     loop {
-        // followers serve those who name a rack
+        // Set a rack ID, so that a follower serves the fetch.
         let request = peer::fetch_request(TOPIC, 0, offset, 0).with_rack_id(StrBytes::from_static_str("a"));
         let response = connection.call(&request, 11)?;
         let partition = &response.responses[0].partitions[0];
@@ -105,7 +105,7 @@ fn read(broker: &str) -> std::io::Result<(Newest, usize)> {
 }
 
 /// Waits until all replicas are compacted and agree, and checks that they have the newest acknowledged record of each key.
-pub(super) fn judge(broker: &str, written: &Newest) {
+pub(super) fn verify(broker: &str, written: &Newest) {
     assert!(written.len() as u64 == KEYS, "{} keys were written: the run showed nothing", written.len());
 
     let begun = Instant::now();
@@ -154,7 +154,7 @@ fn run(disk: Disk) {
     for round in 0..rounds() {
         thread::sleep(Duration::from_millis(200 + random.below(800)));
         if round == rounds() / 2 {
-            // its copy is made of a compacted log
+            // Replace a node, so that a new replica is built from a compacted log.
             cluster.add(&later, &mut more);
             alluvium("cluster decommission 1", &brokers);
             let mut leaver = cluster.nodes.remove(0).expect("the first node");
@@ -167,13 +167,13 @@ fn run(disk: Disk) {
         }
         let first = usize::from(round >= rounds() / 2);
         let at = first + random.below((cluster.nodes.len() - first) as u64) as usize;
-        cluster.end(at, Fall::Killed);
+        cluster.end(at, StopMode::Killed);
         cluster.start_from(first, &mut more);
     }
     thread::sleep(Duration::from_secs(1));
     stop.store(true, Ordering::Relaxed);
     let written = writing.join().expect("the writer");
-    judge(&cluster.bootstrap[1], &written);
+    verify(&cluster.bootstrap[1], &written);
     let compacted = cluster.nodes.iter().flatten().map(|node| {
         let metrics = http_get(&node.admin, "/metrics");
         let runs = metrics.lines().find_map(|line| line.strip_prefix("alluvium_compaction_runs_total "));

@@ -1,4 +1,4 @@
-//! Faults of one real node that last until they are healed, and an operator who acts meanwhile.
+//! Faults that affect one broker process until they are healed, and admin operations that run meanwhile.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 
 use super::{
-    growth::settles,
+    growth::wait_until_in_sync,
     probes::RECENT,
     random::Random,
     router::{self, text},
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::support::{
     broker::{Broker, program, try_http_get},
-    cluster::{Cluster, Fall, copy},
+    cluster::{Cluster, StopMode, copy},
     peer,
     ports::free_addresses,
     wait::{eventually, poll},
@@ -32,17 +32,17 @@ pub(super) enum Fault {
     PowerCut,
     Paused,
     Isolated,
-    /// Connections that the node opens carry nothing, and those that it accepts work.
+    /// The node's outbound connections drop all traffic. Inbound connections work.
     NoOutbound,
     NoInbound,
-    /// For three seconds after a restart its address leads to the next node.
+    /// For three seconds after a restart, the node's address points to the next node.
     StaleName,
     HungDisk,
     SlowDisk,
     FullDisk,
-    /// The operator may run `doctor --repair` before the node restarts.
+    /// One byte of a segment is corrupted. The test may run `doctor --repair` before restarting the node.
     CorruptByte,
-    /// It restarts from a backup of its directory.
+    /// The node restarts from a backup of its data directory.
     OldDirectory,
     EmptyDirectory,
 }
@@ -81,7 +81,7 @@ pub(super) struct Nodes {
     folder: tempfile::TempDir,
     fourth: Vec<String>,
     is_fourth_leaving: bool,
-    /// The segment that has a corrupt byte, and its content.
+    /// The path and contents of the corrupted segment.
     corrupt: Option<(PathBuf, Vec<u8>)>,
     random: Random,
 }
@@ -114,7 +114,7 @@ impl Nodes {
         }
     }
 
-    /// The addresses for clients, that of the fourth node too.
+    /// The client addresses of all nodes, including the fourth.
     pub(super) fn brokers(&self) -> Vec<String> {
         [&self.cluster.bootstrap[..3], &self.fourth].concat()
     }
@@ -127,7 +127,7 @@ impl Nodes {
     }
 
     pub(super) fn restart_all(&mut self) {
-        (0..self.cluster.nodes.len()).for_each(|at| self.cluster.end(at, Fall::Killed));
+        (0..self.cluster.nodes.len()).for_each(|at| self.cluster.end(at, StopMode::Killed));
         self.start_all();
     }
 
@@ -135,7 +135,7 @@ impl Nodes {
         self.cluster.nodes[at].as_ref().expect("a running node")
     }
 
-    /// The last lines of all nodes, by time, without those about retention.
+    /// Recent log lines from all nodes in time order, excluding retention messages.
     pub(super) fn recent_logs(&self) -> String {
         let mut lines = Vec::new();
         for (at, log) in
@@ -170,21 +170,21 @@ impl Nodes {
         fs::write(self.folder.path().join(at.to_string()), fault).expect("the switch");
     }
 
-    /// Starts a fault. For those that a node meets at its start, it returns when the node has started.
-    pub(super) fn inflict(&mut self, fault: Fault, at: usize) {
+    /// Injects a fault. If it involves a restart, waits until the node has started.
+    pub(super) fn inject(&mut self, fault: Fault, at: usize) {
         let count = self.cluster.nodes.len();
         let (next, others) = ((at + 1) % count, (0..count).filter(move |other| *other != at));
         match fault {
             Fault::Bridge => [(at, next), (next, at)].into_iter().for_each(|(from, to)| self.cut(from, to)),
-            Fault::PowerCut => self.cluster.end(at, Fall::Killed),
+            Fault::PowerCut => self.cluster.end(at, StopMode::Killed),
             Fault::Paused => self.node(at).signal(Signal::STOP),
             Fault::Isolated => {
-                [Fault::NoOutbound, Fault::NoInbound].into_iter().for_each(|it| self.inflict(it, at))
+                [Fault::NoOutbound, Fault::NoInbound].into_iter().for_each(|it| self.inject(it, at))
             }
             Fault::NoOutbound => others.for_each(|other| self.cut(at, other)),
             Fault::NoInbound => others.for_each(|other| self.cut(other, at)),
             Fault::StaleName => {
-                self.cluster.end(at, Fall::Killed);
+                self.cluster.end(at, StopMode::Killed);
                 self.cluster.gates[at].misdirect(&self.cluster.gates[next], Duration::from_secs(3));
                 self.start_all();
             }
@@ -192,7 +192,7 @@ impl Nodes {
             Fault::SlowDisk => self.switch_disk(at, "slow"),
             Fault::FullDisk => self.switch_disk(at, "full"),
             Fault::CorruptByte => {
-                self.cluster.end(at, Fall::Killed);
+                self.cluster.end(at, StopMode::Killed);
                 self.corrupt_a_segment(at);
                 if self.random.below(2) == 0 {
                     let mut doctor = Command::new(program());
@@ -207,20 +207,20 @@ impl Nodes {
                 copy(&self.data(at), &backup);
                 self.node(at).signal(Signal::CONT);
                 sleep(Duration::from_secs(3));
-                self.cluster.end(at, Fall::Killed);
+                self.cluster.end(at, StopMode::Killed);
                 fs::remove_dir_all(self.data(at)).expect("removing the directory");
                 fs::rename(backup, self.data(at)).expect("restoring the backup");
                 self.start_all();
             }
             Fault::EmptyDirectory => {
-                self.cluster.end(at, Fall::Killed);
+                self.cluster.end(at, StopMode::Killed);
                 fs::remove_dir_all(self.data(at)).expect("removing a directory");
                 self.start_all();
             }
         }
     }
 
-    /// Changes the last byte of a closed segment of the ledger, if the node has one.
+    /// Changes the last byte of a closed segment of the `LEDGER` topic, if the node has one.
     fn corrupt_a_segment(&mut self, at: usize) {
         let partition = self.data(at).join(format!("{LEDGER}-{}", self.random.below(3)));
         let files =
@@ -279,11 +279,11 @@ impl Nodes {
             });
         }
         if std::mem::take(&mut self.is_fourth_leaving) {
-            // the first request may have failed
+            // Repeat the decommission request, because the first may have failed.
             self.command(0, "cluster decommission 4");
             let mut fourth = self.cluster.nodes.pop().flatten().expect("the fourth node");
             eventually("the fourth node leaves", || !fourth.is_running());
-            self.cluster.forget_leavers();
+            self.cluster.remove_decommissioned();
         } else if self.cluster.nodes.len() == 3 && self.random.below(6) == 0 {
             let Self { cluster, http, folder, fourth, random, .. } = self;
             cluster.add(fourth, &mut || arguments(3, http, folder.path(), random));
@@ -292,7 +292,7 @@ impl Nodes {
     }
 
     pub(super) fn wait_until_healthy(&self) {
-        settles(&self.cluster, "after a fault");
+        wait_until_in_sync(&self.cluster, "after a fault");
         let mut said = Vec::new();
         let is_healthy = poll(|| {
             let nodes = self.cluster.nodes.iter().flatten();

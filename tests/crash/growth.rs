@@ -1,4 +1,5 @@
-//! One node becomes three and five, and three again, under producers and readers, while nodes fall and are cut off.
+//! Grows a cluster from one node to three and five, then shrinks it to three, under load and with crashes and network
+//! partitions.
 
 use std::{
     collections::BTreeSet,
@@ -17,32 +18,37 @@ use super::{
 };
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer,
     ports::free_addresses,
     seed::seed,
 };
 
-/// How long a cluster may take to have all replicas where they belong.
+/// The time limit for all replica moves to finish.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Kills, stops, pauses or cuts off nodes a few times; each is back a moment later.
-fn trouble(cluster: &mut Cluster, disk: Disk, falls: &mut Vec<(Instant, Instant)>, random: &mut Random) {
-    // `more` borrows its random numbers as long as `random` is in use, so it has a sequence of its own
+/// Kills, stops, pauses or isolates a random node three times, restoring it shortly after each fault.
+fn inject_faults(
+    cluster: &mut Cluster,
+    disk: Disk,
+    fault_times: &mut Vec<(Instant, Instant)>,
+    random: &mut Random,
+) {
+    // `more` needs its own generator, because it cannot borrow `random` while the loop uses it.
     let mut disks = Random::new(random.next());
     let mut more = || disk.arguments(&mut disks);
     for _ in 0..3 {
         thread::sleep(Duration::from_millis(random.below(1500)));
         let at = random.below(cluster.nodes.len() as u64) as usize;
-        let fell = Instant::now();
+        let fault_start = Instant::now();
         match random.below(6) {
             0 | 1 => silence(cluster, &mut more, random),
-            2 => cluster.end(at, Fall::Stopped),
-            _ => cluster.end(at, Fall::Killed),
+            2 => cluster.end(at, StopMode::Stopped),
+            _ => cluster.end(at, StopMode::Killed),
         }
         thread::sleep(Duration::from_millis(random.below(1500)));
         cluster.start_all(&mut more);
-        falls.push((fell, Instant::now()));
+        fault_times.push((fault_start, Instant::now()));
     }
 }
 
@@ -62,7 +68,7 @@ fn unsettled(cluster: &Cluster) -> Vec<String> {
     unsettled
 }
 
-pub(super) fn settles(cluster: &Cluster, what: &str) {
+pub(super) fn wait_until_in_sync(cluster: &Cluster, what: &str) {
     let begun = Instant::now();
     loop {
         let unsettled = unsettled(cluster);
@@ -92,10 +98,10 @@ fn a_cluster_grows_and_shrinks() {
     // Each move copies all that was written so far. Faster producers leave gigabytes, which a busy machine does not copy in time.
     let pause = Duration::from_millis(50);
     let load = Load::start(brokers.clone(), seed, &mut random, pause);
-    let mut falls = Vec::new();
+    let mut fault_times = Vec::new();
     cluster.add(&later[..2], &mut more);
-    trouble(&mut cluster, disk, &mut falls, &mut random);
-    settles(&cluster, "three nodes");
+    inject_faults(&mut cluster, disk, &mut fault_times, &mut random);
+    wait_until_in_sync(&cluster, "three nodes");
     let all = MetadataRequest::default().with_topics(None);
     let metadata = peer::Connection::open(&cluster.bootstrap[0]).and_then(|mut it| it.call(&all, 9));
     for topic in metadata.expect("an answer").topics {
@@ -106,16 +112,16 @@ fn a_cluster_grows_and_shrinks() {
     while times == 0 || begun.elapsed() < Duration::from_secs(60 * minutes()) {
         times += 1;
         cluster.add(&later[2..], &mut more);
-        trouble(&mut cluster, disk, &mut falls, &mut random);
-        settles(&cluster, "five nodes");
-        // both leave at the same time; their processes end when nothing is left there
+        inject_faults(&mut cluster, disk, &mut fault_times, &mut random);
+        wait_until_in_sync(&cluster, "five nodes");
+        // Decommission both nodes at once. Each process exits when it has no replicas left.
         for node in ["4", "5"] {
             let arguments = ["cluster", "decommission", node, "--brokers", &brokers];
             let told = Command::new(program()).args(arguments).output().expect("the command");
             assert!(told.status.success(), "{told:?}");
         }
         let leaving = cluster.nodes.split_off(3);
-        trouble(&mut cluster, disk, &mut falls, &mut random);
+        inject_faults(&mut cluster, disk, &mut fault_times, &mut random);
         let begun = Instant::now();
         for mut node in leaving.into_iter().flatten() {
             while node.is_running() {
@@ -127,15 +133,15 @@ fn a_cluster_grows_and_shrinks() {
                 thread::sleep(Duration::from_millis(200));
             }
         }
-        settles(&cluster, "three nodes again");
-        cluster.forget_leavers();
+        wait_until_in_sync(&cluster, "three nodes again");
+        cluster.remove_decommissioned();
     }
-    let acked = load.judge(&falls, || {
-        (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    let acked = load.verify(&fault_times, || {
+        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
         cluster.start_all(&mut more);
     });
     println!(
         "{acked} records acknowledged while nodes came and went {times} times, and had trouble {} times",
-        falls.len()
+        fault_times.len()
     );
 }

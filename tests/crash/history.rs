@@ -1,26 +1,22 @@
-//! The history checker: what clients saw, judged by the definitions of Jepsen's Kafka workload.
+//! Checks client histories for the anomalies defined by Jepsen's Kafka workload.
 //!
-//! A history is what was sent (each value once, with the answer that its producer got) and what was read. Every value names
-//! the partition and the producer it belongs to, so that a misrouted record shows. An answer counts as [`Outcome::Acked`]
-//! only if it was error 0 under acks=all; a definite refusal before the append is [`Outcome::Refused`]; everything else (a
-//! broken connection, a time-out) may or may not have happened.
+//! A history records every value sent, with its outcome, and every poll. Each value encodes its producer and partition,
+//! so that misrouted records can be detected. The outcome is `Outcome::Acked` only for success with acks=all, and
+//! `Outcome::Refused` for a definite rejection before the append. After anything else, such as a disconnect or timeout,
+//! the write may or may not have happened.
 //!
-//! [`History::check`] finds: a value lost although acknowledged ([`Anomaly::Lost`], [`Anomaly::Unseen`]), a value twice
-//! ([`Anomaly::Duplicate`]), an offset with two values ([`Anomaly::InconsistentOffset`]), a value at another offset than was
-//! acknowledged ([`Anomaly::Moved`]), a producer's values out of order ([`Anomaly::Reordered`]), a refused value that was read
-//! ([`Anomaly::RefusedRead`]), a value in another partition or from nowhere ([`Anomaly::Misrouted`]), and a reader that jumps
-//! back or ahead ([`Anomaly::NonMonotonicPoll`], [`Anomaly::PollSkip`]).
+//! `History::check` detects lost, duplicated, moved, reordered and misrouted values, conflicting values at one offset,
+//! reads of rejected values, and consumers that rewind or skip. See `Anomaly`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// A record's value: who sent it, where to, and its number among that producer's values for that partition.
+/// A unique record value, made of its producer, target partition and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Value {
-    /// The producer.
     pub(crate) producer: u32,
     /// The partition it was sent to.
     pub(crate) partition: i32,
-    /// Its number, rising by one for each value of this producer and partition.
+    /// Increases by one per value, for each producer and partition.
     pub(crate) number: u64,
 }
 
@@ -30,7 +26,7 @@ impl Value {
         format!("{}:{}:{}", self.producer, self.partition, self.number)
     }
 
-    /// Reads [`Value::to_text`]; whatever follows a space is padding.
+    /// Parses the output of [`Value::to_text`]; whatever follows a space is padding.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let mut parts = text.split(' ').next()?.split(':');
@@ -43,56 +39,55 @@ impl Value {
     }
 }
 
-/// The answer that a producer got for a value.
+/// The result of producing a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Error 0 under acks=all, with the record's offset.
+    /// Acknowledged with acks=all, at this offset.
     Acked(i64),
-    /// Refused before it was appended, by the only attempt there was.
+    /// The only attempt was rejected before the append.
     Refused,
-    /// Unknown: no answer, or one that says nothing definite.
+    /// There was no response, or an indeterminate error.
     Unknown,
 }
 
-/// One poll: records of one partition in the order they came.
+/// The records that one poll returned for a partition, in order.
 #[derive(Clone, Debug)]
 pub(crate) struct Poll {
-    /// The reader; its consecutive polls must follow each other.
+    /// The consumer's ID. Its successive polls must be contiguous.
     pub(crate) reader: u32,
-    /// The partition.
     pub(crate) partition: i32,
     /// (offset, value).
     pub(crate) records: Vec<(i64, Value)>,
-    /// Whether the reader chose its position anew just before.
+    /// Whether the consumer did a seek just before this poll.
     pub(crate) seeked: bool,
 }
 
-/// What a history must not show.
+/// A correctness violation found in a history.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Anomaly {
-    /// Acknowledged, and a later value of the log was read, but this one never.
+    /// The value was acknowledged but never read, although a later offset was read.
     Lost(Value),
     /// Acknowledged and never read, not even by the final reads.
     Unseen(Value),
-    /// At two offsets.
+    /// The same value appears at two offsets.
     Duplicate(Value, i64, i64),
     /// Two values at one offset of a partition.
     InconsistentOffset(i32, i64),
     /// Acknowledged at the first offset, read at the second.
     Moved(Value, i64, i64),
-    /// The second value of a producer comes before the first although it was sent later.
+    /// A producer sent the second value after the first, but it appears earlier in the log.
     Reordered(Value, Value),
-    /// Refused, yet read.
+    /// The value was rejected, but a consumer read it.
     RefusedRead(Value),
-    /// Read in this partition, or never sent by anybody.
+    /// The value was read from this partition, but was sent to another or never sent.
     Misrouted(Value, i32),
-    /// A reader saw this offset of the partition at or behind where it already was.
+    /// A consumer's offsets repeated or went backwards: (consumer, partition, offset).
     NonMonotonicPoll(u32, i32, i64),
-    /// A reader skipped this offset of the partition, which has a record.
+    /// A consumer skipped an existing record: (consumer, partition, offset).
     PollSkip(u32, i32, i64),
 }
 
-/// What was sent and what was read.
+/// All sends and polls of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     sends: Vec<(Value, Outcome)>,
@@ -100,17 +95,16 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Notes the outcome of a value. Each value is noted once.
+    /// Records the outcome of a send. Must be called only once per value.
     pub(crate) fn sent(&mut self, value: Value, outcome: Outcome) {
         self.sends.push((value, outcome));
     }
 
-    /// Notes a poll.
     pub(crate) fn polled(&mut self, poll: Poll) {
         self.polls.push(poll);
     }
 
-    /// Values acknowledged.
+    /// The number of acknowledged values.
     pub(crate) fn acked(&self) -> usize {
         self.sends.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Acked(_))).count()
     }
@@ -250,7 +244,7 @@ mod tests {
         assert_eq!(unknown.check(), [], "an unknown outcome may be in the log or not");
     }
 
-    /// Planted: each anomaly alone, and the checker names it.
+    /// Injects each anomaly separately and checks that it is reported.
     ///
     /// Proves: fault C01.
     #[test]
@@ -303,12 +297,11 @@ mod tests {
         assert_eq!(skip.check(), [Anomaly::PollSkip(8, 0, 1)]);
     }
 
-    /// The examples in the README of Jepsen's tests of Redpanda, as histories of ours: the values a to e were acknowledged at the
-    /// offsets 0 to 4.
+    /// The examples from the README of Jepsen's Redpanda tests. The values a to e were acknowledged at offsets 0 to 4.
     ///
     /// Proves: fault C04.
     #[test]
-    fn jepsens_examples_are_judged_as_there() {
+    fn jepsen_examples_give_the_same_results() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|number| value(1, number));
         let read = |polls: &[&[(i64, Value)]]| {
             let mut history = History::default();

@@ -1,5 +1,5 @@
-//! The whole broker under faults that last: idempotent producers, transactions, group offsets, a queue, retention and compaction. Each has
-//! to go on while the fault lasts, and each has a checker. The run prints how soon they resumed.
+//! Runs idempotent producers, transactions, offset commits, a queue, retention and compaction under persistent faults.
+//! Each workload has a checker and must make progress during the fault. The test prints how quickly they resumed.
 
 use std::{
     collections::BTreeMap,
@@ -25,12 +25,12 @@ use crate::support::{
     wait::{poll, wait_for},
 };
 
-/// Faults of a run without `ALLUVIUM_CRASH_MINUTES`.
+/// The number of faults to inject if `ALLUVIUM_CRASH_MINUTES` is not set.
 const FAULTS: usize = 3;
-/// After a longer pause the nodes' logs are printed.
+/// If a workload stalls for longer than this, the nodes' logs are printed.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
 
-/// The workloads that have to go on, and those that only have to stop.
+/// Progress trackers for the workloads that must stay available, and a stop flag for the others.
 struct Workloads {
     produces: [Progress; 3],
     deletes: [Progress; 3],
@@ -52,8 +52,9 @@ impl Workloads {
         [&self.produces[..], &self.deletes, &self.commits, &self.transactions].into_iter().flatten()
     }
 
-    /// Waits until each has completed an operation that began from now on. Returns how long each kind took.
-    fn go_on(&self, queue: &Queue, during: &str) -> BTreeMap<String, Duration> {
+    /// Waits until every workload completes an operation that started after this call. Returns the time taken per
+    /// workload kind.
+    fn wait_for_progress(&self, queue: &Queue, during: &str) -> BTreeMap<String, Duration> {
         let (now, mut took) = (Instant::now(), BTreeMap::new());
         let mut waiting: Vec<_> = self.all().chain(&queue.progress).collect();
         poll(|| {
@@ -70,7 +71,7 @@ impl Workloads {
         took
     }
 
-    /// For each kind but retention, the longest time without an acknowledged write since the last call.
+    /// For each workload kind except retention, the longest time without an acknowledged write since the last call.
     fn take_longest_pauses(&self, queue: &Queue) -> BTreeMap<String, Duration> {
         let mut pauses = BTreeMap::new();
         for progress in
@@ -83,7 +84,7 @@ impl Workloads {
     }
 }
 
-/// Stops the workloads, also after a panic.
+/// Stops the workloads on drop, including after a panic.
 struct Stopping<'a>(&'a Workloads);
 
 impl Drop for Stopping<'_> {
@@ -113,14 +114,15 @@ fn chosen_faults() -> Vec<Fault> {
     names.split(',').map(|name| named(name).unwrap_or_else(|| panic!("no fault is named {name}"))).collect()
 }
 
-/// The first fault is a bridge cut. Then every fault comes once in random order, and so on. Returns when each began and ended.
-fn inflict_faults(
+/// Injects `Fault::Bridge` first, then cycles through all faults in random order. Returns the start and end time of
+/// each.
+fn inject_faults(
     nodes: &mut Nodes,
     random: &mut Random,
     workloads: &Workloads,
     queue: &Queue,
 ) -> Vec<(Instant, Instant)> {
-    let go_on = |during: &str| workloads.go_on(queue, during);
+    let wait_for_progress = |during: &str| workloads.wait_for_progress(queue, during);
     let print_pauses = |nodes: &Nodes, when: &str| {
         let pauses = workloads.take_longest_pauses(queue);
         println!("longest pauses {when} the fault {pauses:.1?}");
@@ -129,13 +131,13 @@ fn inflict_faults(
         }
     };
     let (begun, mut times, mut next) = (Instant::now(), Vec::new(), vec![Fault::Bridge]);
-    go_on("before the first fault");
+    wait_for_progress("before the first fault");
     while times.len() < FAULTS || begun.elapsed() < Duration::from_secs(60 * minutes()) {
         if next.is_empty() {
             next = chosen_faults();
         }
         let fault = next.swap_remove(random.below(next.len() as u64) as usize);
-        // after some faults a node leads nothing for a while, so the choice is among leaders
+        // Target a current leader, because a node may lead nothing for a while after a fault.
         let topic =
             [LEDGER, RECENT, "jobs", "__transaction_state", "__consumer_offsets"][random.below(5) as usize];
         let (brokers, partition) = (nodes.cluster.brokers(), random.below(3) as i32);
@@ -146,17 +148,17 @@ fn inflict_faults(
         let inflicted = Instant::now();
         println!("{:.0?}: {during}", begun.elapsed());
         workloads.take_longest_pauses(queue);
-        nodes.inflict(fault, at);
-        println!("resumed after {:.1?}", go_on(&during));
+        nodes.inject(fault, at);
+        println!("resumed after {:.1?}", wait_for_progress(&during));
         if random.below(2) == 0 {
             nodes.operate(at);
         }
         sleep(Duration::from_millis(random.below(4000)));
-        go_on(&during);
+        wait_for_progress(&during);
         print_pauses(nodes, "during");
         nodes.heal(at);
         times.push((inflicted, Instant::now()));
-        go_on("after the fault");
+        wait_for_progress("after the fault");
         print_pauses(nodes, "after");
     }
     times
@@ -165,7 +167,7 @@ fn inflict_faults(
 /// Proves: fault D05, fault D08, fault D17, fault D19, fault D24, fault N01, fault T04, fault T07, fault T11.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn every_workload_goes_on_through_lasting_faults() {
+fn every_workload_progresses_through_lasting_faults() {
     let seed = seed();
     let mut random = Random::new(seed);
     let mut nodes = Nodes::start(Random::new(random.next()));
@@ -189,15 +191,15 @@ fn every_workload_goes_on_through_lasting_faults() {
         let written =
             scope.spawn(move || compaction::write(&brokers.join(","), own, pause, &workloads.is_stopped));
         let times = queue
-            .run(Random::new(random.next()), || inflict_faults(&mut nodes, &mut random, workloads, &queue));
+            .run(Random::new(random.next()), || inject_faults(&mut nodes, &mut random, workloads, &queue));
         drop(stopping);
         (times, producers.map(|it| it.join().expect("a producer")), written.join().expect("the writer"))
     });
-    queue.judge();
-    let acknowledged = load.judge(&times, || nodes.restart_all());
+    queue.verify();
+    let acknowledged = load.verify(&times, || nodes.restart_all());
     nodes.wait_until_healthy();
-    let visible = producers.map(|producer| producer.judge(&brokers[0]));
-    compaction::judge(&brokers[0], &written);
+    let visible = producers.map(|producer| producer.verify(&brokers[0]));
+    compaction::verify(&brokers[0], &written);
     println!(
         "{} faults: {acknowledged} records acknowledged, {visible:?} transactions committed",
         times.len()

@@ -1,5 +1,5 @@
-//! The real process, killed at any moment: nothing acknowledged is lost, nothing appears twice, order holds. `README.md` says
-//! how to run the long forms.
+//! Kills the broker process at random times and checks that no acknowledged record is lost, duplicated or reordered.
+//! See `README.md` for longer runs.
 
 mod clients;
 mod cluster;
@@ -29,12 +29,12 @@ use crate::support::{broker::Broker, seed::seed};
 const PARTITIONS: i32 = 4;
 const PRODUCERS: u32 = 3;
 
-/// Rounds of a run: few by default, so that the test is always run; `ALLUVIUM_CRASH_ROUNDS` sets more.
+/// The number of iterations, from `ALLUVIUM_CRASH_ROUNDS`. The default is small enough for every test run.
 fn rounds() -> u64 {
     std::env::var("ALLUVIUM_CRASH_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(12)
 }
 
-/// How long a run with lasting faults, or of nodes that come and go, lasts: `ALLUVIUM_CRASH_MINUTES`; 0 for a single time.
+/// The duration of the persistent-fault and cluster growth tests, from `ALLUVIUM_CRASH_MINUTES`. 0 means a single pass.
 fn minutes() -> u64 {
     std::env::var("ALLUVIUM_CRASH_MINUTES").ok().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
@@ -42,18 +42,18 @@ fn minutes() -> u64 {
 /// What the broker's disk does when the process is killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disk {
-    /// It keeps all that was written.
+    /// All written data survives.
     Real,
-    /// The power is cut: what was not synced is lost, but for a part that the seed lets through, another one at each start.
+    /// Simulated power cuts: unsynced data is lost, except for a random subset that differs on each start.
     PowerCuts,
 }
 
 impl Disk {
-    /// The arguments of one start.
+    /// The broker arguments for one start.
     fn arguments(self, random: &mut Random) -> Vec<String> {
         match self {
             Self::Real => Vec::new(),
-            // with seed 0 nothing that was not synced would survive
+            // Avoid seed 0, which discards all unsynced data.
             Self::PowerCuts => {
                 vec!["--simulate-power-cuts".to_owned(), format!("seed={}", random.next().max(1))]
             }
@@ -61,16 +61,15 @@ impl Disk {
     }
 }
 
-/// How long nothing was acknowledged around a kill, and how long nothing could be: from the kill until the broker was ready
-/// again.
+/// Returns the longest gap between acknowledgements around a kill, and the broker's downtime from kill to ready.
 fn outage(acks: &[Instant], killed: Instant, ready: Instant) -> (Duration, Duration) {
     let pairs = acks.iter().zip(acks.iter().skip(1));
     let around = pairs.filter(|(before, after)| **before < ready && **after > killed);
     (around.map(|(before, after)| *after - *before).max().unwrap_or_default(), ready - killed)
 }
 
-/// Has a last reader read all partitions, and judges what everybody saw. Returns how many records were acknowledged.
-fn judge(history: Arc<Mutex<History>>, brokers: &str, (reader, partitions): (u32, i32), seed: u64) -> usize {
+/// Reads all partitions with a final consumer and checks the history. Returns the number of acknowledged records.
+fn verify(history: Arc<Mutex<History>>, brokers: &str, (reader, partitions): (u32, i32), seed: u64) -> usize {
     let mut history =
         Arc::into_inner(history).expect("all clients have ended").into_inner().expect("the history");
     clients::read_all(brokers, reader, partitions, &mut history);
@@ -86,8 +85,8 @@ fn judge(history: Arc<Mutex<History>>, brokers: &str, (reader, partitions): (u32
     acked
 }
 
-/// Prints how long clients noticed a restart, beside the time that it took (fault K02: the one is not much more than the other). No limit
-/// is asserted, because the machine's load would decide.
+/// Prints the client-visible outage next to the restart time. The two should be close (fault K02), but this is not
+/// asserted, because it depends on machine load.
 fn print_outages(mut acks: Vec<Instant>, restarts: &[(Instant, Instant)]) {
     acks.sort_unstable();
     let outages: Vec<_> = restarts.iter().map(|(killed, ready)| outage(&acks, *killed, *ready)).collect();
@@ -104,8 +103,8 @@ fn print_outages(mut acks: Vec<Instant>, restarts: &[(Instant, Instant)]) {
     );
 }
 
-/// Runs producers and a reader while the broker is killed and started again `rounds()` times; in every third round
-/// it is killed while it recovers, too, up to ten times in a row. Then reads everything and judges the history.
+/// Runs producers and a consumer while the broker is killed and restarted `rounds()` times. Every third time, it is
+/// also killed during recovery, up to ten times in a row. Then reads all records and checks the history.
 fn crash_run(disk: Disk) {
     let seed = seed();
     let mut random = Random::new(seed);
@@ -160,25 +159,25 @@ fn crash_run(disk: Disk) {
         producer.join().expect("a producer");
     }
     reader.join().expect("the reader");
-    // Once more, so that the final reads see what a crash left and not what memory held.
+    // Kill once more, so that the final reads see recovered data instead of in-memory state.
     broker.kill();
     let broker = Broker::again(data.path(), &bootstrap, &borrowed(&disk.arguments(&mut random)));
-    let acked = judge(history, &bootstrap, (101, PARTITIONS), seed);
+    let acked = verify(history, &bootstrap, (101, PARTITIONS), seed);
     println!("{acked} records acknowledged over {} crashes", rounds() + 1);
     print_outages(std::mem::take(&mut acks.lock().expect("the acknowledgements")), &restarts);
     drop(broker);
 }
 
-/// kill -9 at any moment, also while recovering.
+/// Sends SIGKILL at random times, including during recovery.
 ///
-/// Proves: I5, I7, R1, fault K02, fault K03, fault K04, fault K08 (the kernel that ends a process for its memory sends the same signal), fault T01.
+/// Proves: I5, I7, R1, fault K02, fault K03, fault K04, fault K08 (the OOM killer sends the same signal), fault T01.
 #[test]
 fn kill_loses_and_repeats_nothing() {
     crash_run(Disk::Real);
 }
 
-/// Power cuts: the broker runs on an overlay that forgets what was not synced when the process is killed, apart from
-/// pages, torn pages, lengths and names that the run's seed let through early.
+/// The broker runs on a simulated disk that loses unsynced data when the process is killed. The seed selects which
+/// unsynced pages, torn pages, file lengths and directory entries survive.
 ///
 /// Proves: I5, I7, R1, fault P01, fault P02, fault K04.
 #[test]

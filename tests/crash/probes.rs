@@ -1,4 +1,5 @@
-//! Small workloads that show whether produce, retention and offset commits go on. Each checks what it reads back.
+//! Small workloads that check that produce, retention and offset commits make progress. Each verifies the data it reads
+//! back.
 
 use std::{
     thread::sleep,
@@ -16,7 +17,8 @@ pub(super) const RECENT: &str = "recent";
 pub(super) const RETENTION: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Produces to a partition of [`RECENT`]. Retention deletes no record early, and the log start offset never goes back.
+/// Produces to a partition of `RECENT`, and checks that retention deletes no record early and that the log start offset
+/// never decreases.
 pub(super) fn produce(brokers: &[String], partition: i32, produces: &Progress, deletes: &Progress) {
     let (mut router, to) = (Router::new(brokers), To::Leader(RECENT, partition));
     let (mut kept, mut start, mut start_seen) = (Vec::new(), 0, Instant::now());
@@ -55,7 +57,7 @@ pub(super) fn produce(brokers: &[String], partition: i32, produces: &Progress, d
     });
 }
 
-/// Commits offsets for a group. `clients::commit` checks that they stay.
+/// Commits offsets for a group. Their durability is checked by `clients::commit`.
 pub(super) fn commit(brokers: &[String], group: &str, progress: &Progress) {
     let (mut router, to, mut offset) = (Router::new(brokers), To::GroupCoordinator(group.to_owned()), 0);
     progress.repeat(|| {

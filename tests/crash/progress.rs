@@ -1,4 +1,4 @@
-//! Whether a workload gets anything done.
+//! Tracks whether a workload is making progress.
 
 use std::{
     sync::{
@@ -10,9 +10,9 @@ use std::{
 
 pub(super) struct Progress {
     pub(super) name: String,
-    /// When the last operation that succeeded had begun.
+    /// The start time of the latest successful operation.
     begun: Mutex<Option<Instant>>,
-    /// When a write was last acknowledged, and the longest time without one before that.
+    /// The time of the last acknowledged write, and the longest gap between acknowledgements so far.
     acknowledged: Mutex<(Instant, Duration)>,
     is_stopped: AtomicBool,
 }
@@ -39,7 +39,7 @@ impl Progress {
         self.acknowledged();
     }
 
-    /// Notes that a write was acknowledged, which may be only a part of an operation.
+    /// Records that a write was acknowledged, which may be only a part of an operation.
     pub(super) fn acknowledged(&self) {
         let (last, longest) = &mut *self.acknowledged.lock().expect("the progress");
         (*last, *longest) = (Instant::now(), last.elapsed().max(*longest));

@@ -1,4 +1,4 @@
-//! A queue on three nodes, while nodes pause or lose their power, and readers die with their records.
+//! Tests a share group on three nodes, while nodes pause or lose power and consumers crash holding acquired records.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use uuid::Uuid;
 use super::{progress::Progress, random::Random, router};
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     http::{ask, each, ok, send_within},
     ports::free_addresses,
     seed::seed,
@@ -36,7 +36,7 @@ const LOCK: Duration = Duration::from_millis(1000);
 const TIMEOUT: Duration = Duration::from_secs(3);
 const DELAY: Duration = Duration::from_millis(2500);
 
-/// Such a record ends every reader that gets it, except the command line.
+/// A poison record crashes every consumer that receives it, except the CLI.
 fn is_poison(value: u64) -> bool {
     value % 100 == 7
 }
@@ -45,39 +45,40 @@ fn is_delayed(value: u64) -> bool {
     value.is_multiple_of(10)
 }
 
-/// One record in one answer.
+/// One delivery of a record to a consumer.
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
     asked: Instant,
     got: Instant,
-    /// The reader had it at least until then.
+    /// The consumer held the record at least until this time.
     had_until: Instant,
-    /// When its acceptance was confirmed.
+    /// When the broker confirmed the ACCEPT acknowledgement.
     accepted: Option<Instant>,
     is_handled: bool,
 }
 
 #[derive(Default)]
 struct History {
-    /// When each confirmed record was first sent.
+    /// When each successfully produced record was first sent.
     sent: BTreeMap<u64, Instant>,
     deliveries: BTreeMap<u64, Vec<Delivery>>,
-    /// What the command line printed.
+    /// The values that the CLI consumer printed.
     printed: BTreeSet<u64>,
-    /// The leader epochs, which a record's value finds by its remainder, from time to time.
+    /// Periodic samples of each partition's leader epoch. A record's partition is its value modulo 3.
     epochs: Vec<(Instant, Vec<i32>)>,
     dead: BTreeSet<u64>,
-    /// How many of the deliveries were in sessions of Kafka's protocol.
+    /// The number of deliveries through Kafka share sessions.
     in_sessions: usize,
 }
 
 impl History {
-    /// Whether a record's partition had one leader all the time. Locks end with their leader.
+    /// Whether the record's partition kept the same leader from `from` to `to`. A leader change releases acquisition
+    /// locks.
     fn is_one_leader(&self, value: u64, from: Instant, to: Instant) -> bool {
         let epoch = |found: Option<&(Instant, Vec<i32>)>| {
             found.map(|(_, epochs)| epochs[value as usize % 3]).filter(|it| *it > 0)
         };
-        // A node hears of a new leader a moment later.
+        // Widen the interval, because nodes learn of a new leader with a delay.
         let [before, after] = [
             self.epochs.iter().rfind(|it| it.0 + LOCK < from),
             self.epochs.iter().find(|it| it.0 > to + LOCK),
@@ -125,12 +126,12 @@ impl History {
 pub(super) struct Queue {
     bases: Vec<String>,
     brokers: Vec<String>,
-    /// Between two batches of ten records.
+    /// The delay between batches of ten records.
     pause: Duration,
-    /// Of each partition: a record is produced, delivered and accepted.
+    /// Progress per partition. An operation succeeds when a record has been produced, delivered and accepted.
     pub(super) progress: [Progress; 3],
     history: Mutex<History>,
-    is_calm: AtomicBool,
+    is_draining: AtomicBool,
     is_over: AtomicBool,
 }
 
@@ -138,7 +139,7 @@ fn values(records: &Value) -> Vec<u64> {
     records.as_array().into_iter().flatten().filter_map(|it| it["value"].as_str()?.parse().ok()).collect()
 }
 
-/// The values of the records that an answer has locked.
+/// The values of the acquired records in a ShareFetch response.
 fn acquired_values(partition: &PartitionData) -> Vec<u64> {
     let (mut bytes, mut values) = (partition.records.clone().into_bytes(), Vec::new());
     while let Some(batch) = RecordBatch::take_first(&mut bytes).expect("a batch") {
@@ -182,12 +183,12 @@ impl Queue {
             pause,
             progress,
             history: Mutex::default(),
-            is_calm: false.into(),
+            is_draining: false.into(),
             is_over: false.into(),
         }
     }
 
-    /// Runs the clients beside `faults`, and then until the queue is empty.
+    /// Runs the clients concurrently with `faults`, then until the queue is drained.
     pub(super) fn run<T>(&self, mut random: Random, faults: impl FnOnce() -> T) -> T {
         thread::scope(|scope| {
             let _ending = Ending(self);
@@ -208,11 +209,11 @@ impl Queue {
                 });
             }
             let result = faults();
-            // The command line takes poison, too. Some comes after the last of them.
+            // CLI consumers accept poison records, so produce at least one more after the last CLI consumer has exited.
             let sent = || self.history.lock().expect("the history").sent.len();
             let enough = sent() + 110;
             eventually("more records are produced", || sent() >= enough);
-            self.is_calm.store(true, Relaxed);
+            self.is_draining.store(true, Relaxed);
             producer.join().expect("the producer");
             let group = || ask(&self.bases[0], "GET /v1/groups/g", Value::Null).1;
             let is_empty = |_| {
@@ -224,7 +225,7 @@ impl Queue {
         })
     }
 
-    pub(super) fn judge(&self) {
+    pub(super) fn verify(&self) {
         let (base, history) = (&self.bases[0], &mut self.history.lock().expect("the history"));
         let letters = ok(base, "GET /v1/topics/dead/records?limit=10000", Value::Null)["records"].take();
         history.dead.extend(values(&letters));
@@ -260,7 +261,7 @@ impl Queue {
 
     fn produce(&self) {
         let mut preferred = 0;
-        for first in (0..).step_by(10).take_while(|_| !self.is_calm.load(Relaxed)) {
+        for first in (0..).step_by(10).take_while(|_| !self.is_draining.load(Relaxed)) {
             let delay = |value| if is_delayed(value) { DELAY.as_millis() } else { 0 }.to_string();
             let record = |value| json!({"value": value, "partition": value % 3, "headers": {"alluvium-delay": delay(value)}});
             let (body, sent) = (
@@ -311,10 +312,10 @@ impl Queue {
         }
     }
 
-    /// One session of Kafka's protocol, which ends with its first poison record or error.
+    /// Consumes in one Kafka share session until the first poison record or error.
     fn read_in_session(&self, node: &str, topic_id: Uuid, random: &mut Random) -> Option<()> {
         let mut wire = Wire::try_open(node)?;
-        // the node may be paused
+        // Use a long timeout, because the node may be paused.
         wire.stream.set_read_timeout(Some(3 * DEADLINE)).expect("a read timeout");
         let member_id = Some(format!("reader-{}", random.next()).into());
         let request = |share_session_epoch, topics| ShareFetchRequest {
@@ -368,7 +369,7 @@ impl Queue {
         Some(())
     }
 
-    /// Notes the highest leader epochs that any node knows.
+    /// Periodically records the highest leader epochs that any node reports.
     fn watch_epochs(&self) {
         while !self.is_over.load(Relaxed) {
             let mut epochs = vec![0; 3];
@@ -388,12 +389,12 @@ impl Queue {
     }
 }
 
-/// Ends the clients, also after a panic.
+/// Stops the clients on drop, including after a panic.
 struct Ending<'a>(&'a Queue);
 
 impl Drop for Ending<'_> {
     fn drop(&mut self) {
-        [&self.0.is_calm, &self.0.is_over].into_iter().for_each(|flag| flag.store(true, Relaxed));
+        [&self.0.is_draining, &self.0.is_over].into_iter().for_each(|flag| flag.store(true, Relaxed));
     }
 }
 
@@ -439,19 +440,19 @@ fn a_queue_loses_nothing() {
                 });
                 sleep(Duration::from_millis(500 + random.below(2500)));
                 if round % 3 == 2 {
-                    // It wakes up, and does not know yet that others lead.
+                    // Pause the node, so that it resumes as a stale leader.
                     cluster.nodes[at].iter().for_each(|node| node.signal(Signal::STOP));
                     sleep(Duration::from_millis(1500 + random.below(1500)));
                     cluster.nodes[at].iter().for_each(|node| node.signal(Signal::CONT));
                     continue;
                 }
-                cluster.end(at, Fall::Killed);
+                cluster.end(at, StopMode::Killed);
                 sleep(Duration::from_millis(random.below(2500)));
                 cluster.start_all(&mut || arguments(at));
             }
         })
     });
-    run.judge();
+    run.verify();
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! A client that finds leaders and coordinators, and gives up on a silent node soon. Its timeouts bound how late it notices a failover.
+//! A client that routes requests to leaders and coordinators. Its short timeouts bound how long it takes to detect a
+//! failover.
 
 use std::{
     collections::HashMap,
@@ -14,10 +15,10 @@ use kafka_protocol::{
 use crate::support::peer::Connection;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a broker that timed out is asked for no metadata.
+/// How long metadata lookups skip a broker after it timed out.
 const BACKOFF: Duration = Duration::from_secs(10);
 
-/// Where a request has to go.
+/// The destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum To {
     Leader(&'static str, i32),
@@ -29,12 +30,12 @@ pub(super) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub(super) fn call<R: Request>(broker: &str, request: &R, version: i16) -> io::Result<R::Response> {
     Connection::open_with_timeout(broker, REQUEST_TIMEOUT)?.call(request, version)
 }
 
-/// The metadata of all topics, as one broker has it.
+/// Fetches the metadata of all topics from one broker.
 pub(super) fn metadata(broker: &str) -> io::Result<MetadataResponse> {
     call(broker, &MetadataRequest::default().with_topics(None), 9)
 }
@@ -61,7 +62,8 @@ impl Router {
         Self { brokers: brokers.to_vec(), connections: HashMap::new(), timed_out: None }
     }
 
-    /// Sends a request once. After an error, the destination is looked up again. `NotConnected`: it was not sent.
+    /// Sends a request once. After an error, the destination is looked up again. `NotConnected` means that the request
+    /// was not sent.
     pub(super) fn call<R: Request>(&mut self, to: &To, request: &R, version: i16) -> io::Result<R::Response> {
         let mut connection = match self.connections.remove(to) {
             Some(connection) => connection,
@@ -74,7 +76,7 @@ impl Router {
             }
         };
         let response = connection.call(request, version).inspect_err(|_| {
-            // others may lead to the same broker, and would each time out in turn
+            // Drop all connections, because others to the same broker would each time out in turn.
             self.connections.clear();
             self.forget(to);
         })?;
@@ -88,7 +90,7 @@ impl Router {
         std::thread::sleep(Duration::from_millis(30));
     }
 
-    /// Asks the next broker.
+    /// Looks up the destination's address, querying the brokers round-robin.
     fn look_up(&mut self, to: &To) -> io::Result<String> {
         self.brokers.rotate_left(1);
         if self

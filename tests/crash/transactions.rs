@@ -1,7 +1,8 @@
-//! Transactional producers, and the checker of what they leave behind.
+//! Transactional producers and a checker for their results.
 //!
-//! Transaction N of a producer writes N to each partition of [`LEDGER`] and to one key of the compacted [`BALANCES`], and commits N as the
-//! offset of the producer's group. On every replica, all of that is visible or none of it, as the producer was told.
+//! Transaction N of a producer writes N to each partition of [`LEDGER`] and to one key of the compacted [`BALANCES`],
+//! and commits N as the offset of the producer's group. On every replica, either all or none of these writes must be
+//! visible, matching the outcome that the producer saw.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -34,7 +35,7 @@ pub(super) const BALANCES: &str = "balances";
 const PARTITIONS: [(&str, i32); 4] = [(LEDGER, 0), (LEDGER, 1), (LEDGER, 2), (BALANCES, 0)];
 /// Keys of each producer in [`BALANCES`].
 const KEYS: usize = 50;
-/// A transaction has up to eight requests. One that takes longer than this is printed.
+/// Requests slower than this are logged. A transaction consists of up to eight requests.
 const SLOW_REQUEST: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,18 +46,18 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-/// The producer has to initialize again, which ends its transaction.
+/// The producer must call InitProducerId again, which ends its open transaction.
 struct Fenced;
 
 pub(super) struct Producer<'a> {
     id: String,
     progress: &'a Progress,
-    /// Whether it speaks version 2 of the transaction protocol, in which each transaction has its own epoch.
+    /// Whether the producer uses version 2 of the transaction protocol, in which each transaction has its own epoch.
     bumps_epoch: bool,
     router: Router,
     identity: (ProducerId, i16),
     sequences: HashMap<(&'static str, i32), i32>,
-    /// By the number of the transaction.
+    /// Indexed by transaction number.
     outcomes: Vec<Outcome>,
 }
 
@@ -67,7 +68,7 @@ impl<'a> Producer<'a> {
         Self { id, progress, bumps_epoch, router, identity, sequences: HashMap::new(), outcomes: Vec::new() }
     }
 
-    /// Runs transactions until the run ends. None is open afterwards.
+    /// Runs transactions until stopped, leaving none open.
     pub(super) fn run(mut self, mut random: Random) -> Self {
         self.initialize();
         self.progress.repeat(|| {
@@ -102,14 +103,16 @@ impl<'a> Producer<'a> {
         };
         let ended = poll(|| match call(&mut self.router) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => None,
-            // without an epoch of its own, a late request would count for the next transaction
+            // Without per-transaction epochs, a delayed request could apply to the next transaction, so reinitialize
+            // instead of retrying.
             Err(_) => (!self.bumps_epoch).then_some(Err(Fenced)),
             Ok(response) => match code(&response) {
                 0 => {
                     self.progress.acknowledged();
                     Some(Ok(response))
                 }
-                // a late InitProducerId of this producer can fence it
+                // INVALID_PRODUCER_EPOCH, PRODUCER_FENCED or TRANSACTION_ABORTABLE. The producer's own delayed
+                // InitProducerId can fence it.
                 47 | 90 | 120 => Some(Err(Fenced)),
                 3 | 5 | 6 | 7 | 14 | 15 | 16 | 19 | 20 | 51 | 55 | 56 => {
                     self.router.forget(to);
@@ -245,8 +248,9 @@ impl<'a> Producer<'a> {
         self.call(&to, (&request, version), |it| it.topics[0].partitions[0].error_code).map(drop)
     }
 
-    /// Checks every replica and the group's offset, and returns how many transactions are visible. Followers may need a moment.
-    pub(super) fn judge(&self, broker: &str) -> usize {
+    /// Checks every replica and the group's offset, and returns how many transactions are visible. Retries while
+    /// followers catch up.
+    pub(super) fn verify(&self, broker: &str) -> usize {
         let mut verdict = Ok(0);
         poll(|| {
             let seen = self.read(broker).map_err(|error| error.to_string());
@@ -309,7 +313,7 @@ fn read_committed(broker: &str, topic: &str, partition: i32) -> io::Result<Vec<S
     }
 }
 
-/// The visible transactions of one producer: the name of each replica with its numbers, and the group's offset.
+/// One producer's visible transaction numbers on each replica, and its group's committed offset.
 #[derive(Clone, Default)]
 struct Seen {
     ledgers: Vec<(String, Vec<usize>)>,

@@ -1,9 +1,9 @@
-//! Any one file or folder of a data directory is missing, empty, cut short, older than the others, or of another node. In every
-//! case all records are served, or their partition or the whole start is refused with a message, and once the right file is back
-//! nothing is missing.
+//! Damages each file and directory of a data directory in turn: missing, empty, truncated, stale, or taken from another
+//! node. The node must serve all records, take the partition offline, or fail to start with an error. Restoring the
+//! file must restore all records.
 //!
-//! The node runs inside the test: some hundred starts take seconds. Nothing is picked by hand: each file that a small directory
-//! holds has its turn, after a clean stop and after a kill -9.
+//! The node runs in-process, so hundreds of starts take only seconds. Every file of a small data directory is tested,
+//! both after a clean shutdown and after kill -9.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,9 +25,9 @@ use replication::{
     metadata::{BrokerInfo, NewTopic},
 };
 
-/// Small, so that the rounds of a test fill several files.
+/// Small enough that a test fills several WAL files.
 const WAL_FILE_BYTES: u64 = 32 << 10;
-/// Smaller than what a partition gets, so that it has several segments.
+/// Small enough that each partition has several segments.
 const SEGMENT_BYTES: &str = "600";
 
 fn options(data: &Path) -> NodeOptions {
@@ -57,8 +57,8 @@ fn options(data: &Path) -> NodeOptions {
     }
 }
 
-/// Starts a node where another one was a moment ago. Each process that another test spawns has a copy of that one's lock until it runs its
-/// program: that is no reason to refuse.
+/// Starts a node, retrying while the directory is locked. A child process forked by another test holds the previous
+/// node's lock until it calls exec.
 async fn start(data: &Path) -> Result<Arc<Node>, ReplicationError> {
     for _ in 0..500 {
         match Node::start(options(data)).await {
@@ -71,7 +71,7 @@ async fn start(data: &Path) -> Result<Arc<Node>, ReplicationError> {
     Node::start(options(data)).await
 }
 
-/// The content of a folder by relative path; a folder has none.
+/// A snapshot of a directory tree: file contents by relative path, with `None` for directories.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Image(BTreeMap<PathBuf, Option<Vec<u8>>>);
 
@@ -80,14 +80,14 @@ impl Image {
         let mut entries = BTreeMap::new();
         let mut folders = vec![folder.to_owned()];
         while let Some(inside) = folders.pop() {
-            // files of a deleted topic, and files that are renamed, may disappear meanwhile: they are in the image then, and a caller that
-            // waits for a change looks again
-            let goes = |path: &Path| {
+            // Files of deleted topics and temporary files may vanish during the scan. They are still included in the
+            // image, so a caller waiting for their removal polls again.
+            let may_vanish = |path: &Path| {
                 let path = path.to_string_lossy();
                 path.contains("-delete") || path.ends_with(".tmp")
             };
             let Ok(listed) = fs::read_dir(&inside) else {
-                assert!(goes(&inside), "{}", inside.display());
+                assert!(may_vanish(&inside), "{}", inside.display());
                 continue;
             };
             for entry in listed {
@@ -98,12 +98,12 @@ impl Image {
                     entries.insert(relative, None);
                 } else {
                     let content = fs::read(&path);
-                    assert!(content.is_ok() || goes(&path), "{}", path.display());
+                    assert!(content.is_ok() || may_vanish(&path), "{}", path.display());
                     entries.insert(relative, Some(content.unwrap_or_default()));
                 }
             }
         }
-        // any process that opens the directory makes this file, if only to refuse the directory
+        // Ignore the lock file, which even a failed start creates.
         entries.remove(Path::new(".lock"));
         Self(entries)
     }
@@ -125,16 +125,16 @@ impl Image {
     }
 }
 
-/// What was acknowledged, by topic and partition.
-type Promised = BTreeMap<(String, i32), Vec<String>>;
+/// Acknowledged values by topic and partition.
+type Acknowledged = BTreeMap<(String, i32), Vec<String>>;
 
-/// A node's directory at three moments.
+/// Snapshots of a node's data directory at three points in time.
 struct Directory {
-    /// Some time before.
+    /// An earlier snapshot, used as the source of stale files.
     older: Image,
     killed: Image,
     stopped: Image,
-    promised: Promised,
+    acknowledged: Acknowledged,
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -165,10 +165,10 @@ async fn append(partition: &Arc<Partition>, values: &[String]) -> Result<i64, St
 }
 
 /// Appends some batches to each partition of a topic.
-async fn fill(node: &Arc<Node>, topic: &str, partitions: i32, owner: &str, promised: &mut Promised) {
+async fn fill(node: &Arc<Node>, topic: &str, partitions: i32, owner: &str, acknowledged: &mut Acknowledged) {
     for index in 0..partitions {
         let partition = partition(node, topic, index).expect("it serves");
-        let values = promised.entry((topic.to_owned(), index)).or_default();
+        let values = acknowledged.entry((topic.to_owned(), index)).or_default();
         for _ in 0..3 {
             let next: Vec<_> = (values.len()..values.len() + 2)
                 .map(|number| {
@@ -181,25 +181,26 @@ async fn fill(node: &Arc<Node>, topic: &str, partitions: i32, owner: &str, promi
     }
 }
 
-/// A node's life: a clean stop in the middle, topics that are older and newer than that, one that is deleted.
-async fn live(data: &Path, owner: &str) -> Directory {
-    let mut promised = Promised::new();
+/// Builds a data directory by running a node with one clean restart. Topics are created before and after the restart,
+/// and one is deleted.
+async fn build_directory(data: &Path, owner: &str) -> Directory {
+    let mut acknowledged = Acknowledged::new();
     let node = Node::start(options(data)).await.expect("a first start");
     create(&node, "early", 2).await;
     create(&node, "leaving", 1).await;
-    fill(&node, "early", 2, owner, &mut promised).await;
-    fill(&node, "leaving", 1, owner, &mut promised).await;
+    fill(&node, "early", 2, owner, &mut acknowledged).await;
+    fill(&node, "leaving", 1, owner, &mut acknowledged).await;
     node.shutdown().await;
     drop(node);
     let older = Image::read(data);
 
     let node = Node::start(options(data)).await.expect("a second start");
-    fill(&node, "early", 2, owner, &mut promised).await;
+    fill(&node, "early", 2, owner, &mut acknowledged).await;
     create(&node, "late", 1).await;
     let leaving = node.metadata().topics["leaving"].id;
     node.delete_topic(leaving).await.expect("deleted");
-    promised.remove(&("leaving".to_owned(), 0));
-    fill(&node, "late", 1, owner, &mut promised).await;
+    acknowledged.remove(&("leaving".to_owned(), 0));
+    fill(&node, "late", 1, owner, &mut acknowledged).await;
     let dying = |image: &Image| image.0.keys().any(|path| path.to_string_lossy().contains("-delete"));
     let end = Instant::now() + Duration::from_secs(30);
     let killed = loop {
@@ -212,10 +213,9 @@ async fn live(data: &Path, owner: &str) -> Directory {
     };
     node.shutdown().await;
     drop(node);
-    Directory { older, killed, stopped: Image::read(data), promised }
+    Directory { older, killed, stopped: Image::read(data), acknowledged }
 }
 
-/// What is done to a file or folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Damage {
     Missing,
@@ -225,13 +225,13 @@ enum Damage {
     OfAnotherNode,
 }
 
-/// One thing that happened to one directory.
+/// A test case: one kind of damage to one path in a snapshot.
 struct Case<'a> {
     how: &'static str,
     image: &'a Image,
     path: &'a Path,
     damage: Damage,
-    /// The bytes that are there instead.
+    /// The replacement file contents.
     instead: Option<Vec<u8>>,
 }
 
@@ -241,7 +241,7 @@ impl fmt::Display for Case<'_> {
     }
 }
 
-/// Every file of a directory with everything that may have happened to it, where that makes a difference.
+/// All combinations of path and damage that actually change the snapshot.
 fn cases<'a>(how: &'static str, image: &'a Image, older: &Image, other: &Image) -> Vec<Case<'a>> {
     let mut cases = Vec::new();
     for (path, content) in &image.0 {
@@ -303,11 +303,11 @@ fn read(partition: &Arc<Partition>) -> Result<Vec<String>, String> {
     }
 }
 
-/// Checks each partition after a start: one that serves must have all of `promised`, which grows by what is appended. Returns those that
-/// are refused.
-async fn judge(node: &Arc<Node>, promised: &mut Promised) -> Result<Vec<String>, String> {
+/// Checks that every online partition has all values in `acknowledged`, then appends to both. Returns the offline
+/// partitions.
+async fn verify(node: &Arc<Node>, acknowledged: &mut Acknowledged) -> Result<Vec<String>, String> {
     let mut refused = Vec::new();
-    for ((topic, index), values) in promised {
+    for ((topic, index), values) in acknowledged {
         let name = format!("{topic}-{index}");
         let partition = partition(node, topic, *index).map_err(|error| format!("{name}: {error}"))?;
         let new = [format!("new {}", values.len())];
@@ -326,8 +326,8 @@ async fn judge(node: &Arc<Node>, promised: &mut Promised) -> Result<Vec<String>,
     Ok(refused)
 }
 
-/// Runs a case; returns how it ended, or what is wrong.
-async fn run(case: &Case<'_>, promised: &Promised) -> Result<&'static str, String> {
+/// Runs a case. Returns its outcome, or a description of the violation.
+async fn run(case: &Case<'_>, acknowledged: &Acknowledged) -> Result<&'static str, String> {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data");
     fs::create_dir(&data).expect("a folder");
@@ -339,18 +339,19 @@ async fn run(case: &Case<'_>, promised: &Promised) -> Result<&'static str, Strin
         None => fs::remove_file(&path).expect("removing"),
     }
     let before = Image::read(&data);
-    let mut promised = promised.clone();
+    let mut acknowledged = acknowledged.clone();
     let (outcome, reasons) = match start(&data).await {
         Err(error) => {
             let after = Image::read(&data);
-            // recovery may have written behind the last round; that nothing of it is missing shows once the right file is back
-            let goes_on = |path: &Path| {
+            // Recovery may have written past the last WAL round, so these files may change. The check after restoring
+            // the file proves that no data was lost.
+            let may_change = |path: &Path| {
                 ["wal", "checkpoint", "checkpoint.copy", "last-round"]
                     .iter()
                     .any(|name| path.starts_with(name))
             };
             let lost = before.0.iter().find(|(path, content)| {
-                after.0.get(*path) != Some(content) && *path != case.path && !goes_on(path)
+                after.0.get(*path) != Some(content) && *path != case.path && !may_change(path)
             });
             if let Some((path, _)) = lost {
                 return Err(format!("the start was refused, and {} is another: {error}", path.display()));
@@ -358,7 +359,7 @@ async fn run(case: &Case<'_>, promised: &Promised) -> Result<&'static str, Strin
             ("start refused", vec![error.to_string()])
         }
         Ok(node) => {
-            let refused = judge(&node, &mut promised).await?;
+            let refused = verify(&node, &mut acknowledged).await?;
             node.shutdown().await;
             ("partition refused", refused)
         }
@@ -374,10 +375,11 @@ async fn run(case: &Case<'_>, promised: &Promised) -> Result<&'static str, Strin
     if let Some(reason) = reasons.iter().find(|reason| !reason.contains(&*data.to_string_lossy())) {
         return Err(format!("{outcome} without naming a file: {reason}"));
     }
-    // the right file is put back
+    // Restore the original file.
     case.image.part(case.path).write(&data);
     let node = start(&data).await.map_err(|error| format!("{outcome}, and for good: {error}"))?;
-    let refused = judge(&node, &mut promised).await.map_err(|error| format!("{outcome}, then {error}"))?;
+    let refused =
+        verify(&node, &mut acknowledged).await.map_err(|error| format!("{outcome}, then {error}"))?;
     node.shutdown().await;
     match refused.is_empty() {
         true => Ok(outcome),
@@ -389,14 +391,15 @@ async fn run(case: &Case<'_>, promised: &Promised) -> Result<&'static str, Strin
 #[test]
 fn no_file_that_is_missing_or_wrong_loses_records() {
     let folder = tempfile::tempdir().expect("a folder");
-    let [ours, other] = ["ours", "another's"].map(|owner| block_on(live(&folder.path().join(owner), owner)));
+    let [ours, other] =
+        ["ours", "another's"].map(|owner| block_on(build_directory(&folder.path().join(owner), owner)));
     let mut all = cases("clean stop", &ours.stopped, &ours.older, &other.stopped);
     all.extend(cases("kill -9", &ours.killed, &ours.older, &other.killed));
     let next = AtomicUsize::new(0);
     let work = || {
         let mut results = Vec::new();
         while let Some(case) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-            results.push((case, block_on(run(case, &ours.promised))));
+            results.push((case, block_on(run(case, &ours.acknowledged))));
         }
         results
     };

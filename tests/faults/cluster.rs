@@ -1,4 +1,4 @@
-//! Nodes that do not belong where they are started, and links that are bad: the cluster goes on.
+//! The cluster stays available despite misconfigured nodes, bad data directories and bad network links.
 
 use std::{
     fs,
@@ -16,13 +16,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{connect, fill, values};
 use crate::support::{
     broker::{Broker, http_get, program},
-    cluster::{Cluster, Fall, copy},
+    cluster::{Cluster, StopMode, copy},
     peer,
     ports::free_addresses,
     wait::eventually,
 };
 
-/// What a node says that may not join; it must end by itself.
+/// Starts a node that must be rejected and exit with status 1. Returns its log.
 fn refused(arguments: &[String]) -> String {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match Broker::try_start(&arguments) {
@@ -40,8 +40,8 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
     [cluster.arguments(at), vec!["--data-dir".to_owned(), directory]].concat()
 }
 
-/// The directory of another node, an empty one under the ID of a running node, and the directory of another cluster
-/// are rejected. The nodes that are there go on, and so does the right directory.
+/// A node is rejected if it starts with another node's directory, another cluster's directory, or an empty one and a
+/// running node's ID. The other nodes are unaffected, and the correct directory still works.
 ///
 /// Proves: fault D17, fault D18.
 #[test]
@@ -49,7 +49,7 @@ fn on(cluster: &Cluster, at: usize, directory: &str) -> Vec<String> {
 fn a_node_on_the_wrong_directory_is_refused() {
     let mut cluster = Cluster::start(&mut Vec::new);
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
-    cluster.end(2, Fall::Killed);
+    cluster.end(2, StopMode::Killed);
 
     let swapped = refused(&on(&cluster, 2, "1"));
     assert!(swapped.contains("belongs to node 1, this is node 3"), "{swapped}");
@@ -85,14 +85,15 @@ fn a_node_on_the_wrong_directory_is_refused() {
     assert!(fs::exists(cluster.folder.path().join("3/meta.toml")).expect("the directory"));
 }
 
-/// Clients could not tell the first one from a node that is there, and would not find the second one.
+/// A new node is rejected if it advertises another node's client address, or shares no listener name with the cluster.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_that_would_mislead_clients_is_refused() {
     let cluster = Cluster::start(&mut Vec::new);
     let taken = format!("--advertise=PLAINTEXT://{}", cluster.bootstrap[0]);
     let named = "--set=listener.security.protocol.map=OWN:PLAINTEXT --set=listeners=OWN://127.0.0.1:0";
-    for (number, more, words) in [(4, &*taken, "both tell clients"), (5, named, "a listener of one name")] {
+    for (number, more, words) in [(4, &*taken, "both advertise"), (5, named, "a listener with the same name")]
+    {
         let (own, folder) = (free_addresses(1).remove(0), cluster.folder.path().join(number.to_string()));
         let line =
             format!("server --node-id={number} --peer-listen={own} --seeds={} {more}", cluster.seeds[0]);
@@ -105,10 +106,10 @@ fn a_node_that_would_mislead_clients_is_refused() {
     }
 }
 
-/// A new node names one other as its seed, which need not be the leader of the metadata.
+/// A new node can use any member as its seed, not only the controller.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn any_node_lets_others_in() {
+fn any_member_can_be_a_seed() {
     let cluster = Cluster::start(&mut Vec::new);
     let addresses = free_addresses(3);
     let joined = (4..).zip(cluster.seeds.iter().zip(&addresses)).map(|(number, (seed, address))| {
@@ -127,7 +128,8 @@ fn any_node_lets_others_in() {
     });
 }
 
-/// Waits until the preferred replica leads `orders-0` by its own word, and returns its address. Any other leader would move within seconds.
+/// Waits until the preferred replica reports itself as leader of `orders-0`, and returns its address. Any other leader
+/// would be replaced within seconds.
 fn settled_leader(brokers: &str) -> String {
     let mut leader = String::new();
     eventually("the preferred replica leads", || {
@@ -144,13 +146,13 @@ fn settled_leader(brokers: &str) -> String {
     leader
 }
 
-/// One node is reached at 1 Mbit/s. The others take records as before, and their memory does not grow with what it lacks; it catches up once
-/// its link is good again.
+/// One node's link is limited to 1 Mbit/s. The others keep accepting writes, and their memory use does not grow with
+/// its lag. It catches up when the link recovers.
 ///
 /// Proves: fault N06.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_slow_link_holds_up_nobody() {
+fn a_slow_link_does_not_block_writes() {
     let cluster = Cluster::behind_gates(&mut Vec::new);
     let brokers = cluster.brokers();
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
@@ -159,14 +161,14 @@ fn a_slow_link_holds_up_nobody() {
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     let batch = peer::batch(&vec!["x".repeat(100_000); 10]);
-    cluster.gates[(leads + 1) % 3].narrow(125_000);
+    cluster.gates[(leads + 1) % 3].limit_bandwidth(125_000);
     for _ in 0..300 {
         let (code, _) = peer::produce(&mut connection, "orders", 0, batch.clone()).expect("an answer");
         assert_eq!(code, 0);
     }
     let peak = cluster.nodes[leads].as_ref().expect("the leader").peak_resident_bytes();
     assert!(peak < 250 << 20, "{} MiB for 300 MB, of which a follower has little", peak >> 20);
-    cluster.gates.iter().for_each(|gate| gate.narrow(0));
+    cluster.gates.iter().for_each(|gate| gate.limit_bandwidth(0));
     eventually("the slow node has caught up", || {
         let metrics = http_get(&cluster.nodes[leads].as_ref().expect("the leader").admin, "/metrics");
         let behind = metrics.lines().filter(|line| line.starts_with("alluvium_replication_bytes_behind{"));
@@ -175,13 +177,12 @@ fn a_slow_link_holds_up_nobody() {
     });
 }
 
-/// A leader that is cut off from the others does not know what was written since: it names no end of the log, and what waits for the others
-/// is answered soon.
+/// An isolated leader may be stale, so it must not return an end offset. Requests that need a quorum fail promptly.
 ///
 /// Proves: R3, fault R10.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_leader_without_followers_promises_nothing() {
+fn an_isolated_leader_acknowledges_nothing() {
     let mut cluster = Cluster::behind_gates(&mut Vec::new);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(peer::create_topic(&mut connection, "orders", 1).expect("an answer"), 0);
@@ -191,7 +192,7 @@ fn a_leader_without_followers_promises_nothing() {
     let batch = || peer::batch(&["x".to_owned()]);
     assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("an answer"), (0, 0));
     assert_eq!(peer::end_offset(&mut connection, "orders").expect("an answer"), (0, 1));
-    // both others pause: nobody confirms anything
+    // Pause both followers, so that nothing can commit.
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
     others.iter().for_each(|node| cluster.nodes[*node].as_ref().expect("a node").signal(Signal::STOP));
     let begun = Instant::now();
@@ -207,14 +208,15 @@ fn a_leader_without_followers_promises_nothing() {
         peer::end_offset(&mut connection, "orders").is_ok_and(|(code, end)| code == 0 && end >= 1)
     });
 
-    // it runs on its own while the others elect and write
+    // Now isolate the leader by cutting the peer links.
     let leader = settled_leader(&cluster.brokers());
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     cluster.gates.iter().for_each(|gate| gate.shut(true));
     thread::sleep(Duration::from_secs(2));
     let mut connection = peer::Connection::open(&leader).expect("a connection");
     assert_eq!(peer::end_offset(&mut connection, "orders").expect("an answer").0, 6);
-    // error 6 has clients look for the new leader, and all brokers are named, so that they find one that knows it
+    // NOT_LEADER_OR_FOLLOWER makes clients refresh their metadata. It still lists all brokers, so they can find one
+    // that knows the new leader.
     assert_eq!(peer::produce(&mut connection, "orders", 0, batch()).expect("an answer").0, 6);
     let read = peer::fetch(&mut connection, "orders", 0, 0, 0).expect("an answer");
     assert_eq!(read.error_code, 0, "what is there can be read");
@@ -230,11 +232,11 @@ fn a_leader_without_followers_promises_nothing() {
     let health = http_get(&cluster.nodes[leads].as_ref().expect("a node").admin, "/healthz");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("cut off"), "{health}");
     cluster.gates.iter().for_each(|gate| gate.shut(false));
-    cluster.end(leads, Fall::Killed);
+    cluster.end(leads, StopMode::Killed);
 }
 
 /// Changes one byte in the middle of a closed segment of `orders-0` on a node; returns its path.
-fn rot(cluster: &Cluster, node: usize) -> PathBuf {
+fn corrupt_segment(cluster: &Cluster, node: usize) -> PathBuf {
     let folder = cluster.folder.path().join(format!("{}/orders-0", node + 1));
     let names = fs::read_dir(folder).expect("the partition").map(|entry| entry.expect("a file").path());
     let mut logs: Vec<PathBuf> =
@@ -248,8 +250,8 @@ fn rot(cluster: &Cluster, node: usize) -> PathBuf {
     logs.swap_remove(1)
 }
 
-/// A byte rots in a closed segment: of a follower, where nobody reads it, and of the leader, which readers ask. On a third node a segment is
-/// missing. Each of these replicas is replaced by a copy of the others, and readers get every record.
+/// Corrupts a closed segment on a follower (which no client reads) and on the leader, and removes a segment on the
+/// third node. Each replica is rebuilt from its peers, and consumers get every record.
 ///
 /// Proves: fault D09, fault D10, fault D16, fault D28.
 #[test]
@@ -272,7 +274,7 @@ fn damaged_replicas_are_replaced() {
     };
 
     let follower = (leads(&cluster) + 1) % 3;
-    let before = rot(&cluster, follower);
+    let before = corrupt_segment(&cluster, follower);
     let rotten = fs::read(&before).expect("the segment");
     assert_eq!(
         peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("an answer"),
@@ -285,17 +287,17 @@ fn damaged_replicas_are_replaced() {
     let told =
         |path, words| cluster.nodes.iter().flatten().any(|node| http_get(&node.admin, path).contains(words));
     assert!(told("/metrics", "alluvium_raft_repaired_replicas_total 1"));
-    assert!(told("/events", "damaged ones are replaced"));
+    assert!(told("/events", "replacing corrupt replicas"));
 
     let leader = leads(&cluster);
-    let before = rot(&cluster, leader);
+    let before = corrupt_segment(&cluster, leader);
     let rotten = fs::read(&before).expect("the segment");
     eventually("the former leader has a new copy", || {
         is_whole(&cluster, &before) && fs::read(&before).is_ok_and(|now| now != rotten)
     });
 
     let third = (leads(&cluster) + 1) % 3;
-    cluster.end(third, Fall::Killed);
+    cluster.end(third, StopMode::Killed);
     fs::remove_file(
         cluster
             .folder
@@ -315,7 +317,7 @@ fn damaged_replicas_are_replaced() {
     assert_eq!(peer::read_at_leader(&cluster.brokers(), "orders", 0), expected);
 }
 
-/// A node that waits for a majority ends at the first SIGTERM.
+/// A node that waits for a majority exits on the first SIGTERM.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_that_waits_for_the_others_can_be_stopped() {
@@ -330,7 +332,7 @@ fn a_node_that_waits_for_the_others_can_be_stopped() {
     let mut log = BufReader::new(node.stderr.take().expect("its log")).lines().map_while(Result::ok);
     let waits = log.any(|line| line.contains("waiting for a majority"));
     _ = kill_process(Pid::from_child(&node), Signal::TERM);
-    // it says every few seconds that it still waits
+    // A node that is still waiting logs every few seconds, so reading five lines cannot block forever.
     let stops = log.by_ref().take(5).any(|line| line.contains("stopped while waiting"));
     if !stops {
         _ = node.kill();
@@ -339,10 +341,11 @@ fn a_node_that_waits_for_the_others_can_be_stopped() {
     assert!(waits && stops && status.success(), "{waits}, {stops}, {status}");
 }
 
-/// Copies the third node's directory while it is stopped, and then has all three nodes take a second hundred of records.
-fn outdate_a_copy(cluster: &mut Cluster) -> PathBuf {
+/// Backs up the third node's directory while it is stopped, then writes 100 more records to all three nodes. Returns
+/// the path of the now stale backup.
+fn make_stale_backup(cluster: &mut Cluster) -> PathBuf {
     fill(cluster.nodes[0].as_ref().expect("a node"), "orders", 100, 10);
-    cluster.end(2, Fall::Stopped);
+    cluster.end(2, StopMode::Stopped);
     let kept = cluster.folder.path().join("kept");
     copy(&cluster.folder.path().join("3"), &kept);
     cluster.start_all(&mut Vec::new);
@@ -362,16 +365,16 @@ fn run(cluster: &Cluster, line: &str) -> String {
     String::from_utf8_lossy(&ran.stdout).into_owned()
 }
 
-/// The third node has new replicas that vote: without the first node it serves every record.
+/// Asserts that the third node's rebuilt replicas are voters: all records stay available without the first node.
 fn assert_rejoined(cluster: &mut Cluster) {
     let log = cluster.nodes[2].as_ref().expect("the third node").log();
-    assert!(log.contains("an old copy") && log.contains("It rejoins"), "{log}");
+    assert!(log.contains("an old copy") && log.contains("The node will rejoin"), "{log}");
     eventually("its replicas vote", || {
         !run(cluster, "cluster moves").contains("orders")
             && run(cluster, "cluster quorum -O csv").lines().filter(|it| !it.contains("observer")).count()
                 == 4
     });
-    cluster.end(0, Fall::Killed);
+    cluster.end(0, StopMode::Killed);
     run(cluster, "cluster reassign orders 0:3,1,2");
     eventually("it leads", || {
         peer::leader(&cluster.bootstrap[2], "orders", 0).is_ok_and(|leader| leader == cluster.bootstrap[2])
@@ -380,17 +383,17 @@ fn assert_rejoined(cluster: &mut Cluster) {
     assert_eq!(peer::read_all(&mut connection, "orders", 0), values("orders", 0..200));
 }
 
-/// An old copy of a data directory is put back. The others have heard of more, so the node's replicas neither vote nor confirm records:
-/// it gets new ones. The same copy is noticed a second time.
+/// A node is restored from a stale backup. Its peers know that it acknowledged more, so its replicas may not vote or
+/// acknowledge writes, and are rebuilt. Restoring the same backup again is detected too.
 ///
 /// Proves: fault D13, fault D19.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_node_on_an_old_copy_rejoins() {
+fn a_node_restored_from_a_stale_backup_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
-    let kept = outdate_a_copy(&mut cluster);
+    let kept = make_stale_backup(&mut cluster);
     for _ in 0..2 {
-        cluster.end(2, Fall::Killed);
+        cluster.end(2, StopMode::Killed);
         copy(&kept, &cluster.folder.path().join("3"));
         cluster.start_all(&mut Vec::new);
         assert_rejoined(&mut cluster);
@@ -398,18 +401,18 @@ fn a_node_on_an_old_copy_rejoins() {
     }
 }
 
-/// The node with the old copy is the first one up, so it has opened its replicas when it hears of the loss. It restarts in its
-/// process, on its own peer port.
+/// The restored node starts first, so its replicas are already open when peers report its lost writes. It restarts
+/// in-process on the same peer port.
 ///
 /// Proves: fault D19.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_node_that_hears_late_of_its_loss_rejoins() {
+fn a_node_that_learns_late_of_lost_writes_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
-    let kept = outdate_a_copy(&mut cluster);
-    // what was heard is written down each second
+    let kept = make_stale_backup(&mut cluster);
+    // Wait until the nodes persist what their peers acknowledged, which they do once a second.
     thread::sleep(Duration::from_secs(2));
-    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     copy(&kept, &cluster.folder.path().join("3"));
     let start = |at: usize, after: u64| {
         thread::sleep(Duration::from_secs(after));
@@ -425,59 +428,60 @@ fn a_node_that_hears_late_of_its_loss_rejoins() {
     assert_rejoined(&mut cluster);
 }
 
-/// The node with the old copy gets ready with a node that knows nothing of the loss. Then the third one starts, and tells it.
+/// Starts the restored node with a peer that is unaware of its lost writes. Once both are ready, starts the remaining
+/// node, which reports the loss.
 fn tell_a_ready_node_of_its_loss(cluster: &mut Cluster, kept: &Path) {
-    // what was heard is written down each second
+    // Wait until the nodes persist what their peers acknowledged, which they do once a second.
     thread::sleep(Duration::from_secs(2));
-    (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+    (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
     copy(kept, &cluster.folder.path().join("3"));
-    forget_promises(cluster, 2);
+    remove_promises_file(cluster, 2);
     cluster.start_from(1, &mut Vec::new);
     cluster.start_all(&mut Vec::new);
 }
 
-fn forget_promises(cluster: &Cluster, node: usize) {
-    // a node writes it only once it has heard of something
+fn remove_promises_file(cluster: &Cluster, node: usize) {
+    // The file may not exist, because a node creates it only when it has something to record.
     _ = fs::remove_file(cluster.folder.path().join(format!("{node}/promises")));
 }
 
-/// It restarts inside its process, and is not ready again before it has rejoined.
+/// The node restarts in-process and stays unready until it has rejoined.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_ready_node_that_hears_of_its_loss_rejoins() {
+fn a_ready_node_that_learns_of_lost_writes_rejoins() {
     let mut cluster = Cluster::start(&mut Vec::new);
-    let kept = outdate_a_copy(&mut cluster);
+    let kept = make_stale_backup(&mut cluster);
     tell_a_ready_node_of_its_loss(&mut cluster, &kept);
     let third = cluster.nodes[2].as_ref().expect("the third node");
     eventually("it is ready a second time", || third.log().matches(" ready ").count() == 2);
     assert_rejoined(&mut cluster);
 }
 
-/// It is killed while it waits to rejoin, and afterwards no other node knows of the loss.
+/// The node is killed while waiting to rejoin. It must remember its lost writes even though no peer does.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_node_remembers_its_loss_across_a_restart() {
     let mut cluster = Cluster::start(&mut Vec::new);
-    let kept = outdate_a_copy(&mut cluster);
+    let kept = make_stale_backup(&mut cluster);
     run(&cluster, "cluster balance pause");
     tell_a_ready_node_of_its_loss(&mut cluster, &kept);
     cluster.nodes[2].as_ref().expect("the third node").wait_for_log("waiting until this node's replicas");
-    cluster.end(2, Fall::Killed);
+    cluster.end(2, StopMode::Killed);
     run(&cluster, "cluster balance on");
-    (0..2).for_each(|at| cluster.end(at, Fall::Killed));
-    (1..=2).for_each(|node| forget_promises(&cluster, node));
+    (0..2).for_each(|at| cluster.end(at, StopMode::Killed));
+    (1..=2).for_each(|node| remove_promises_file(&cluster, node));
     cluster.start_all(&mut Vec::new);
     assert_rejoined(&mut cluster);
     assert!(!cluster.folder.path().join("3/rejoining").exists());
 }
 
-/// The same byte rots on two of three nodes. No reader gets anything else than was written, the node says what is damaged, and other
-/// partitions go on.
+/// The same byte is corrupted on two of three nodes. Consumers never get corrupt data, the corruption is reported, and
+/// other partitions stay available.
 ///
 /// Proves: fault D11.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_byte_that_rots_on_most_nodes_is_said() {
+fn corruption_on_a_majority_is_reported() {
     let small = || ["--set", "log.segment.bytes=1048576"].map(str::to_owned).to_vec();
     let cluster = Cluster::start(&mut small.clone());
     let brokers = cluster.brokers();
@@ -485,8 +489,8 @@ fn a_byte_that_rots_on_most_nodes_is_said() {
     let expected = values("orders", 0..30_000);
     let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
-    rot(&cluster, leads);
-    rot(&cluster, (leads + 1) % 3);
+    corrupt_segment(&cluster, leads);
+    corrupt_segment(&cluster, (leads + 1) % 3);
     let mut connection = peer::Connection::open(&cluster.bootstrap[0]).expect("a connection");
     assert_eq!(
         peer::set_for_all_brokers(&mut connection, "log.check.interval.ms", "1000").expect("an answer"),
@@ -516,8 +520,8 @@ fn a_byte_that_rots_on_most_nodes_is_said() {
     assert_eq!(peer::produce(&mut connection, "others", 0, batch).expect("an answer"), (0, 0));
 }
 
-/// Five hundred producers write to a leader that has lost its followers. Each gets an error that has it try again, soon; the node's memory
-/// stays small; and all goes on once the followers are back.
+/// 500 producers write to a leader that has lost its followers. Each promptly gets a retriable error, memory use stays
+/// low, and writes resume when the followers return.
 ///
 /// Proves: fault M02.
 #[test]
@@ -530,7 +534,7 @@ fn producers_without_a_quorum_cost_little() {
     let leader = settled_leader(&brokers);
     let leads = cluster.bootstrap.iter().position(|broker| *broker == leader).expect("its number");
     let others: Vec<usize> = (0..3).filter(|node| *node != leads).collect();
-    others.iter().for_each(|node| cluster.end(*node, Fall::Killed));
+    others.iter().for_each(|node| cluster.end(*node, StopMode::Killed));
     thread::scope(|scope| {
         for _ in 0..500 {
             scope.spawn(|| {

@@ -1,4 +1,4 @@
-//! A coordinator, or the leader of a queue, that others may have replaced does not respond from its own state.
+//! A coordinator or share-partition leader that may have been deposed must not respond from its local state.
 
 use std::time::{Duration, Instant};
 
@@ -33,8 +33,8 @@ fn pause_all_but(cluster: &Cluster, node: i32) {
     }
 }
 
-/// Before Kafka 4 all transactions of a producer have one epoch. The commit of a later one, which began at another coordinator, looks like a
-/// retry here. A success would lose that transaction.
+/// Before Kafka 4, a producer uses one epoch for all transactions. To a stale coordinator, the commit of a newer
+/// transaction therefore looks like a retry. Reporting success would lose that transaction.
 ///
 /// Proves: fault T04.
 #[test]
@@ -61,7 +61,7 @@ fn a_coordinator_without_a_majority_confirms_no_commit() {
             .with_producer_id(producer.producer_id)
             .with_producer_epoch(producer.producer_epoch)
             .with_committed(true);
-        // the second success is that of a retry, once the markers are written
+        // Commit twice. The second request is a retry, which succeeds once the markers are written.
         for _ in 0..2 {
             let code = wait_for(|| {
                 Some(coordinator.call(&commit, 3).expect("a response").error_code).filter(|it| *it != 51)
@@ -74,7 +74,8 @@ fn a_coordinator_without_a_majority_confirms_no_commit() {
     assert_eq!(coordinator.call(&commit, 3).expect("a response").error_code, 16);
 }
 
-/// A request would otherwise wait for its commit for 5 seconds, while another coordinator may serve already.
+/// Without a quorum, requests must fail before the 5 s commit timeout, because a new coordinator may already be
+/// available.
 #[test]
 #[ignore = ".ci/run timing"]
 fn a_coordinator_without_a_majority_fails_requests_soon() {
@@ -95,7 +96,7 @@ fn a_coordinator_without_a_majority_fails_requests_soon() {
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
 }
 
-/// Consumers may have accepted its ready records at another leader.
+/// An isolated leader must not deliver records, because consumers may already have accepted them at a new leader.
 ///
 /// Proves: S16.
 #[test]

@@ -18,7 +18,7 @@ use kafka_protocol::{
 
 use super::{connect, files, fill, read, stop, values};
 use crate::support::{
-    broker::{Broker, Refused, http_get},
+    broker::{Broker, StartFailure, http_get},
     peer::{self, Connection},
     wait::eventually,
 };
@@ -26,8 +26,8 @@ use crate::support::{
 /// Small segments, so that a partition has several.
 const SEGMENTS: [&str; 2] = ["--set", "log.segment.bytes=1048576"];
 
-/// Indexes are caches: cut, garbled, emptied or deleted while the broker is down, they are rebuilt and answers are the same,
-/// by offset and by time.
+/// Indexes that are truncated, garbled, emptied or deleted while the broker is down are rebuilt. Lookups by offset and
+/// timestamp are unchanged.
 ///
 /// Proves: fault D15.
 #[test]
@@ -82,14 +82,14 @@ fn stale_files_are_harmless() {
     assert!(data.path().join("notes.txt").exists(), "what is not ours is left alone");
 }
 
-/// A partition's folder that the node does not know, such as one that a user copied in, is moved aside with every byte, and the log and
-/// the health check say where it is. Files that are not a partition's stay where they are.
+/// An unknown partition directory, such as one a user copied in, is moved aside intact. The log and the health check
+/// give its new path. Other files are not moved.
 ///
 /// Proves: fault D20.
 #[test]
-fn records_that_no_partition_claims_are_kept() {
+fn unknown_partition_directories_are_preserved() {
     let data = tempfile::tempdir().expect("a data directory");
-    stop(Broker::on(data.path(), &SMALL_RING));
+    stop(Broker::on(data.path(), &SMALL_WAL));
     let write = |path: &str, bytes: &[u8]| {
         let path = data.path().join(path);
         fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
@@ -100,7 +100,7 @@ fn records_that_no_partition_claims_are_kept() {
     write("draft.tmp", b"words");
     write("begun-0/partition.metadata", b"version: 0");
     for code in [0, 36] {
-        let broker = Broker::on(data.path(), &SMALL_RING);
+        let broker = Broker::on(data.path(), &SMALL_WAL);
         let health = http_get(&broker.admin, "/healthz");
         assert!(
             health.starts_with("HTTP/1.1 503") && health.contains("unclaimed holds copied-0"),
@@ -116,12 +116,12 @@ fn records_that_no_partition_claims_are_kept() {
     assert_eq!(found("draft.tmp").as_deref(), Some(&b"words"[..]));
     assert!(!data.path().join("begun-0").exists(), "what holds no record is as if it never was");
     fs::remove_dir_all(data.path().join("unclaimed")).expect("taking it away");
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     assert!(http_get(&broker.admin, "/healthz").starts_with("HTTP/1.1 200"));
 }
 
-/// A partition whose folder cannot be read is offline alone; the others serve. Clients that do not know the error of a disk get one that
-/// makes them look for another leader, and Metadata names the replica as offline. The broker runs as another user if this is root.
+/// An unreadable directory takes only that partition offline, and Metadata lists the replica as offline. Clients too
+/// old for KAFKA_STORAGE_ERROR get NOT_LEADER_OR_FOLLOWER. If the test runs as root, the broker runs as another user.
 ///
 /// Proves: fault D22, F18, M11.
 #[test]
@@ -147,7 +147,8 @@ fn an_unreadable_partition_is_offline_alone() {
         let fetched = peer::fetch_in_version(&mut connect(&broker), version, "barred", 0, 0, 0);
         assert_eq!(fetched.expect("an answer").error_code, code, "v{version}");
     }
-    // Error, leader, replicas in sync, offline replicas, which version 5 brought; all replicas are listed in any case.
+    // The tuples are (error code, leader, ISR, offline replicas). Offline replicas were added in v5. The replica list
+    // is always complete.
     let offline = |dead| (5, -1, vec![], dead);
     let serving = (0, 1, vec![1], vec![]);
     for (version, dead) in [(4, vec![]), (5, vec![1]), (12, vec![1])] {
@@ -162,7 +163,7 @@ fn an_unreadable_partition_is_offline_alone() {
     assert_eq!(placement(&broker, "barred", 12), serving);
 }
 
-/// What Metadata says of partition 0, whose only replica is here: its error, leader, replicas in sync and offline ones.
+/// The Metadata of single-replica partition 0, as (error code, leader, ISR, offline replicas).
 fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>, Vec<i32>) {
     let name = TopicName(StrBytes::from_string(topic.to_owned()));
     let wanted = MetadataRequestTopic::default().with_name(Some(name));
@@ -177,20 +178,20 @@ fn placement(broker: &Broker, topic: &str, version: i16) -> (i16, i32, Vec<i32>,
     (partition.error_code, partition.leader_id.0, in_sync, offline)
 }
 
-/// The log of a broker that does not start; it must exit with 1.
+/// Starts a broker that must fail with exit status 1. Returns its log.
 fn refused(data: &Path, arguments: &[&str]) -> String {
     let data = data.to_str().expect("UTF-8");
-    match Broker::try_start(&[&["--data-dir", data], arguments, &SMALL_RING].concat()) {
+    match Broker::try_start(&[&["--data-dir", data], arguments, &SMALL_WAL].concat()) {
         Ok(_) => panic!("it started"),
-        Err(Refused { log, code }) => {
+        Err(StartFailure { log, code }) => {
             assert_eq!(code, Some(1), "{log}");
             log
         }
     }
 }
 
-/// Small files of the write-ahead log, so that a directory is soon read.
-const SMALL_RING: [&str; 2] = ["--set", "wal.file.bytes=1048576"];
+/// Small WAL files, so that the data directory is quick to read.
+const SMALL_WAL: [&str; 2] = ["--set", "wal.file.bytes=1048576"];
 
 /// Every file below a folder with its contents.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -219,7 +220,7 @@ fn assert_unchanged(folder: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
     }
 }
 
-/// The answer to one request for the first records of two topics: their errors, and how many records each has.
+/// Fetches two topics from offset 0 in one request. Returns the error code and record count of each.
 fn fetch_both(connection: &mut Connection, topics: [&str; 2]) -> [(i16, usize); 2] {
     let mut request = peer::fetch_request(topics[0], 0, 0, 0);
     request.topics.extend(peer::fetch_request(topics[1], 0, 0, 0).topics);
@@ -233,15 +234,15 @@ fn fetch_both(connection: &mut Connection, topics: [&str; 2]) -> [(i16, usize); 
     [found(0), found(1)]
 }
 
-/// What `/healthz` says of a broker with damaged files.
+/// Asserts that `/healthz` reports damaged files, and returns the response.
 fn unhealthy(broker: &Broker) -> String {
     let health = http_get(&broker.admin, "/healthz");
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("alluvium doctor --data-dir"), "{health}");
     health
 }
 
-/// An interrupted copy: the last segment of a partition lacks its end. The broker notices that at the start; this partition accepts and
-/// serves no records, the other one is served in the same answer, and the health check and the log name the file.
+/// The last segment is truncated, as by an interrupted copy. Startup takes that partition offline, and the health check
+/// and the log name the file. Another partition in the same fetch is still served.
 ///
 /// Proves: fault D14 (of a stopped node).
 #[test]
@@ -271,12 +272,12 @@ fn a_shortened_segment_takes_its_partition_offline() {
     assert_eq!(peer::produce(&mut connect(&broker), "cut", 0, more()).expect("an answer"), (0, 100));
 }
 
-/// A segment is cut under the running broker. A client that asks for its records gets an error for them, the other topic in the same
-/// answer, and keeps the connection; nothing is appended behind the hole; one line of the log names the file.
+/// A segment is truncated while the broker runs. A fetch fails for that partition only, and the connection stays open.
+/// Nothing is appended after the gap, and the file is logged once.
 ///
 /// Proves: fault D14.
 #[test]
-fn a_segment_cut_under_a_running_broker_is_an_error_of_its_partition() {
+fn truncating_a_live_segment_fails_only_its_partition() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &[]);
     fill(&broker, "cut", 4_000, 500);
@@ -293,7 +294,8 @@ fn a_segment_cut_under_a_running_broker_is_an_error_of_its_partition() {
     let lines =
         |words: &str| broker.log().lines().filter(|it| it.contains(words) && it.contains(&name)).count();
     let batch = peer::batch(&values("cut", 4_000..4_001));
-    // the client that finds the damage gets an error that makes it look for another leader, as whenever a partition stops
+    // The produce that hits the damage gets NOT_LEADER_OR_FOLLOWER, as whenever a partition stops. Later ones get
+    // KAFKA_STORAGE_ERROR.
     let codes =
         [(); 2].map(|()| peer::produce(&mut connection, "cut", 0, batch.clone()).expect("an answer").0);
     assert_eq!(codes, [6, 56]);
@@ -302,17 +304,17 @@ fn a_segment_cut_under_a_running_broker_is_an_error_of_its_partition() {
         30_000,
         "nothing was written behind the hole"
     );
-    // another thread collects the log
+    // Wait, because the broker's log is collected by another thread.
     broker.wait_for_log("partition is offline");
     assert_eq!([lines("cannot be read"), lines("offline")], [1, 1], "{}", broker.log());
 }
 
-/// A bit flips in old records. The first fetch of them starts a check of their segment; from then on the damaged batch is answered with an
-/// error, everything else as before, and the log and the health check name the file.
+/// A bit flips in old records. The first fetch triggers a check of the segment. Afterwards only fetches of the corrupt
+/// batch fail, and the log and the health check name the file.
 ///
 /// Proves: fault D08.
 #[test]
-fn a_damaged_batch_is_an_error_of_its_own() {
+fn only_the_corrupt_batch_fails() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &[]);
     fill(&broker, "rotten", 4_000, 500);
@@ -338,9 +340,10 @@ fn a_damaged_batch_is_an_error_of_its_own() {
     assert_eq!(broker.log().matches("cannot be read").count(), 1, "{}", broker.log());
 }
 
-/// A bit flips in what groups committed: their coordinator does not serve, because it would send the groups to older offsets.
+/// After a bit flip in `__consumer_offsets`, the coordinator stays unavailable instead of rewinding groups to older
+/// offsets.
 #[test]
-fn a_damaged_commit_moves_no_group() {
+fn a_corrupt_commit_does_not_rewind_groups() {
     let data = tempfile::tempdir().expect("a data directory");
     let arguments = ["--set", "offsets.topic.num.partitions=1"];
     let broker = Broker::on(data.path(), &arguments);
@@ -364,22 +367,22 @@ fn a_damaged_commit_moves_no_group() {
     eventually("it is said", || broker.log().contains("damaged"));
 }
 
-/// The folder of a partition is missing after a kill -9: the partition is offline, and its records in the write-ahead log are kept. When
-/// its topic is deleted they are deleted, too, and the name can be used again.
+/// If a partition's directory is missing after kill -9, the partition goes offline and its WAL records are preserved.
+/// Deleting the topic removes them and frees the name.
 #[test]
 fn a_partition_without_its_folder_can_be_deleted() {
     let data = tempfile::tempdir().expect("a data directory");
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "lost", 100, 10);
     stop(broker);
-    let mut broker = Broker::on(data.path(), &SMALL_RING);
+    let mut broker = Broker::on(data.path(), &SMALL_WAL);
     let batch = peer::batch(&values("lost", 100..110));
     assert_eq!(peer::produce(&mut connect(&broker), "lost", 0, batch).expect("an answer"), (0, 100));
     broker.kill();
     fs::remove_dir_all(data.path().join("lost-0")).expect("removing");
     let rescued = || files(data.path(), "", "rescued").len();
 
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     assert!(unhealthy(&broker).contains("lost-0"));
     assert_eq!(rescued(), 1);
     let topic = DeleteTopicsRequest::default()
@@ -388,18 +391,18 @@ fn a_partition_without_its_folder_can_be_deleted() {
     assert_eq!(connect(&broker).call(&topic, 5).expect("an answer").responses[0].error_code, 0);
     fill(&broker, "lost", 10, 10);
     stop(broker);
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     assert_eq!(read(&broker, "lost"), values("lost", 0..10));
     assert!(http_get(&broker.admin, "/healthz").starts_with("HTTP/1.1 200"));
     assert_eq!(rescued(), 0);
 }
 
-/// After a kill -9 the last file of the write-ahead log is empty or missing: the start is refused with a message, and nothing is touched.
-/// (`any_file` does this to every file of a small directory.)
+/// If the last WAL file is empty or missing after kill -9, startup fails with an error and changes nothing. (The
+/// `any_file` test covers every other file.)
 #[test]
 fn a_lost_file_of_the_write_ahead_log_is_refused() {
     let data = tempfile::tempdir().expect("a data directory");
-    let mut broker = Broker::on(data.path(), &SMALL_RING);
+    let mut broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "acknowledged", 20_000, 1000);
     broker.kill();
     let last = files(data.path(), "wal", "wal")
@@ -418,13 +421,13 @@ fn a_lost_file_of_the_write_ahead_log_is_refused() {
         assert_unchanged(data.path(), &before);
     }
     fs::write(&last, bytes).expect("putting it back");
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     assert_eq!(read(&broker, "acknowledged"), values("acknowledged", 0..20_000));
 }
 
-/// A directory that belongs to others is refused before anything is made in it, a lock file included.
+/// A directory with unrelated contents is rejected before anything is created in it, even a lock file.
 #[test]
-fn what_belongs_to_others_is_left_alone() {
+fn foreign_directories_are_not_modified() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
     fs::create_dir(path("pictures")).expect("a folder");
@@ -435,7 +438,7 @@ fn what_belongs_to_others_is_left_alone() {
     assert_unchanged(folder.path(), &before);
 
     let wal_dir = format!("wal.dir={}", path("wal").display());
-    stop(Broker::on(&path("first"), &[&SMALL_RING[..], &["--set", &wal_dir]].concat()));
+    stop(Broker::on(&path("first"), &[&SMALL_WAL[..], &["--set", &wal_dir]].concat()));
     let before = contents(folder.path());
     let said = refused(&path("second"), &["--set", &wal_dir]);
     assert!(said.contains("another data directory"), "{said}");
@@ -445,12 +448,12 @@ fn what_belongs_to_others_is_left_alone() {
     assert_unchanged(folder.path(), &before);
 }
 
-/// A second process, another node's directory, another cluster's identity, a newer format and an illegible one are refused with a message
-/// and exit code 1, and nothing is changed.
+/// The broker exits with an error and status 1, changing nothing, if the directory is in use, belongs to another node
+/// or cluster, or has a newer or unreadable format.
 #[test]
 fn a_data_directory_is_guarded() {
     let data = tempfile::tempdir().expect("a data directory");
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     fill(&broker, "guarded", 10, 10);
     let said = refused(data.path(), &[]);
     assert!(said.contains("in use") || said.contains("another process"), "{said}");
@@ -483,6 +486,6 @@ fn a_data_directory_is_guarded() {
         assert_unchanged(data.path(), &before);
     }
     fs::write(&meta, text).expect("writing");
-    let broker = Broker::on(data.path(), &SMALL_RING);
+    let broker = Broker::on(data.path(), &SMALL_WAL);
     assert_eq!(read(&broker, "guarded"), values("guarded", 0..10));
 }

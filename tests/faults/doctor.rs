@@ -1,4 +1,4 @@
-//! `alluvium doctor`: what is wrong with a stopped broker's directory, and serving what is left of it.
+//! Tests of `alluvium doctor`, which checks and repairs a stopped broker's data directory.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{connect, files, fill, read, stop, values};
 use crate::support::{broker::Broker, peer, wait::eventually};
 
-/// Small segments, so that a partition has several, and small files of the write-ahead log.
+/// Small segments, so that a partition has several, and small WAL files.
 const SMALL: [&str; 4] = ["--set", "log.segment.bytes=1048576", "--set", "wal.file.bytes=4194304"];
 
 pub(super) fn command(data: &Path, arguments: &[&str]) -> Command {
@@ -28,7 +28,7 @@ pub(super) fn command(data: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs it; the exit code and the document.
+/// Runs `alluvium doctor`. Returns its exit status and JSON output.
 fn doctor(data: &Path, arguments: &[&str]) -> (Option<i32>, Value) {
     let Output { status, stdout, stderr } =
         command(data, &[&["-O", "json"], arguments].concat()).output().expect("running it");
@@ -57,7 +57,7 @@ pub(super) fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     contents
 }
 
-/// The values that a consumer gets, from the first available one on.
+/// Consumes a topic from its earliest offset and returns the values.
 fn consumed(broker: &Broker, topic: &str) -> Vec<String> {
     let output = Command::new(env!("CARGO_BIN_EXE_alluvium"))
         .args(["consume", topic, "-o", "start", "-e", "--jsonl", "--brokers", &broker.bootstrap])
@@ -70,10 +70,10 @@ fn consumed(broker: &Broker, topic: &str) -> Vec<String> {
     lines.lines().map(|line| value(line).as_str().expect("text").to_owned()).collect()
 }
 
-/// Every whole record is served again, at its own offset, with damage of each kind; without `--repair` nothing is changed, and without
-/// an answer nothing is repaired.
+/// For each kind of damage, a repair restores every intact record at its original offset. Nothing changes without
+/// `--repair` and confirmation.
 #[test]
-fn what_is_left_of_a_partition_is_served() {
+fn repair_restores_all_intact_records() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL);
     for topic in ["whole", "cut", "rotten", "removed"] {
@@ -130,10 +130,10 @@ fn what_is_left_of_a_partition_is_served() {
     assert_eq!(doctor(data.path(), &[]).0, Some(0));
 }
 
-/// A user has removed the write-ahead log: after a clean stop nothing is lost; after kill -9 everything is there that reached the segments,
-/// also of topics that were made since the last checkpoint. Groups keep their place.
+/// Repairs a directory whose WAL was deleted. After a clean shutdown nothing is lost. After kill -9, all records that
+/// reached the segments survive, even in topics created since the last checkpoint. Groups keep their offsets.
 #[test]
-fn a_write_ahead_log_that_is_gone_is_begun_again() {
+fn repair_recreates_a_missing_wal() {
     for clean in [true, false] {
         let data = tempfile::tempdir().expect("a data directory");
         let mut broker = Broker::on(data.path(), &SMALL);
@@ -160,7 +160,7 @@ fn a_write_ahead_log_that_is_gone_is_begun_again() {
     }
 }
 
-/// A repair that is killed midway is begun again, and ends as one that was not.
+/// A repair that is killed midway can be rerun, with the same result as an uninterrupted one.
 #[test]
 fn a_repair_that_was_killed_is_repeated() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -189,7 +189,7 @@ fn a_repair_that_was_killed_is_repeated() {
     assert_eq!(consumed(&broker, "rotten").len() as i64, 30_000 - lost);
 }
 
-/// The directory of a broker that runs is left alone, and so is one that is no data directory.
+/// `doctor` does not touch a running broker's directory, or one that is not a data directory.
 #[test]
 fn only_a_stopped_broker_is_examined() {
     let data = tempfile::tempdir().expect("a data directory");
@@ -204,12 +204,12 @@ fn only_a_stopped_broker_is_examined() {
     );
 }
 
-/// A bit flips in the metadata's record of a topic: the broker does not start, nothing is removed, and a repair serves the topic again. A
-/// start that did not check the checksum would delete the files of that topic.
+/// After a bit flip in a topic's metadata record, startup fails without deleting anything, and a repair restores the
+/// topic. Without the checksum check, startup would delete the topic's files.
 ///
 /// Proves: fault D08.
 #[test]
-fn a_topic_outlives_its_rotten_metadata() {
+fn a_topic_survives_corrupt_metadata() {
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL);
     for topic in ["rotten", "later"] {
@@ -219,7 +219,7 @@ fn a_topic_outlives_its_rotten_metadata() {
     let log = files(data.path(), "__cluster_metadata-0", "log").pop().expect("a segment");
     let mut bytes = fs::read(&log).expect("a segment");
     let name = bytes.windows(6).position(|part| part == b"rotten").expect("the topic's record");
-    // behind the name and the id: the last byte of the first replica's number
+    // Flip a bit in the last byte of the first replica's ID, which follows the topic name and ID.
     bytes[name + 6 + 16 + 7] ^= 2;
     fs::write(&log, bytes).expect("spoiling it");
     let path = data.path().to_str().expect("UTF-8");
@@ -236,10 +236,10 @@ fn a_topic_outlives_its_rotten_metadata() {
     assert_eq!(read(&broker, "rotten"), values("rotten", 0..100), "also after another start");
 }
 
-/// Records that were acknowledged behind the last checkpoint are served again although the segment before them is cut, whether or not a
-/// start was tried before the repair.
+/// A repair restores records acknowledged after the last checkpoint even if the preceding segment is truncated, whether
+/// or not a start was attempted first.
 #[test]
-fn what_recovery_kept_of_a_cut_partition_is_served() {
+fn repair_restores_wal_records_of_a_truncated_partition() {
     for starts in [0, 1] {
         let data = tempfile::tempdir().expect("a data directory");
         let broker = Broker::on(data.path(), &SMALL);
@@ -265,10 +265,10 @@ fn what_recovery_kept_of_a_cut_partition_is_served() {
     }
 }
 
-/// Root repairs what another user's broker has to open.
+/// After root repairs a directory, a broker running as its owner can still open it.
 #[test]
 #[ignore = ".ci/run system"]
-fn a_repaired_directory_stays_its_owners() {
+fn repair_preserves_file_ownership() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let data = tempfile::tempdir().expect("a data directory");
     let broker = Broker::on(data.path(), &SMALL);
@@ -281,12 +281,12 @@ fn a_repaired_directory_stays_its_owners() {
     assert_eq!(read(&Broker::on_as_nobody(data.path()), "kept"), values("kept", 0..100));
 }
 
-/// After a power cut, segments lack bytes that the next start writes from the write-ahead log. That is no damage.
-/// `ALLUVIUM_CRASH_ROUNDS` sets how many cuts there are.
+/// After a power cut, segments lack data that startup replays from the WAL. `doctor` must not report that as damage.
+/// `ALLUVIUM_CRASH_ROUNDS` sets the number of power cuts.
 ///
 /// Proves: fault O05.
 #[test]
-fn what_a_start_mends_is_no_damage() {
+fn recoverable_crash_states_are_not_damage() {
     let rounds = std::env::var("ALLUVIUM_CRASH_ROUNDS").map_or(30, |it| it.parse().expect("a number"));
     for seeds in Vec::from_iter(1..=rounds).chunks(10) {
         let data = tempfile::tempdir().expect("a folder");

@@ -1,4 +1,5 @@
-//! `alluvium doctor --repair` on a node of a cluster. A repaired replica is its group's only voter, so none with peers may be repaired.
+//! `alluvium doctor --repair` on a cluster node. A repair makes the replica the only voter of its Raft group, so
+//! replicas with peers must not be repaired.
 
 use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
 
@@ -8,7 +9,7 @@ use super::{
 };
 use crate::support::{
     broker::program,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer,
     wait::eventually,
 };
@@ -18,7 +19,7 @@ fn corrupt(data: &Path, partition: &str) {
     file.write_all_at(b"corrupt", 100).expect("overwriting a record");
 }
 
-/// The exit status and what was written to stderr.
+/// Runs `doctor --repair`. Returns its exit status and stderr.
 fn repair(data: &Path) -> (Option<i32>, String) {
     let output = command(data, &["--repair", "--yes"]).output().expect("running it");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -48,7 +49,7 @@ fn only_sole_replicas_are_repaired() {
             assert_eq!(peer::produce(&mut connection, topic, 0, batch).expect("a response").0, 0);
         }
     }
-    cluster.end(1, Fall::Stopped);
+    cluster.end(1, StopMode::Stopped);
     let data = cluster.folder.path().join("2");
 
     corrupt(&data, "shared-0");
@@ -71,7 +72,7 @@ fn only_sole_replicas_are_repaired() {
         peer::leader(&cluster.bootstrap[1], "later", 0).is_ok() && read.is_ok_and(|it| it.records.len() == 10)
     });
 
-    cluster.end(1, Fall::Stopped);
+    cluster.end(1, StopMode::Stopped);
     for entry in fs::read_dir(&data).expect("the directory").map(|entry| entry.expect("an entry")) {
         if entry.file_name().to_string_lossy().starts_with("checkpoint") {
             fs::remove_file(entry.path()).expect("removing a checkpoint");

@@ -1,4 +1,4 @@
-//! A disk that fills up and is freed again. Needs root, to mount a small ext4 of its own.
+//! Disk-full tests. They need root to mount a small ext4 file system.
 
 use std::{io::Write, path::PathBuf, process::Command};
 
@@ -14,7 +14,7 @@ use crate::support::{
     wait::eventually,
 };
 
-/// An ext4 in a file, mounted for the time of a test.
+/// A loop-mounted ext4 image, unmounted on drop.
 struct SmallDisk {
     folder: tempfile::TempDir,
 }
@@ -32,15 +32,15 @@ impl SmallDisk {
         disk
     }
 
-    /// Mounts the image; whether that worked. An error of the file system makes it read-only.
+    /// Mounts the image with `errors=remount-ro`. Returns whether it succeeded.
     fn mount_again(&self) -> bool {
         let mut mount = Command::new("mount");
         mount.args(["-o", "loop,errors=remount-ro"]).arg(self.folder.path().join("image")).arg(self.path());
         mount.output().is_ok_and(|output| output.status.success())
     }
 
-    /// Makes the file system meet an error, as a failing disk does: it is read-only from then on. `false` if the kernel has no such
-    /// switch.
+    /// Injects a file system error, which makes ext4 read-only as a failing disk would. Returns `false` if the kernel
+    /// does not support this.
     fn turn_read_only(&self) -> bool {
         let found =
             Command::new("findmnt").args(["-no", "SOURCE"]).arg(self.path()).output().expect("findmnt");
@@ -58,7 +58,7 @@ impl SmallDisk {
         self.folder.path().join("mounted")
     }
 
-    /// Fills it to the last byte with a file of this name.
+    /// Fills all free space with a file called `name`.
     fn fill(&self, name: &str) {
         if let Ok(mut file) = std::fs::File::create(self.path().join(name)) {
             while file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_data()).is_ok() {}
@@ -74,7 +74,7 @@ impl Drop for SmallDisk {
 
 const TOPIC: &str = "filling";
 
-/// Produces batches until one is refused; returns how many values were acknowledged and the refusal's code.
+/// Produces until a batch is rejected. Returns the number of acknowledged values and the error code.
 fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize, i16) {
     loop {
         let batch = peer::batch(&values(TOPIC, next..next + 1000));
@@ -88,8 +88,9 @@ fn produce_until_refused(connection: &mut Connection, mut next: usize) -> (usize
     }
 }
 
-/// The disk is filled, by the broker's own log and by another program: produce answers 56, the log says what to do, fetches and committed
-/// offsets go on. Space is freed: produce works again without a restart. What was acknowledged is all there, also after kill -9.
+/// When the broker or another program fills the disk, Produce fails with KAFKA_STORAGE_ERROR and the log explains the
+/// remedy. Fetches and offset commits keep working. Writes resume without a restart once space is freed, and no
+/// acknowledged record is lost, even after kill -9.
 ///
 /// Proves: R8, fault D04, fault D05, fault O04.
 #[test]
@@ -106,15 +107,18 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
             && peer::commit(&mut connection, "group", TOPIC, 1).expect("an answer") == 0
     });
 
-    // Another program takes most of the disk, so that the broker's own writes reach the reserve.
+    // Use up most of the disk, as another program might, so that the broker's writes hit its free-space reserve.
     let ballast = disk.path().join("ballast");
     std::fs::write(&ballast, vec![7; 60 << 20]).expect("the ballast fits");
     let (acknowledged, code) = produce_until_refused(&mut connection, 0);
     assert_eq!(code, 56, "a full disk is KAFKA_STORAGE_ERROR");
     assert!(acknowledged > 0);
-    broker.wait_for_log("bytes more on this disk (lower retention, delete topics)");
+    broker.wait_for_log("more bytes are free (lower retention or delete topics)");
     let health = http_get(&broker.admin, "/healthz");
-    assert!(health.starts_with("HTTP/1.1 503") && health.contains("produce is refused"), "{health}");
+    assert!(
+        health.starts_with("HTTP/1.1 503") && health.contains("produce requests are rejected"),
+        "{health}"
+    );
     assert!(http_get(&broker.admin, "/livez").starts_with("HTTP/1.1 200"), "full is no reason to restart it");
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..acknowledged), "fetch goes on");
     for offset in 2..100 {
@@ -126,7 +130,7 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
         assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, offset));
     }
 
-    // Down to the last byte: nothing of ours may break.
+    // Now fill the disk completely. The broker must keep running.
     let more = disk.path().join("more");
     disk.fill("more");
     assert_eq!(produce_until_refused(&mut connection, acknowledged), (acknowledged, 56));
@@ -151,8 +155,8 @@ fn a_full_disk_refuses_produce_and_recovers_by_itself() {
     assert_eq!(peer::committed(&mut connection, "group", TOPIC).expect("an answer"), (0, 99));
 }
 
-/// The file system becomes read-only under the broker: nothing is acknowledged any more. Once it can be written again, a start has all that
-/// was acknowledged before.
+/// Once the file system turns read-only, no write is acknowledged. After a remount and restart, all earlier
+/// acknowledged records are present.
 ///
 /// Proves: fault D21 (no acknowledgement, and the recovery).
 #[test]
@@ -170,7 +174,7 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     assert_eq!(produce(&mut connection).expect("an answer"), (0, 0));
     assert!(disk.turn_read_only(), "this kernel cannot inject an error into ext4");
     for _ in 0..3 {
-        // a broker that can make nothing durable may end
+        // The broker may exit when it can no longer write.
         let Ok(mut connection) = Connection::open(&broker.bootstrap) else { break };
         let answer = produce(&mut connection);
         assert!(!matches!(answer, Ok((0, _))), "{answer:?}");
@@ -183,8 +187,7 @@ fn nothing_is_acknowledged_on_a_disk_that_became_read_only() {
     assert_eq!(read(&broker, TOPIC), values(TOPIC, 0..1000));
 }
 
-/// On a disk that another program has filled to the last byte topics can be deleted and old records expire, which makes room: records are
-/// accepted again without a restart.
+/// Topic deletion and retention work on a completely full disk. Once they free space, writes resume without a restart.
 #[test]
 #[ignore = ".ci/run system"]
 fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
@@ -209,14 +212,15 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
         );
     }
     disk.fill("ballast");
-    // 6 if a write met the end of the disk before the broker checked it
+    // KAFKA_STORAGE_ERROR (56), or NOT_LEADER_OR_FOLLOWER (6) if a write hit ENOSPC before the broker checked the free
+    // space.
     assert!(matches!(produce_until_refused(&mut connection, 0).1, 6 | 56));
     let names = vec![TopicName(StrBytes::from_static_str("needless"))];
     let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(30_000);
     let answer = connection.call(&request, 3).expect("an answer");
     assert_eq!(answer.responses[0].error_code, 0, "{}", broker.log());
     eventually("there is room again", || {
-        // -1 while the partition that met the end of the disk starts again
+        // The high watermark is -1 while the partition restarts after ENOSPC.
         let next = peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").high_watermark;
         let Ok(next) = usize::try_from(next) else { return false };
         let batch = peer::batch(&values(TOPIC, next..next + 1000));
@@ -228,19 +232,19 @@ fn topics_can_be_deleted_and_records_expire_on_a_full_disk() {
         assert_eq!(peer::produce(&mut connection, TOPIC, 0, batch).expect("an answer").0, 0);
     }
 
-    // What is there is old for a broker that keeps records for two seconds.
+    // Restart on a full disk with a 2 s retention, so that the existing records expire.
     disk.fill("more");
     broker.kill();
     arguments.extend(["--set", "log.retention.ms=2000"]);
     let broker = Broker::on(&data, &arguments);
     let mut connection = connect(&broker);
     eventually("records expire", || {
-        // 1: the offset is out of range
+        // 1 is OFFSET_OUT_OF_RANGE.
         peer::fetch(&mut connection, TOPIC, 0, 0, 0).expect("an answer").error_code == 1
     });
 }
 
-/// A broker that was killed on a disk that is full to the last byte starts all the same, votes in each group, and serves what it has.
+/// A killed broker restarts on a completely full disk, votes in every Raft group, and serves its existing records.
 ///
 /// Proves: fault D05, fault D06.
 #[test]
@@ -263,12 +267,12 @@ fn recovery_works_on_a_full_disk() {
     assert_eq!(produce_until_refused(&mut connect(&broker), 20_000), (20_000, 56));
 }
 
-/// Coordinators whose partitions meet the end of the disk answer with the codes of coordinators, and serve again once there is room.
+/// On a full disk, coordinators return coordinator error codes, and recover once space is freed.
 ///
 /// Proves: T20.
 #[test]
 #[ignore = ".ci/run system"]
-fn coordinators_on_a_full_disk_answer_as_coordinators() {
+fn a_full_disk_causes_coordinator_errors() {
     let disk = SmallDisk::mount(160);
     let arguments = [
         "--set=wal.file.bytes=4194304",

@@ -1,4 +1,4 @@
-//! What the operating system allows the process: descriptors, the size of a file, and the signal that ends a session.
+//! Operating system limits on file descriptors and file size, and SIGHUP handling.
 
 use kafka_protocol::messages::{CreateTopicsRequest, TopicName, create_topics_request::CreatableTopic};
 use kafka_protocol::protocol::StrBytes;
@@ -11,12 +11,12 @@ use crate::support::{
     wait::eventually,
 };
 
-/// Topics of users leave room for the offsets topic, which is made when the first group comes: at the limit that systems have by
-/// default, and at a quarter of that.
+/// User topics must leave enough file descriptors for the lazily created offsets topic. Tested at the usual default
+/// limit and at a quarter of it.
 ///
 /// Proves: fault D23.
 #[test]
-fn the_first_group_finds_room_behind_topics_of_users() {
+fn descriptors_are_reserved_for_the_offsets_topic() {
     for (descriptors, partitions) in [(1_024, 10), (256, 2)] {
         let broker = Broker::ephemeral_with_descriptors(descriptors, &[]);
         let mut connection = connect(&broker);
@@ -47,8 +47,8 @@ fn the_first_group_finds_room_behind_topics_of_users() {
     }
 }
 
-/// Connections beyond the clients' part of the descriptors are closed, and the log says once which limit that is; those that are open, and
-/// the partitions, go on.
+/// Connections beyond the clients' share of file descriptors are closed, and the limit is logged once. Existing
+/// connections and partitions keep working.
 ///
 /// Proves: fault D23.
 #[test]
@@ -63,9 +63,9 @@ fn clients_beyond_the_limit_of_descriptors_are_shed() {
     let batch = peer::batch(&values("kept", 100..110));
     assert_eq!(peer::produce(&mut first, "kept", 0, batch).expect("an answer"), (0, 100));
     let log = broker.log();
-    let lines: Vec<&str> = log.lines().filter(|line| line.contains("connection closed at once")).collect();
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("connection rejected")).collect();
     assert!(
-        matches!(lines[..], [line] if line.contains("256 descriptors") && line.contains("ulimit -n")),
+        matches!(lines[..], [line] if line.contains("256 file descriptors") && line.contains("ulimit -n")),
         "{log}"
     );
     drop(others);
@@ -75,13 +75,14 @@ fn clients_beyond_the_limit_of_descriptors_are_shed() {
     });
 }
 
-/// A segment that may not grow any more stops its own partition, as a full disk does; the process lives and serves the others.
+/// A segment that reaches the file size limit stops its partition, as a full disk does. The broker keeps serving other
+/// partitions.
 ///
 /// Proves: fault D27.
 #[test]
-fn a_limit_of_file_sizes_ends_no_process() {
-    // in units of 512 bytes
-    let broker = Broker::ephemeral_behind("ulimit -f 16384", &[]);
+fn the_file_size_limit_does_not_kill_the_broker() {
+    // `ulimit -f` counts 512-byte blocks, so this is 8 MiB.
+    let broker = Broker::ephemeral_after_shell("ulimit -f 16384", &[]);
     fill(&broker, "small", 100, 10);
     let mut connection = connect(&broker);
     assert_eq!(peer::create_topic(&mut connection, "large", 1).expect("an answer"), 0);
@@ -104,16 +105,16 @@ fn a_limit_of_file_sizes_ends_no_process() {
     assert_eq!(read(&broker, "small"), values("small", 0..110));
 }
 
-/// The end of a session stops the broker in good order, unless it was started to outlive that.
+/// SIGHUP shuts the broker down gracefully, unless it was started with the signal ignored, as by nohup.
 #[test]
 fn a_hangup_ends_the_broker_unless_it_was_ignored() {
-    // these tests may themselves have been started to outlive their session
-    let mut broker = Broker::ephemeral_behind(r#"exec env --default-signal=HUP "$0" "$@""#, &[]);
+    // Reset SIGHUP to its default action, because the tests may themselves run under nohup.
+    let mut broker = Broker::ephemeral_after_shell(r#"exec env --default-signal=HUP "$0" "$@""#, &[]);
     broker.signal(Signal::HUP);
     assert!(broker.wait().success(), "{}", broker.log());
     broker.wait_for_log("stopped");
 
-    let mut broker = Broker::ephemeral_behind("trap '' HUP", &[]);
+    let mut broker = Broker::ephemeral_after_shell("trap '' HUP", &[]);
     broker.signal(Signal::HUP);
     fill(&broker, "outlives", 10, 10);
     broker.terminate();

@@ -1,5 +1,5 @@
-//! What may go wrong with the disk under a real process: it fills up, files are damaged or left over, another process has it.
-//! Each test says what the broker must do then.
+//! Disk fault tests against the real binary: full disks, damaged or leftover files, and directories in use by another
+//! process.
 
 mod any_file;
 mod cluster;
@@ -19,17 +19,16 @@ use crate::support::{
     peer::{self, Connection},
 };
 
-/// A connection, once the broker takes one.
 fn connect(broker: &Broker) -> Connection {
     Connection::open(&broker.bootstrap).expect("a ready broker takes connections")
 }
 
-/// Values that name their topic and number.
+/// Record values that contain their topic name and sequence number.
 fn values(topic: &str, numbers: std::ops::Range<usize>) -> Vec<String> {
     numbers.map(|number| format!("{topic} {number} {}", "x".repeat(number % 200))).collect()
 }
 
-/// Creates a topic of one partition and produces `count` values into it, so many in a batch.
+/// Creates a single-partition topic and produces `count` values in batches of `per_batch`.
 fn fill(broker: &Broker, topic: &str, count: usize, per_batch: usize) {
     let mut connection = connect(broker);
     assert_eq!(peer::create_topic(&mut connection, topic, 1).expect("an answer"), 0);
@@ -55,7 +54,7 @@ fn files(data: &Path, partition: &str, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Stops a broker as an operator does, and checks that it left with 0.
+/// Sends SIGTERM and asserts that the broker exits with status 0.
 fn stop(mut broker: Broker) {
     broker.terminate();
     assert!(broker.wait().success(), "{}", broker.log());

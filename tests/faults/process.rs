@@ -1,4 +1,4 @@
-//! The process itself: a sync that fails, and signals that come twice.
+//! Process-level faults: failed or slow fsyncs, and repeated signals.
 
 use std::os::unix::process::ExitStatusExt;
 
@@ -9,7 +9,7 @@ use crate::support::{
     wait::eventually,
 };
 
-/// Produces batches of 10 until the broker has ended; returns how many values were acknowledged.
+/// Produces batches of 10 until the broker exits; returns how many values were acknowledged.
 fn produce_until_gone(broker: &Broker, topic: &str) -> usize {
     let mut connection = connect(broker);
     let mut acknowledged = 0;
@@ -20,14 +20,14 @@ fn produce_until_gone(broker: &Broker, topic: &str) -> usize {
                 assert_eq!(base, acknowledged as i64);
                 acknowledged += 10;
             }
-            // Refused, or the connection broke: nothing more is acknowledged, ever.
+            // After a rejection or disconnect, this broker acknowledges no further writes.
             Ok(_) | Err(_) => return acknowledged,
         }
     }
 }
 
-/// The first sync that fails ends the process, and nothing is acknowledged after it; the next start has all that was acknowledged. The one
-/// batch that was on its way then may have reached the disk all the same: it is there whole, or not at all.
+/// The first failed fsync aborts the process, with no further acknowledgements. All acknowledged records survive the
+/// restart. The in-flight batch is either complete or absent.
 ///
 /// Proves: fault D01.
 #[test]
@@ -62,7 +62,8 @@ fn a_failed_sync_aborts_the_process() {
     );
 }
 
-/// A batch that is not committed within the request's time-out is answered with 7, once; it is still committed when the disk goes on.
+/// A batch that is not committed in time gets one REQUEST_TIMED_OUT response, but is still committed when the disk
+/// recovers.
 ///
 /// Proves: P13.
 #[test]
@@ -76,7 +77,7 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
     while timeouts.is_empty() || sent < 1000 {
         assert!(sent < 10_000, "no sync was slow");
         let batch = peer::batch(&values("slow", sent..sent + 10));
-        // The batches behind the one that timed out wait for the same sync: give them the time.
+        // Use a long timeout after the first one expires, because later batches wait for the same fsync.
         let timeout_ms = if timeouts.is_empty() { 200 } else { 30_000 };
         match peer::produce_within(&mut connection, "slow", 0, batch, timeout_ms).expect("an answer") {
             (0, base) => assert_eq!(base, sent as i64),
@@ -88,7 +89,7 @@ fn a_sync_that_takes_too_long_is_a_timeout() {
     assert_eq!(read(&broker, "slow"), values("slow", 0..sent));
 }
 
-/// A second SIGTERM ends the process at once, though a request still waits, and safely: what was acknowledged is there.
+/// A second SIGTERM exits immediately, even with a request pending, and loses no acknowledged records.
 ///
 /// Proves: fault O03.
 #[test]
@@ -97,7 +98,7 @@ fn a_second_sigterm_ends_at_once() {
     let mut broker = Broker::on(data.path(), &[]);
     peer::create_topic(&mut connect(&broker), "loaded", 1).expect("an answer");
     peer::create_topic(&mut connect(&broker), "quiet", 1).expect("an answer");
-    // A fetch that waits for records: the first signal gives it the time to be answered.
+    // Leave a fetch pending, which the graceful shutdown after the first signal waits for.
     let mut held = connect(&broker);
     held.send(&peer::fetch_request("quiet", 0, 0, 20_000), 11).expect("sending");
     let acknowledged = std::thread::scope(|scope| {
@@ -108,10 +109,10 @@ fn a_second_sigterm_ends_at_once() {
         broker.terminate();
         producing.join().expect("the producer")
     });
-    broker.wait_for_log("second signal: ending at once");
+    broker.wait_for_log("second signal: exiting immediately");
     let status = broker.wait();
     assert!(status.success(), "{status}");
-    // The last line of a stop in good order, which one that ends at once does not come to.
+    // Only a graceful shutdown logs "stopped".
     assert!(!broker.log().contains("stopped"), "{}", broker.log());
     let broker = Broker::on(data.path(), &[]);
     let found = read(&broker, "loaded");

@@ -1,4 +1,4 @@
-//! How much of the disk the write-ahead log takes.
+//! Disk usage of the write-ahead log.
 
 use std::{path::Path, time::Duration};
 
@@ -9,12 +9,12 @@ const MEBIBYTE: u64 = 1 << 20;
 
 fn bytes_below(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry"));
-    // A file may go away meanwhile.
+    // Skip files that are deleted during the scan.
     entries.filter_map(|entry| entry.metadata().ok()).map(|file| file.len()).sum()
 }
 
-/// Files of 64 MiB: one for a broker that has little to do, no more than are filled while records come, two once it rests, and one
-/// after it stopped.
+/// The WAL uses one 64 MiB file under light load, only as many as it fills under heavy load, two once idle again, and
+/// one after shutdown.
 #[test]
 fn the_write_ahead_log_stays_in_proportion_to_what_is_stored() {
     let data = tempfile::tempdir().expect("a data directory");

@@ -1,5 +1,5 @@
-//! Real input: the flights of 2013 through an outside client, three groups that read them independently, and a broker that
-//! is killed midway. `flights.py` is the client; what it counts must equal what it computes straight from the file.
+//! End-to-end test with the nycflights13 data set: a third-party client (`flights.py`), three independent consumer
+//! groups, and a broker kill midway. The consumed totals must match those computed directly from the file.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -13,10 +13,10 @@ use serde_json::Value;
 
 use crate::support::{
     broker::{Broker, http_get},
-    toolchain::{self, run_well},
+    toolchain::{self, run_checked},
 };
 
-/// The script with its interpreter, and the data; `None` where a toolchain is absent.
+/// Paths of the Python interpreter, the script and the data set.
 struct Flights {
     python: PathBuf,
     script: PathBuf,
@@ -36,7 +36,7 @@ impl Flights {
     }
 
     fn json(&self, arguments: &[&str]) -> Value {
-        let printed = run_well(&mut self.command(arguments), "").stdout;
+        let printed = run_checked(&mut self.command(arguments), "").stdout;
         serde_json::from_str(printed.lines().last().expect("a line")).expect("JSON")
     }
 
@@ -67,12 +67,12 @@ fn alluvium(broker: &Broker, arguments: &[&str]) -> Command {
 
 fn create(broker: &Broker) {
     let topic = ["topic", "create", "flights", "--partitions", "12", "--config", "retention.ms=-1"];
-    run_well(&mut alluvium(broker, &topic), "");
+    run_checked(&mut alluvium(broker, &topic), "");
 }
 
-/// Group A counts per carrier while the rows come in; the broker is killed with -9 midway and started again; group B joins
-/// later and seeks by time; group C replays from offset 0 after A has finished. All totals are those of the file, and the
-/// scripts check the order per tail number.
+/// Group A counts per carrier while the rows come in; the broker is killed with -9 midway and started again; group B
+/// joins later and seeks by time; group C replays from offset 0 after A has finished. All totals must match the file,
+/// and the scripts check the order per tail number.
 ///
 /// Proves: I5, I7, L2, O6, O7, P12.
 #[test]
@@ -114,7 +114,8 @@ fn three_groups_and_a_kill() {
     drop(broker);
 }
 
-/// Records by tail number, in their order; those without one in the order of their text, for they have no order.
+/// Record values by aircraft tail number, in log order. Records without a key have no defined order, so they are sorted
+/// by value.
 type ByTail = BTreeMap<Option<String>, Vec<String>>;
 
 /// One record as `consume --jsonl` prints it.
@@ -127,7 +128,7 @@ struct Printed {
     value: String,
 }
 
-/// What a group read, each position once.
+/// Groups record values by key (the tail number).
 fn by_tail(records: impl IntoIterator<Item = (Option<String>, String)>) -> ByTail {
     let mut tails = ByTail::new();
     for (key, value) in records {
@@ -143,7 +144,7 @@ fn printed(lines: &str) -> impl Iterator<Item = Printed> {
     lines.lines().map(|line| serde_json::from_str(line).expect("a record as JSON"))
 }
 
-/// A group that goes on until every record was seen, then is interrupted, which is how it leaves.
+/// Reads a consumer's output until it has printed `records` distinct records, then stops it with SIGINT.
 fn follow(mut group: Child, records: usize) -> ByTail {
     let mut lines = BufReader::new(group.stdout.take().expect("a piped stdout")).lines();
     let (mut seen, mut read) = (HashSet::new(), Vec::new());
@@ -151,7 +152,7 @@ fn follow(mut group: Child, records: usize) -> ByTail {
         let line =
             lines.next().unwrap_or_else(|| panic!("{} of {records} read", read.len())).expect("its output");
         let record: Printed = serde_json::from_str(&line).expect("a record as JSON");
-        // after the kill it may read again from its last commit
+        // Deduplicate, because after the broker is killed the consumer may reread from its last commit.
         if seen.insert((record.partition, record.offset)) {
             read.push((record.key, record.value));
         }
@@ -163,8 +164,8 @@ fn follow(mut group: Child, records: usize) -> ByTail {
     by_tail(read)
 }
 
-/// The same from the command line, with `produce --jsonl -F` and `consume -g`: what each group reads is what the file says, in the
-/// order of each tail number, though the broker is killed with -9 midway.
+/// The flights scenario with the CLI (`produce --jsonl -F` and `consume -g`). Each group must read the file's records,
+/// in order per tail number, despite a kill -9 of the broker midway.
 ///
 /// Proves: O6, P12.
 #[test]
@@ -174,7 +175,7 @@ fn from_the_command_line() {
     let totals = flights.json(&["totals", flights.csv()]);
     let folder = tempfile::tempdir().expect("a folder");
     let jsonl = folder.path().join("flights.jsonl");
-    let lines = run_well(&mut flights.command(&["jsonl", flights.csv()]), "").stdout;
+    let lines = run_checked(&mut flights.command(&["jsonl", flights.csv()]), "").stdout;
     std::fs::write(&jsonl, &lines).expect("writing");
     let expected = by_tail(lines.lines().map(|line| {
         let mut record: Value = serde_json::from_str(line).expect("JSON");
@@ -206,7 +207,7 @@ fn from_the_command_line() {
 
     let since = totals["since_ms"].as_i64().expect("a time");
     let b = ["consume", "flights", "-g", "B", "-o", "@2013-01-15T00:00Z", "-e", "--jsonl"];
-    let b: Vec<Printed> = printed(&run_well(&mut alluvium(&broker, &b), "").stdout).collect();
+    let b: Vec<Printed> = printed(&run_checked(&mut alluvium(&broker, &b), "").stdout).collect();
     let mut first = BTreeMap::new();
     for record in &b {
         first.entry(record.partition).or_insert(record.timestamp);
@@ -216,16 +217,16 @@ fn from_the_command_line() {
 
     assert!(a.join().expect("group A") == expected, "group A");
     let c = ["consume", "flights", "-g", "C", "-o", "start", "-e", "--jsonl"];
-    let read = run_well(&mut alluvium(&broker, &c), "").stdout;
+    let read = run_checked(&mut alluvium(&broker, &c), "").stdout;
     assert!(by_tail(printed(&read).map(|record| (record.key, record.value))) == expected, "group C");
     assert_eq!(
-        run_well(&mut alluvium(&broker, &c), "").stdout,
+        run_checked(&mut alluvium(&broker, &c), "").stdout,
         "",
         "a group goes on behind what it committed"
     );
 }
 
-/// Records of the topic that the broker has.
+/// The number of records written to `flights`, according to the broker's metrics.
 fn written(broker: &Broker) -> usize {
     let text = http_get(&broker.admin, "/metrics");
     let name = "kafka_server_brokertopicmetrics_messagesin_total{topic=\"flights\"} ";

@@ -1,4 +1,5 @@
-//! The fuzzer's program; `run` builds it. `ALLUVIUM_FUZZ` names the parser, and `ALLUVIUM_CORPUS` the directory for its seeds.
+//! The fuzz target, built by the `run` script. `ALLUVIUM_FUZZ` names the parser, and `ALLUVIUM_CORPUS` the directory
+//! for its seeds.
 #![no_main]
 
 use std::{env, fs, path::Path, sync::LazyLock};

@@ -1,8 +1,8 @@
-//! What clients leave at coordinators is bounded.
+//! Coordinator memory use is bounded.
 
 use kafka_protocol::messages::{GroupId, JoinGroupRequest, join_group_request::JoinGroupRequestProtocol};
 
-use super::{SMALL_BUDGET, well};
+use super::{SMALL_BUDGET, run_ok};
 use crate::support::{
     broker::Broker,
     peer::{self, Connection},
@@ -10,10 +10,10 @@ use crate::support::{
 };
 
 #[test]
-fn new_members_are_rejected_when_memory_is_used_up_and_commits_go_on() {
+fn memory_limit_rejects_new_members_but_not_commits() {
     let settings = ["--set=group.initial.rebalance.delay.ms=0", "--set=offsets.topic.num.partitions=1"];
     let broker = Broker::ephemeral_with(&[SMALL_BUDGET, settings].concat());
-    well(&broker, "topic create t", "");
+    run_ok(&broker, "topic create t", "");
     let open = || Connection::open(&broker.bootstrap).expect("a connection");
     let commits = |offset| {
         let response = open().call(&peer::commit_request("readers", "t", offset), 8).expect("a response");

@@ -1,8 +1,8 @@
-//! Deleted records leave every file, the write-ahead log too.
+//! Deleted records are erased from every file, including the WAL.
 
 use std::{fs, path::Path};
 
-use super::well;
+use super::run_ok;
 use crate::support::{broker::Broker, wait::eventually};
 
 fn is_in(folder: &Path, text: &str) -> bool {
@@ -25,25 +25,25 @@ fn compaction_retention_and_deletion_erase() {
     let settings = settings.map(|it| format!("--set={it}"));
     let arguments = settings.each_ref().map(String::as_str);
     let mut broker = Broker::on(data.path(), &arguments);
-    well(&broker, "topic create compacted -c cleanup.policy=compact -c max.compaction.lag.ms=100", "");
-    well(&broker, "topic create expired deleted kept gone", "");
+    run_ok(&broker, "topic create compacted -c cleanup.policy=compact -c max.compaction.lag.ms=100", "");
+    run_ok(&broker, "topic create expired deleted kept gone", "");
     for topic in ["compacted", "expired", "deleted", "kept"] {
-        well(&broker, &format!("produce {topic} -k k secret-{topic}"), "");
+        run_ok(&broker, &format!("produce {topic} -k k secret-{topic}"), "");
     }
-    well(&broker, "topic config set expired retention.ms=1", "");
-    well(&broker, "topic delete deleted --yes", "");
+    run_ok(&broker, "topic config set expired retention.ms=1", "");
+    run_ok(&broker, "topic delete deleted --yes", "");
     eventually("the values are in no file", || {
-        well(&broker, "produce compacted -k k newer", "");
+        run_ok(&broker, "produce compacted -k k newer", "");
         ["compacted", "expired", "deleted"]
             .iter()
             .all(|topic| !is_in(data.path(), &format!("secret-{topic}")))
     });
-    well(&broker, "produce kept last", "");
+    run_ok(&broker, "produce kept last", "");
     broker.kill();
     let mut broker = Broker::on(data.path(), &arguments[..1]);
-    assert_eq!(well(&broker, "consume kept -e -f%v,", ""), "secret-kept,last,");
-    well(&broker, "produce gone secret-gone", "");
-    well(&broker, "topic delete gone --yes", "");
+    assert_eq!(run_ok(&broker, "consume kept -e -f%v,", ""), "secret-kept,last,");
+    run_ok(&broker, "produce gone secret-gone", "");
+    run_ok(&broker, "topic delete gone --yes", "");
     broker.terminate();
     assert!(broker.wait().success() && !is_in(data.path(), "secret-gone"), "a clean stop wipes, too");
 }

@@ -1,4 +1,4 @@
-//! No client can exhaust the broker, and deleted records leave its disk.
+//! Clients cannot exhaust the broker's resources, and deleted records are erased from disk.
 
 mod coordinators;
 mod erasure;
@@ -22,7 +22,7 @@ use crate::support::{
 
 const POST: &str = "POST /v1/topics/t/records";
 
-fn well(broker: &Broker, line: &str, input: &str) -> String {
+fn run_ok(broker: &Broker, line: &str, input: &str) -> String {
     let ran = toolchain::run(
         Command::new(program()).args(line.split(' ')).args(["-B", &broker.bootstrap, "--timeout", "30s"]),
         input,
@@ -31,11 +31,11 @@ fn well(broker: &Broker, line: &str, input: &str) -> String {
     ran.stdout
 }
 
-/// Sends bytes, and reads nothing.
+/// Opens a connection and sends `bytes` without reading a response.
 fn open(address: &str, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address.trim_start_matches("http://")).expect("a connection");
     stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
-    // the broker may have closed it
+    // Ignore errors, because the broker may have closed the connection.
     drop(stream.write_all(bytes));
     stream
 }
@@ -57,7 +57,7 @@ fn memory_in_use(broker: &Broker) -> u64 {
 }
 
 #[test]
-fn no_body_becomes_a_tree() {
+fn json_bodies_are_parsed_in_bounded_memory() {
     let broker = Broker::ephemeral();
     let tree = |items: usize| format!("[{}{{}}]", r#"{"":0},"#.repeat(items));
     let (small, large) = (tree(280_000), tree(1_000_000));
@@ -97,7 +97,7 @@ fn clients_that_stall_hold_a_part_of_the_budget_for_a_while() {
 #[test]
 fn fragments_of_a_websocket_message_count_although_pings_come_between() {
     let broker = Broker::ephemeral();
-    well(&broker, "topic create t", "");
+    run_ok(&broker, "topic create t", "");
     let upgrade = "GET /v1/topics/t/socket HTTP/1.1\r\nHost: localhost\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
     let mut socket = open(&broker.http, upgrade.as_bytes());
@@ -112,23 +112,23 @@ fn fragments_of_a_websocket_message_count_although_pings_come_between() {
     eventually("it is freed", || memory_in_use(&broker) < 100_000);
 }
 
-/// The thread that creates it also sends the heartbeats.
+/// Creating the first user must be cheap, because it runs on the thread that sends heartbeats.
 #[test]
 #[ignore = ".ci/run timing"]
 fn the_first_user_costs_little_processor_time() {
     let broker = Broker::ephemeral();
-    let before = broker.processor_time();
-    well(&broker, "user create alice", "secret-enough\n");
-    let spent = broker.processor_time() - before;
+    let before = broker.cpu_time();
+    run_ok(&broker, "user create alice", "secret-enough\n");
+    let spent = broker.cpu_time() - before;
     assert!(spent < Duration::from_millis(60), "{spent:?}");
 }
 
 #[test]
 fn decompressed_records_are_bounded() {
     let broker = Broker::ephemeral();
-    well(&broker, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
-    well(&broker, "topic create t", "");
-    well(&broker, "produce t -z zstd", &format!("{}\n", "0".repeat(900_000)).repeat(14));
+    run_ok(&broker, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    run_ok(&broker, "topic create t", "");
+    run_ok(&broker, "produce t -z zstd", &format!("{}\n", "0".repeat(900_000)).repeat(14));
     let receive = || {
         ok(&broker.http, "POST /v1/queues/g/receive?topic=t&limit=100&wait=20", Value::Null)["records"].take()
     };
@@ -139,7 +139,7 @@ fn decompressed_records_are_bounded() {
     for value in [&b"before"[..], &vec![0; 40 << 20], b"after"] {
         batch.append(crate::support::peer::now_ms(), None, Some(value), &[]);
     }
-    well(&broker, "topic create huge", "");
+    run_ok(&broker, "topic create huge", "");
     let batch = batch.build().to_bytes();
     let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");
     crate::support::peer::produce(&mut connection, "huge", 0, batch).expect("a response");
@@ -149,7 +149,7 @@ fn decompressed_records_are_bounded() {
         [each(&read(0).1["records"], "value"), each(&read(2).1["records"], "value")],
         [json!(["before"]), json!(["after"])]
     );
-    assert!(matches!(read(1), (413, error) if error.to_string().contains("go on at offset 2")));
+    assert!(matches!(read(1), (413, error) if error.to_string().contains("continue at offset 2")));
     ok(&broker.http, "PATCH /v1/groups/h/settings", json!({"errors.deadletterqueue.topic.name": "dead"}));
     let receive = |wait| {
         ok(&broker.http, &format!("POST /v1/queues/h/receive?topic=huge&limit=9&wait={wait}"), Value::Null)["records"].take()
@@ -166,7 +166,7 @@ fn decompressed_records_are_bounded() {
 #[test]
 fn idle_connections_of_the_admin_port_take_no_descriptors_of_the_log() {
     let broker = Broker::ephemeral_with_descriptors(512, &[]);
-    well(&broker, "topic create t --config segment.bytes=1048576", "");
+    run_ok(&broker, "topic create t --config segment.bytes=1048576", "");
     let mut idle: Vec<_> = (0..600).map(|_| open(&broker.admin, b"GET /")).collect();
     for _ in 0..6 {
         ok(&broker.http, POST, json!({"records": [{"value": "x".repeat(400_000)}]}));
@@ -199,7 +199,7 @@ fn a_page_under_a_foreign_name_is_rejected_and_scripts_are_not() {
     }
 }
 
-/// Each group's queue would otherwise keep the whole topic in memory.
+/// Without a shared memory limit, each share group would keep the whole topic in memory.
 #[test]
 fn queues_of_many_groups_share_one_bound() {
     let broker = Broker::ephemeral_with(&SMALL_BUDGET);
@@ -239,11 +239,11 @@ fn a_response_with_configurations_is_bounded() {
     assert_eq!([0, 500, 9999].map(|at| results[at].error_code), [0, 0, 44]);
 }
 
-/// Each zero byte is six in JSON.
+/// Memory accounting must use the encoded size: each zero byte takes six bytes in JSON.
 #[test]
 fn a_stream_counts_its_records_as_they_are_encoded() {
     let broker = Broker::ephemeral();
-    well(&broker, "topic create t", "");
+    run_ok(&broker, "topic create t", "");
     let mut batch = log_store::batch::BatchBuilder::new(log_store::compression::Codec::Zstd);
     batch.append(crate::support::peer::now_ms(), None, Some(&vec![0; 3 << 20]), &[]);
     let mut connection = crate::support::peer::Connection::open(&broker.bootstrap).expect("a connection");

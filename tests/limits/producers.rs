@@ -1,4 +1,4 @@
-//! The state that producers leave in partitions is bounded.
+//! The memory used for producer state is bounded.
 
 use alluvium::protocol::messages::{
     create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest},
@@ -6,7 +6,7 @@ use alluvium::protocol::messages::{
 };
 use log_store::batch::BatchBuilder;
 
-use super::{SMALL_BUDGET, well};
+use super::{SMALL_BUDGET, run_ok};
 use crate::{
     conformance::transactions::{Transactional, patiently},
     support::{
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Sends one batch of each producer. Returns the last one's error and offset.
+/// Sends one batch per producer ID. Returns the last batch's error code and offset.
 fn produce(
     connection: &mut Connection,
     partition: i32,
@@ -40,9 +40,9 @@ fn produce(
 /// The budget allows 262,144 producers.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn new_producers_are_rejected_when_memory_is_used_up_and_known_ones_go_on() {
+fn memory_limit_rejects_only_new_producers() {
     let broker = Broker::ephemeral_with(&SMALL_BUDGET);
-    well(&broker, "topic create t", "");
+    run_ok(&broker, "topic create t", "");
     let mut wire = Wire::open(&broker.bootstrap);
     let transactional = Transactional::begin(&mut wire, "writer");
     let mut connection = Connection::open(&broker.bootstrap).expect("a connection");
@@ -66,8 +66,8 @@ fn new_producers_are_rejected_when_memory_is_used_up_and_known_ones_go_on() {
 fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
     let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
     let first = cluster.nodes[0].as_ref().expect("a node");
-    well(first, "topic create t -p 2 -r 2", "");
-    well(first, "cluster reassign t 0:1,3 1:3,2", "");
+    run_ok(first, "topic create t -p 2 -r 2", "");
+    run_ok(first, "cluster reassign t 0:1,3 1:3,2", "");
     let [mut leader, mut follower] = [(0, 0), (1, 2)].map(|(partition, node)| {
         let mut connection = Connection::open(&cluster.bootstrap[node]).expect("a connection");
         eventually("the preferred replica leads", || produce(&mut connection, partition, 0..1, 0).0 == 0);
@@ -91,7 +91,7 @@ fn a_leader_leaves_its_followers_memory_for_their_own_producers() {
 fn markers_of_empty_transactions_do_not_lock_out_new_producers() {
     let cluster = Cluster::start(&mut || SMALL_BUDGET.map(str::to_owned).into());
     let leader = cluster.nodes[2].as_ref().expect("a node");
-    well(leader, "cluster balance off", "");
+    run_ok(leader, "cluster balance off", "");
     let mut wire = Wire::open(&cluster.bootstrap[0]);
     let on_leader = |partition_index| CreatableReplicaAssignment { partition_index, broker_ids: vec![3] };
     let topic = CreatableTopic {

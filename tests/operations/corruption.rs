@@ -1,4 +1,5 @@
-//! A bit flips in the active segment of a running node, where no periodic check looks. Each kind of reader has to get it noticed.
+//! Flips a bit in a running node's active segment, which the periodic check skips. Every read path must trigger
+//! detection.
 
 use std::{fs, os::unix::fs::FileExt};
 
@@ -6,7 +7,7 @@ use super::Site;
 use crate::support::wait::{eventually, wait_for};
 
 impl Site {
-    /// Flips a bit of `text` in a node's replica of a topic, once it is there.
+    /// Waits until `text` is in the node's replica of `topic`, then flips one of its bits.
     fn corrupt(&self, node: usize, topic: &str, text: &str) {
         let find = |partition| {
             let path = self.data(node).join(format!("{topic}-{partition}/00000000000000000000.log"));
@@ -71,7 +72,7 @@ fn a_new_node_gets_the_metadata_although_the_controllers_is_corrupt() {
         crate::support::peer::Connection::open(&site.hosts[&1].client).expect("a connection");
     let controller = wait_for(|| usize::try_from(connection.call(&metadata, 12).ok()?.controller_id.0).ok());
     site.corrupt(controller, "__cluster_metadata", "orders");
-    // then the node with the corrupt log is replaced, as the manual says
+    // Replace another node first, then the one with the corrupt log, as the recovery manual describes.
     for node in [controller % 3 + 1, controller] {
         site.lose(&[node]);
         site.start(&[node]);

@@ -1,4 +1,4 @@
-//! What new nodes get, and what stays where a user has put it.
+//! Rebalancing onto new nodes, and preserving explicit replica assignments.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -17,14 +17,14 @@ use crate::support::{
     wait::eventually,
 };
 
-/// Each partition of `orders` gets records in this proportion.
+/// The relative write load of each partition of `orders`.
 const WEIGHTS: [usize; 15] = [4, 1, 1, 4, 1, 1, 4, 1, 1, 4, 1, 1, 4, 1, 1];
 
 fn produce(brokers: &str, stops: &AtomicBool) {
     while !stops.load(Relaxed) {
         for (partition, weight) in (0..).zip(WEIGHTS) {
             let batch = peer::batch(&vec!["x".repeat(2000); weight]);
-            // a leader may be moving
+            // Ignore errors, because leadership may be moving.
             let leader = peer::leader(brokers, "orders", partition).and_then(|it| Connection::open(&it));
             drop(leader.and_then(|mut leader| peer::produce(&mut leader, "orders", partition, batch)));
         }
@@ -61,7 +61,8 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
         scope.spawn(|| produce(&brokers, &stops));
         let rested = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             site.start(&[4, 5]);
-            // unchanged for longer than the time between two measurements
+            // Wait until the assignment is balanced and has been stable for longer than the balancer's measurement
+            // interval.
             let mut last = (Vec::new(), Instant::now());
             crate::support::wait::poll(|| {
                 let placed = site.assignment("orders");
@@ -100,7 +101,7 @@ fn new_nodes_get_their_share_and_explicit_assignments_stay() {
     eventually("the released partition moves", || site.assignment("mine")[4].iter().any(|node| *node > 3));
     site.wait_until_healthy();
     assert_eq!(site.assignment("mine")[..4], [[3, 1, 2]; 4]);
-    // a decommission ends an explicit assignment, and does not need the balancer
+    // Decommissioning overrides explicit assignments, and works with the balancer off.
     site.run("cluster balance off").succeeds();
     site.run("cluster decommission 2 --wait").succeeds();
     assert!(site.assignment("mine").iter().all(|nodes| nodes.len() == 3 && !nodes.contains(&2)));

@@ -1,4 +1,4 @@
-//! Who may hold a node ID, and who may found a cluster.
+//! Node ID ownership and cluster bootstrap rules.
 
 use std::{fs, thread};
 
@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use super::{Host, Site};
 use crate::support::{
     broker::{Broker, http_get},
-    cluster::{Fall, copy},
+    cluster::{StopMode, copy},
     wait::eventually,
 };
 
@@ -29,7 +29,7 @@ fn a_member_that_responds_keeps_its_id() {
         production.wait_until_healthy();
         assert!(other.rejection(id, &[]).contains("--new-cluster"));
     }
-    // a copy that even advertises the member's address
+    // A clone is rejected even if it advertises the original member's address.
     other.hosts.get_mut(&3).expect("a host").peer.clone_from(&production.hosts[&3].peer);
     assert!(other.rejection(3, &[]).contains("node 3 is running at"));
     fs::create_dir(other.data(4)).expect("a directory");
@@ -46,9 +46,9 @@ fn a_member_that_responds_keeps_its_id() {
 fn nodes_change_their_addresses() {
     let mut site = Site::of(3);
     site.fill();
-    // one node with its old seeds, then a majority, then all with new seeds
+    // Change the address of one node (keeping its old seeds), then of a majority, then of all nodes (with new seeds).
     for (round, ids) in [&[3][..], &[2, 3], &[1, 2, 3]].into_iter().enumerate() {
-        site.end(ids, Fall::Stopped);
+        site.end(ids, StopMode::Stopped);
         ids.iter().for_each(|id| _ = site.hosts.insert(*id, Host::new()));
         if ids.len() == 3 {
             site.seeds = site.hosts.values().take(3).map(|it| &*it.peer).collect::<Vec<_>>().join(",");
@@ -57,7 +57,7 @@ fn nodes_change_their_addresses() {
         site.wait_until_healthy();
         site.assert_filled(round);
     }
-    site.end(&[1, 2, 3], Fall::Stopped);
+    site.end(&[1, 2, 3], StopMode::Stopped);
     site.seeds = Site::new().seeds;
     site.start(&[1, 2, 3]);
     site.assert_filled(3);
@@ -65,17 +65,17 @@ fn nodes_change_their_addresses() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn empty_nodes_found_no_second_cluster() {
+fn empty_nodes_do_not_bootstrap_a_second_cluster() {
     let mut site = Site::of(3);
     site.fill();
     let id = site.cluster_id();
-    site.end(&[1], Fall::Killed);
+    site.end(&[1], StopMode::Killed);
     site.lose(&[2, 3]);
     let pin = format!("--set=cluster.id={}", id.as_str().expect("an ID"));
     let admin = crate::support::ports::free_addresses(2);
     let nodes = thread::scope(|scope| {
         let site = &site;
-        // one waits by cluster.bootstrap=all, and one by its cluster.id
+        // Neither may bootstrap: one because of `cluster.bootstrap=all`, the other because of its `cluster.id`.
         let flags = [vec![], vec![&*pin, "--set=cluster.bootstrap=majority"]];
         let waiting = [2, 3].into_iter().zip(flags).zip(&admin).map(|((id, flags), admin)| {
             scope.spawn(move || site.try_start(id, &[&flags[..], &["--admin-listen", admin]].concat()).ok())
@@ -83,10 +83,10 @@ fn empty_nodes_found_no_second_cluster() {
         let waiting: Vec<_> = waiting.collect();
         eventually("both are starting", || admin.iter().all(|it| std::net::TcpStream::connect(it).is_ok()));
         assert!(site.rejection(1, &["--set=cluster.id=another"]).contains("cluster.id is another"));
-        // founding would take a fraction of this time
+        // Wait much longer than bootstrapping a new cluster would take.
         thread::sleep(std::time::Duration::from_secs(4));
         assert!(admin.iter().all(|it| http_get(it, "/readyz").ends_with("starting\n")));
-        site.by_manual("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
+        site.run_documented("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
         let survivor = site.try_start(1, &[&pin]).ok();
         [survivor]
             .into_iter()

@@ -12,8 +12,8 @@ use crate::{
     },
 };
 
-/// The coordinator's link to the leader holds an abort marker back, and the retry goes through the third node. The link recovers during the
-/// producer's next transaction, which has the same epoch.
+/// The coordinator's link to the leader delays an abort marker, and the retry goes through the third node. The link
+/// recovers during the producer's next transaction, which has the same epoch.
 ///
 /// Proves: fault T03.
 #[test]
@@ -46,7 +46,8 @@ fn a_delayed_marker_does_not_end_the_next_transaction() {
     assert_eq!(site.committed("ledger"), ["first", "committed"]);
 }
 
-/// The coordinator is cut off before the topic is created. A partition's leader adds it in version 4, which needs no metadata.
+/// The coordinator is isolated before the topic is created. The partition is added with AddPartitionsToTxn v4, as a
+/// leader would do, which needs no metadata.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
@@ -58,7 +59,7 @@ fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
     let open = || Wire::open(&site.hosts[&3].client);
     let mut producer = Transactional::begin(&mut open(), "writer");
     site.gate(3).shut(true);
-    site.block_calls_of(3);
+    site.block_outbound(3);
     [1, 2].iter().for_each(|id| site.nodes[id].wait_for_log("node 3 is down"));
     let first = site.hosts[&1].client.clone();
     let leader = || peer::leader(&first, "ledger", 0).and_then(|it| Connection::open(&it));
@@ -68,7 +69,7 @@ fn a_topic_that_the_coordinator_does_not_know_yet_gets_its_marker() {
     });
     assert_eq!(producer.add(&mut open(), 4, "ledger", 0), 0);
     assert_eq!(producer.end(&mut open(), 3, true), 0);
-    // longer than any timeout of the coordinator's requests
+    // Wait longer than any of the coordinator's request timeouts.
     std::thread::sleep(std::time::Duration::from_secs(12));
     site.open_gates();
     eventually("the marker is written", || {

@@ -1,4 +1,4 @@
-//! Running a cluster: recovery by the manual's commands, the health signals, and growth.
+//! Cluster operations: the documented recovery procedures, health signals, and adding nodes.
 
 mod corruption;
 mod growth;
@@ -19,8 +19,8 @@ use std::{
 use serde_json::Value;
 
 use crate::support::{
-    broker::{Broker, Refused, program},
-    cluster::Fall,
+    broker::{Broker, StartFailure, program},
+    cluster::StopMode,
     gate::Gate,
     ports::free_addresses,
     wait::{eventually, poll},
@@ -38,13 +38,13 @@ const SETTINGS: [&str; 6] = [
 ];
 
 #[derive(Debug)]
-struct Ran {
+struct CliOutput {
     code: i32,
     stdout: String,
     stderr: String,
 }
 
-impl Ran {
+impl CliOutput {
     #[track_caller]
     fn succeeds(self) -> Self {
         assert_eq!(self.code, 0, "{self:?}");
@@ -59,14 +59,14 @@ impl Ran {
         );
     }
 
-    /// The rows of its JSON output.
+    /// The rows of the command's JSON output.
     fn rows(&self) -> Vec<Value> {
         let document: Value = serde_json::from_str(&self.stdout).unwrap_or_default();
         document["data"].as_array().cloned().unwrap_or_default()
     }
 }
 
-fn run(brokers: &str, line: &str, input: &str) -> Ran {
+fn run(brokers: &str, line: &str, input: &str) -> CliOutput {
     let mut child = Command::new("timeout")
         .arg("90")
         .arg(program())
@@ -81,13 +81,17 @@ fn run(brokers: &str, line: &str, input: &str) -> Ran {
     drop(child.stdin.take().expect("a pipe").write_all(input.as_bytes()));
     let output = child.wait_with_output().expect("its end");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    Ran { code: output.status.code().unwrap_or(-1), stdout: text(output.stdout), stderr: text(output.stderr) }
+    CliOutput {
+        code: output.status.code().unwrap_or(-1),
+        stdout: text(output.stdout),
+        stderr: text(output.stderr),
+    }
 }
 
-/// Where a node runs.
+/// A node's addresses and optional proxy.
 struct Host {
     client: String,
-    /// A gate listens here, in front of `behind`.
+    /// The advertised peer address. If there is a `Gate` proxy, it listens here and forwards to `behind`.
     peer: String,
     behind: String,
     http: String,
@@ -101,13 +105,13 @@ impl Host {
     }
 }
 
-/// Up to five nodes, of which the first three are the seeds. Every kill is a power cut.
+/// A test cluster of up to five nodes, with the first three as seeds. By default, every kill simulates a power cut.
 struct Site {
     folder: tempfile::TempDir,
     hosts: BTreeMap<usize, Host>,
     nodes: BTreeMap<usize, Broker>,
     seeds: String,
-    /// Without this, files are on the real disk before they are synced, and a kill loses nothing.
+    /// Whether a kill simulates a power cut. If false, unsynced writes go to the real files and survive a kill.
     cuts_power: bool,
 }
 
@@ -138,7 +142,7 @@ impl Site {
         self
     }
 
-    /// Puts a gate in front of each node's peer port.
+    /// Puts a `Gate` proxy in front of each node's peer port.
     fn behind_gates(mut self) -> Self {
         for host in self.hosts.values_mut() {
             host.behind = free_addresses(1).remove(0);
@@ -151,7 +155,7 @@ impl Site {
         self.folder.path().join(id.to_string())
     }
 
-    /// The file that switches a fault of a node's disk on.
+    /// The control file that injects disk faults into a node.
     fn switch(&self, id: usize) -> PathBuf {
         self.folder.path().join(format!("switch-{id}"))
     }
@@ -173,7 +177,7 @@ impl Site {
             .collect()
     }
 
-    fn try_start(&self, id: usize, more: &[&str]) -> Result<Broker, Refused> {
+    fn try_start(&self, id: usize, more: &[&str]) -> Result<Broker, StartFailure> {
         Broker::try_start(
             &self.arguments(id).iter().map(String::as_str).chain(more.iter().copied()).collect::<Vec<_>>(),
         )
@@ -193,19 +197,19 @@ impl Site {
         }
     }
 
-    /// The log of a start that has to be rejected.
+    /// Starts a node that must be rejected. Returns its log.
     #[track_caller]
     fn rejection(&self, id: usize, more: &[&str]) -> String {
-        let Err(Refused { log, code: Some(1) }) = self.try_start(id, more) else {
+        let Err(StartFailure { log, code: Some(1) }) = self.try_start(id, more) else {
             panic!("node {id} was not rejected")
         };
         log
     }
 
-    /// Ends nodes, and returns their logs.
-    fn end(&mut self, ids: &[usize], fall: Fall) -> String {
+    /// Stops or kills nodes and returns their logs.
+    fn end(&mut self, ids: &[usize], stop_mode: StopMode) -> String {
         let ended = ids.iter().filter_map(|id| self.nodes.remove(id)).map(|mut broker| {
-            if matches!(fall, Fall::Stopped) {
+            if matches!(stop_mode, StopMode::Stopped) {
                 broker.terminate();
                 assert!(broker.wait().success(), "{}", broker.log());
                 broker.wait_for_log("stopped");
@@ -217,7 +221,7 @@ impl Site {
 
     /// Kills nodes, and removes their directories.
     fn lose(&mut self, ids: &[usize]) {
-        self.end(ids, Fall::Killed);
+        self.end(ids, StopMode::Killed);
         ids.iter().for_each(|id| fs::remove_dir_all(self.data(*id)).expect("removing a directory"));
     }
 
@@ -226,13 +230,13 @@ impl Site {
         if running.is_empty() { self.hosts[&1].client.clone() } else { running.join(",") }
     }
 
-    fn run(&self, line: &str) -> Ran {
+    fn run(&self, line: &str) -> CliOutput {
         run(&self.brokers(), line, "")
     }
 
-    /// Runs a command of the manual, on a node's directory if it names one.
+    /// Asserts that `line` appears in the recovery manual, then runs it, substituting the data directory of node `id`.
     #[track_caller]
-    fn by_manual(&self, line: &str, id: usize) -> Ran {
+    fn run_documented(&self, line: &str, id: usize) -> CliOutput {
         assert!(MANUAL.contains(&format!("alluvium {line}")), "the manual has no 'alluvium {line}'");
         self.run(&format!("{} -O json", line.replace("/var/lib/alluvium", &self.data(id).to_string_lossy())))
     }
@@ -272,7 +276,7 @@ impl Site {
     }
 }
 
-/// Every file below a directory with its content, but the lock.
+/// The contents of all files under `dir`, except the lock file.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
     let contents = |path: PathBuf| match path.is_dir() {

@@ -1,4 +1,5 @@
-//! Each recovery of `deploy/RECOVERY.md`, by its own commands. Records, groups and transactions are checked afterwards.
+//! Runs each procedure in `deploy/RECOVERY.md` with the documented commands, then checks records, groups and
+//! transactions.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +17,7 @@ use serde_json::json;
 use super::{MANUAL, Site, files, run};
 use crate::support::{
     broker::{Broker, program},
-    cluster::{Fall, copy},
+    cluster::{StopMode, copy},
     peer::Connection,
     wait::{eventually, poll},
 };
@@ -26,7 +27,8 @@ fn numbers(range: std::ops::Range<usize>) -> String {
 }
 
 impl Site {
-    /// Writes 60 records into `orders`, of which a group reads 20, and a committed, an aborted and another committed transaction.
+    /// Writes 60 records to `orders` and consumes 20 in a group. Also runs three transactions: committed, aborted and
+    /// committed.
     pub(super) fn fill(&self) {
         self.run("topic create ledger -p 1 -r 3");
         self.run("topic create orders -p 1 -r 3");
@@ -64,7 +66,8 @@ impl Site {
         ran.stdout.lines().map(str::to_owned).collect()
     }
 
-    /// Checks what [`Site::fill`] wrote, and that groups and transactions go on. `round` counts these checks.
+    /// Checks the data written by `Site::fill`, and that groups and transactions still work. `round` is the number of
+    /// earlier calls.
     #[track_caller]
     pub(super) fn assert_filled(&self, round: usize) {
         assert_eq!(self.committed("orders").join("\n") + "\n", numbers(0..60));
@@ -90,7 +93,7 @@ impl Site {
             .leader_epoch
     }
 
-    /// The manual's backup: all nodes are paused before the first is copied.
+    /// Takes a backup as the manual describes: all nodes are paused before any is copied.
     fn back_up_to(&self, other: &Self) {
         assert!(
             MANUAL.contains("kill -STOP")
@@ -107,7 +110,7 @@ impl Site {
 struct OpenTransaction(std::process::Child);
 
 impl OpenTransaction {
-    /// Returns when the topic has so many records, markers included.
+    /// Starts the producer and waits until the topic has `records` records, including markers.
     fn start(site: &Site, id: &str, records: u64) -> Self {
         let mut command = Command::new(program());
         command.args(["produce", "ledger", &format!("--tx={id}"), "-B", &site.brokers()]);
@@ -140,12 +143,12 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.fill();
     let (id, epoch) = (site.cluster_id(), site.leader_epoch("orders"));
     let recover = "recover --data-dir /var/lib/alluvium --yes";
-    site.by_manual(recover, 1).fails(1, "in use by another process");
-    site.end(&[1], Fall::Killed);
+    site.run_documented(recover, 1).fails(1, "in use by another process");
+    site.end(&[1], StopMode::Killed);
     let before = files(&site.data(1));
-    site.by_manual(recover, 1).fails(1, "they are a majority");
-    site.end(&[2, 3], Fall::Killed);
-    let preview = site.by_manual("recover --data-dir /var/lib/alluvium --dry-run", 1).succeeds();
+    site.run_documented(recover, 1).fails(1, "they are a majority");
+    site.end(&[2, 3], StopMode::Killed);
+    let preview = site.run_documented("recover --data-dir /var/lib/alluvium --dry-run", 1).succeeds();
     assert!(preview.stderr.contains("(2, 3) are removed, and must stay off"), "{preview:?}");
     assert!(preview.rows().contains(
         &json!({"topic": "orders", "partition": 0, "end_offset": 60, "loss": "possible", "state": "online"})
@@ -153,17 +156,17 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.run(&format!("recover --data-dir {}", site.data(1).display())).fails(2, "--yes");
     assert!(files(&site.data(1)) == before, "neither a preview nor a refusal changes a file");
 
-    let first = site.by_manual(recover, 1).succeeds();
-    // as if it had been interrupted just before its end, and had found no replica of one partition
+    let first = site.run_documented(recover, 1).succeeds();
+    // Simulate a recovery that found no replica of `ledger-0` and was interrupted just before finishing.
     fs::write(site.data(1).join("recovering"), "ledger-0\n").expect("a file");
     assert!(site.rejection(1, &[]).contains("was interrupted"));
-    let repeated = site.by_manual(recover, 1).succeeds();
+    let repeated = site.run_documented(recover, 1).succeeds();
     let loss = |rows: Vec<serde_json::Value>, topic: &str| {
         rows.into_iter().find(|row| row["topic"] == topic).expect("its row")["loss"].clone()
     };
     assert_eq!([loss(first.rows(), "orders"), loss(repeated.rows(), "orders")], ["possible"; 2]);
     assert_eq!(loss(repeated.rows(), "ledger"), "all");
-    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("nothing to do"));
+    assert!(site.run_documented(recover, 1).succeeds().stderr.contains("nothing to do"));
     site.start(&[1]);
     assert!(site.cluster_id() == id && site.leader_epoch("orders") > epoch + 1000);
     site.assert_filled(0);
@@ -178,14 +181,14 @@ fn a_survivor_serves_everything_and_new_nodes_join_it() {
     site.lose(&[2, 3]);
     site.start(&[2, 3]);
     let topics = ["orders", "__consumer_offsets", "__transaction_state"];
-    site.by_manual("cluster health --wait", 1).succeeds();
+    site.run_documented("cluster health --wait", 1).succeeds();
     assert!(
         topics.iter().flat_map(|it| site.assignment(it)).all(|it| it.len() == 3),
         "the topics have grown back"
     );
     assert_eq!(site.assignment("ledger"), [[1]], "its factor was set after the recovery");
     site.run("topic set-replication ledger -r 3 --wait").succeeds();
-    assert!(site.by_manual("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
+    assert!(site.run_documented("transaction abort-hanging --yes", 1).succeeds().rows().is_empty());
     eventually("three nodes vote", || !site.run("cluster quorum").stdout.contains("observer"));
     site.wait_until_replicated();
     site.lose(&[1]);
@@ -205,33 +208,35 @@ fn two_survivors_of_five_keep_what_either_has() {
     }
     site.wait_until_replicated();
     site.lose(&[3, 4, 5]);
-    site.end(&[1], Fall::Stopped);
+    site.end(&[1], StopMode::Stopped);
     let recover = "recover --data-dir /var/lib/alluvium --survivors 1,2 --yes";
-    site.by_manual(recover, 1).fails(1, "--survivors");
-    site.end(&[2], Fall::Stopped);
-    // a wrong order, by which each would take the other's metadata
+    site.run_documented(recover, 1).fails(1, "--survivors");
+    site.end(&[2], StopMode::Stopped);
+    // List the survivors in inconsistent orders, so that each would adopt the other's metadata.
     site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display())).succeeds();
-    site.by_manual(recover, 2).succeeds();
-    assert!(site.by_manual(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
-    assert!(site.by_manual(recover, 2).succeeds().stderr.contains("nothing to do"));
-    // node 1's partitions now have terms that would win against longer logs
+    site.run_documented(recover, 2).succeeds();
+    assert!(site.run_documented(recover, 1).succeeds().stderr.contains("1 partition will start EMPTY"));
+    assert!(site.run_documented(recover, 2).succeeds().stderr.contains("nothing to do"));
+    // The order can no longer change: node 1's partitions now have terms that would win elections against longer logs.
     site.run(&format!("recover --data-dir {} --survivors 2,1 --yes", site.data(1).display()))
         .fails(1, "cannot be undone");
     site.start(&[1, 2]);
-    eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
+    eventually("all partitions are recovered", || {
+        site.run_documented("cluster recover --all --yes", 1).code == 0
+    });
     site.wait_until_healthy();
     site.assert_filled(0);
     site.run("produce elsewhere again").succeeds();
     assert_eq!(site.committed("elsewhere"), ["again"]);
 }
 
-/// The operator has named each survivor first, or has forgotten `--survivors` on the second.
+/// Each survivor was recovered with itself listed first, or the second was recovered without `--survivors`.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn survivors_that_were_recovered_apart_do_not_stop_each_other() {
     let mut site = Site::of(3);
     site.fill();
-    site.end(&[1, 2, 3], Fall::Stopped);
+    site.end(&[1, 2, 3], StopMode::Stopped);
     for (id, survivors) in [(1, "1,2"), (2, "2,1"), (3, "3")] {
         site.run(&format!("recover --data-dir {} --survivors {survivors} --yes", site.data(id).display()))
             .succeeds();
@@ -239,21 +244,23 @@ fn survivors_that_were_recovered_apart_do_not_stop_each_other() {
     site.start(&[1]);
     for id in [2, 3] {
         let log = site.rejection(id, &[]);
-        assert!(log.contains("were recovered apart"), "{log}");
+        assert!(log.contains("were recovered separately"), "{log}");
     }
     site.lose(&[2]);
     site.start(&[2]);
-    eventually("all partitions are recovered", || site.by_manual("cluster recover --all --yes", 1).code == 0);
+    eventually("all partitions are recovered", || {
+        site.run_documented("cluster recover --all --yes", 1).code == 0
+    });
     site.wait_until_healthy();
     site.assert_filled(0);
 }
 
-/// They cannot reach each other at their starts, so neither is rejected.
+/// Separately recovered survivors cannot reach each other at startup, so neither is rejected.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
     let mut site = Site::of(3);
-    site.end(&[1, 2, 3], Fall::Stopped);
+    site.end(&[1, 2, 3], StopMode::Stopped);
     for id in [1, 2] {
         site.run(&format!("recover --data-dir {} --yes", site.data(id).display())).succeeds();
     }
@@ -267,7 +274,7 @@ fn survivors_that_run_apart_are_unhealthy_until_one_stops() {
             ran.code == 6 && (ran.stdout + &ran.stderr).contains("after a separate recovery")
         });
     }
-    site.end(&[2], Fall::Stopped);
+    site.end(&[2], StopMode::Stopped);
     site.wait_until_healthy();
 }
 
@@ -287,15 +294,15 @@ fn recover_does_not_trust_a_node_that_waits_to_rejoin() {
     let mut site = Site::of(3);
     site.create_on("pair", &[2, 3]);
     let backup = site.folder.path().join("backup");
-    site.end(&[3], Fall::Stopped);
+    site.end(&[3], StopMode::Stopped);
     copy(&site.data(3), &backup);
     site.start(&[3]);
     site.wait_until_healthy();
-    site.end(&[1], Fall::Stopped);
+    site.end(&[1], StopMode::Stopped);
     for _ in 0..20 {
         run(&site.brokers(), "produce pair", &numbers(0..1)).succeeds();
     }
-    site.end(&[3], Fall::Killed);
+    site.end(&[3], StopMode::Killed);
     copy(&backup, &site.data(3));
     let mut third = Command::new(program());
     third.args(["server", "--admin-listen", "127.0.0.1:0"]).args(site.arguments(3)).stderr(Stdio::null());
@@ -325,19 +332,19 @@ fn partitions_continue_from_their_last_replicas() {
     }
     site.wait_until_replicated();
     let preview = "cluster recover orders:0 --dry-run";
-    site.by_manual(preview, 1).fails(1, "a majority of its replicas is online");
+    site.run_documented(preview, 1).fails(1, "a majority of its replicas is online");
     site.run("cluster recover orders:7 --yes").fails(3, "orders:7");
     site.lose(&[4, 5]);
-    eventually("the nodes count as down", || site.by_manual(preview, 1).code == 0);
+    eventually("the nodes count as down", || site.run_documented(preview, 1).code == 0);
     let expected = json!({"topic": "orders", "partition": 0, "leader": 1, "end_offset": 60, "loss": "possible", "result": "would be recovered"});
-    assert_eq!(site.by_manual(preview, 1).rows(), [expected]);
+    assert_eq!(site.run_documented(preview, 1).rows(), [expected]);
     assert_eq!(site.run("cluster recover ledger --dry-run -O json").rows()[0]["loss"], "none");
     site.run("cluster recover orders").fails(2, "--yes");
     assert_eq!(site.assignment("orders"), [[4, 5, 1]]);
 
     let recover = "cluster recover --all --yes";
-    site.by_manual(recover, 1).fails(1, "single-0");
-    site.by_manual("transaction abort-hanging --yes", 1).succeeds();
+    site.run_documented(recover, 1).fails(1, "single-0");
+    site.run_documented("transaction abort-hanging --yes", 1).succeeds();
     site.assert_filled(0);
     site.run("topic config set orders min.insync.replicas=2").succeeds();
     eventually("one replica is too few", || {
@@ -345,7 +352,7 @@ fn partitions_continue_from_their_last_replicas() {
     });
     site.start(&[4, 5]);
     eventually("the empty replica is offered", || site.run("cluster recover single --dry-run").code == 0);
-    let emptied = site.by_manual(recover, 1).succeeds().rows();
+    let emptied = site.run_documented(recover, 1).succeeds().rows();
     assert!(
         emptied.len() == 1 && emptied[0]["topic"] == "single" && emptied[0]["loss"] == "all",
         "{emptied:?}"
@@ -364,8 +371,8 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     site.run("cluster reassign __transaction_state 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
     site.wait_until_replicated();
     let abort = "transaction abort-hanging --yes";
-    assert!(site.by_manual(abort, 1).succeeds().rows().is_empty(), "its coordinator knows it");
-    site.end(&[1], Fall::Killed);
+    assert!(site.run_documented(abort, 1).succeeds().rows().is_empty(), "its coordinator knows it");
+    site.end(&[1], StopMode::Killed);
     eventually("the coordinator aborts it", || site.run("transaction abort a --yes").code == 0);
     eventually("the marker is written", || {
         site.run("transaction list").stdout.contains("CompleteAbort")
@@ -381,11 +388,12 @@ fn a_transaction_that_lost_its_marker_is_aborted() {
     site.run("produce ledger behind").succeeds();
     let preview = site.run("transaction abort-hanging --dry-run -O json").succeeds();
     assert!(preview.rows().first().is_some_and(|row| row["start_offset"] == 0), "{preview:?}");
-    assert_eq!(site.by_manual(abort, 1).succeeds().rows()[0]["result"], "aborted");
+    assert_eq!(site.run_documented(abort, 1).succeeds().rows()[0]["result"], "aborted");
     assert_eq!(site.committed("ledger"), ["behind"]);
 }
 
-/// The queue has finished ten records, of which the survivor has five. New records reuse the other offsets.
+/// The share group has finished ten records, but the surviving replica has only five. New records reuse the lost
+/// offsets and must be delivered.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_queue_skips_no_job_after_its_partition_lost_records() {
@@ -400,7 +408,7 @@ fn a_queue_skips_no_job_after_its_partition_lost_records() {
     work(&site, 0..5);
     site.run("cluster reassign __consumer_offsets 0:2,3,4 1:2,3,4 2:2,3,4 3:2,3,4 4:2,3,4").succeeds();
     site.wait_until_replicated();
-    site.end(&[1], Fall::Killed);
+    site.end(&[1], StopMode::Killed);
     work(&site, 5..10);
     site.lose(&[4, 5]);
     site.start(&[1]);
@@ -416,7 +424,7 @@ fn each_of_three_disks_dies_in_turn() {
     for id in 1..=3 {
         site.lose(&[id]);
         site.start(&[id]);
-        site.by_manual("cluster health --wait", id).succeeds();
+        site.run_documented("cluster health --wait", id).succeeds();
         site.wait_until_healthy();
         eventually("three nodes vote", || site.run("cluster quorum").stdout.matches("voter").count() == 2);
     }
@@ -426,7 +434,7 @@ fn each_of_three_disks_dies_in_turn() {
 /// Each transaction writes its number into all six partitions of `stream`, while the backups are taken.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_backup_keeps_transactions_whole_and_harms_nobody() {
+fn backups_under_load_keep_transactions_atomic() {
     let production = Site::of(3);
     production.fill();
     production.run("topic create stream -p 6 -r 3").succeeds();
@@ -451,9 +459,12 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
         stops.store(true, Relaxed);
     });
     for id in 1..=3 {
-        moved.by_manual("doctor --data-dir /var/lib/alluvium", id).succeeds();
+        moved.run_documented("doctor --data-dir /var/lib/alluvium", id).succeeds();
         drill
-            .by_manual("recover --data-dir /var/lib/alluvium --new-cluster=drill --survivors 1,2,3 --yes", id)
+            .run_documented(
+                "recover --data-dir /var/lib/alluvium --new-cluster=drill --survivors 1,2,3 --yes",
+                id,
+            )
             .succeeds();
     }
     let seeds = std::mem::replace(&mut drill.seeds, production.seeds.clone());
@@ -464,7 +475,7 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
         site.start(&[1, 2, 3]);
         assert_eq!(site.cluster_id() == production.cluster_id(), is_same_cluster);
         site.wait_until_healthy();
-        // a producer that starts again ends the transaction that was open at the backup
+        // Restart each producer, to end the transaction that was open at backup time.
         (0..3).for_each(|writer| _ = site.run(&format!("produce stream -p 0 end --tx=w{writer}")).succeeds());
         let mut values = site.committed("stream");
         values.retain(|it| it != "end");
@@ -475,7 +486,7 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
             "{values:?}"
         );
         site.assert_filled(0);
-        site.end(&[1, 2, 3], Fall::Killed);
+        site.end(&[1, 2, 3], StopMode::Killed);
     }
     production.assert_filled(0);
     for log in production.nodes.values().map(Broker::log) {
@@ -485,7 +496,7 @@ fn a_backup_keeps_transactions_whole_and_harms_nobody() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
-fn one_nodes_copy_becomes_a_cluster_beside_its_original() {
+fn a_cloned_node_becomes_a_separate_cluster() {
     let (production, mut drill) = (Site::of(3), Site::new());
     production.run("topic create orders -p 1 -r 3").succeeds();
     production.back_up_to(&drill);
@@ -496,14 +507,15 @@ fn one_nodes_copy_becomes_a_cluster_beside_its_original() {
     production.wait_until_healthy();
 }
 
-/// The others keep connecting to that address, and its metadata has fenced them.
+/// The old members keep connecting to the reused address. They must keep running although the new cluster's metadata
+/// fences them.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_new_cluster_at_a_members_address_stops_no_other_member() {
     let mut site = Site::of(3);
     site.run("topic create orders -p 1 -r 3").succeeds();
-    site.end(&[3], Fall::Stopped);
-    // it is repeated, and the operator corrects the list
+    site.end(&[3], StopMode::Stopped);
+    // Run the recovery twice, then again with a corrected survivor list.
     for survivors in ["1,3", "1,3", "3"] {
         site.run(&format!(
             "recover --data-dir {} --new-cluster=copy --survivors {survivors} --yes",
@@ -517,21 +529,21 @@ fn a_new_cluster_at_a_members_address_stops_no_other_member() {
     copy.wait_for_log("belongs to cluster copy");
     site.seeds = seeds;
     site.run("produce orders before").succeeds();
-    site.end(&[1, 2], Fall::Killed);
+    site.end(&[1, 2], StopMode::Killed);
     site.start(&[1, 2]);
     assert_eq!(site.committed("orders"), ["before"]);
 }
 
-/// Its replica of the metadata has an ID that the survivor would give out again.
+/// The lost node's metadata replica has an ID that the survivor would reuse.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn a_lost_node_that_the_survivor_never_knew_is_rejected() {
     let mut site = Site::of(3);
-    site.end(&[1], Fall::Stopped);
+    site.end(&[1], StopMode::Stopped);
     site.start(&[4]);
-    site.end(&[4], Fall::Killed);
+    site.end(&[4], StopMode::Killed);
     site.lose(&[2, 3]);
-    site.by_manual("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
+    site.run_documented("recover --data-dir /var/lib/alluvium --yes", 1).succeeds();
     site.start(&[1]);
     site.start(&[2, 3]);
     assert!(site.rejection(4, &[]).contains("cannot come back"));

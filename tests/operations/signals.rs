@@ -1,4 +1,4 @@
-//! Puts a cluster into each bad state, and checks that all signals say the same.
+//! Puts a cluster into each unhealthy state and checks that all health signals agree.
 
 use std::{
     collections::BTreeSet,
@@ -14,14 +14,14 @@ use serde_json::Value;
 use super::{Site, run};
 use crate::support::{
     broker::{Broker, http_get},
-    cluster::Fall,
+    cluster::StopMode,
     gate::Gate,
     http,
     peer::{self, Connection},
     wait::{eventually, poll},
 };
 
-/// The checks of `cluster health` in their order, by their labels in the metrics.
+/// The metric labels of the `cluster health` checks, in output order.
 const CHECKS: [&str; 6] = [DOWN, OFFLINE, BEHIND, NO_CONTROLLER, VOTERS, FAULTS];
 const DOWN: &str = "brokers_down";
 const OFFLINE: &str = "offline_partitions";
@@ -30,19 +30,19 @@ const NO_CONTROLLER: &str = "no_controller";
 const VOTERS: &str = "voters_down";
 const FAULTS: &str = "broker_faults";
 
-/// What one node says.
+/// The health signals reported by one node.
 #[derive(Debug, PartialEq, Eq)]
 struct Signals {
     failed_checks: BTreeSet<&'static str>,
     failed_in_metrics: BTreeSet<&'static str>,
-    /// The exit status of `cluster health`, `/healthz`, the metric and the console.
+    /// Health according to the exit status of `cluster health`, `/healthz`, the metric and the console.
     healthy: [bool; 4],
-    /// `/readyz` and `/livez`.
+    /// Whether `/readyz` and `/livez` succeed.
     serves: [bool; 2],
-    /// In Metadata and the console.
+    /// Whether Metadata and the console show offline partitions.
     has_offline: [bool; 2],
     has_controller: bool,
-    /// Shown as down by `cluster info`, fenced in DescribeCluster, and down in the console.
+    /// The nodes shown as down by `cluster info`, fenced in DescribeCluster, and down in the console.
     down: [Vec<i64>; 3],
 }
 
@@ -58,7 +58,7 @@ fn signals(node: &Broker) -> Option<Signals> {
         run(&node.bootstrap, "cluster info -O json", ""),
         http::send(&node.http, "GET /v1/cluster", &[], b"").1,
     );
-    // a node that is cut off closes connections
+    // These calls may fail, because an isolated node closes client connections.
     let mut connection = Connection::open(&node.bootstrap).ok()?;
     let cluster =
         connection.call(&DescribeClusterRequest::default().with_include_fenced_brokers(true), 2).ok()?;
@@ -105,11 +105,11 @@ struct State {
     name: &'static str,
     enter: fn(&mut Site),
     leave: fn(&mut Site),
-    /// The nodes that are asked.
+    /// The nodes whose signals are checked.
     witnesses: &'static [usize],
     failed: &'static [&'static str],
     down: &'static [i64],
-    /// What each witness logs.
+    /// Text expected in the log of every node in `witnesses`.
     log: &'static str,
 }
 
@@ -120,11 +120,11 @@ impl Site {
 
     fn set_disk(&self, id: usize, fault: &str) {
         fs::write(self.switch(id), fault).expect("the switch");
-        // the node notices at its next write
+        // Trigger a write, so that the node detects the fault.
         self.run("produce orders -p 0 x");
     }
 
-    /// Crashes a replica's Raft task until its node gives it up.
+    /// Crashes a replica's Raft task repeatedly, until the node stops restarting it.
     fn crash_raft_task(&self, id: usize, topic: &str) {
         fs::write(self.switch(id), format!("panic {topic}")).expect("the switch");
         let produce = || {
@@ -147,7 +147,7 @@ impl Site {
         }
     }
 
-    pub(super) fn block_calls_of(&self, id: usize) {
+    pub(super) fn block_outbound(&self, id: usize) {
         (1..=3).filter(|it| *it != id).for_each(|it| self.gate(it).block(self.nodes[&id].pid()));
     }
 
@@ -166,7 +166,8 @@ impl Site {
             let agreed = poll(|| (signals(node) == expected).then_some(()));
             assert!(agreed.is_some(), "{name}: {:#?}\nshould be {expected:?}", signals(node));
         }
-        // what the alerts add up; the controller may be a node that is not asked
+        // Check the cluster-wide sums that alerts use. Skip this unless all nodes are queried, because the controller
+        // might be left out.
         if self.nodes.len() == witnesses.len() {
             let sum = |name: &str| {
                 let name = format!("kafka_controller_kafkacontroller_{name}");
@@ -201,7 +202,7 @@ impl Site {
 
 const NODE_3_IS_DOWN: State = State {
     name: "a node is killed",
-    enter: |site| _ = site.end(&[3], Fall::Killed),
+    enter: |site| _ = site.end(&[3], StopMode::Killed),
     leave: |site| site.start(&[3]),
     witnesses: &[1, 2],
     failed: &[DOWN, BEHIND, VOTERS],
@@ -229,7 +230,7 @@ fn all_signals_agree_about_nodes_and_links() {
             name: "a node is isolated",
             enter: |site| {
                 site.gate(3).shut(true);
-                site.block_calls_of(3);
+                site.block_outbound(3);
             },
             leave: Site::open_gates,
             ..NODE_3_IS_DOWN
@@ -242,7 +243,7 @@ fn all_signals_agree_about_nodes_and_links() {
         },
         State {
             name: "a node cannot connect out",
-            enter: |site| site.block_calls_of(3),
+            enter: |site| site.block_outbound(3),
             leave: Site::open_gates,
             failed: &[FAULTS],
             down: &[],
@@ -265,7 +266,7 @@ fn all_signals_agree_about_nodes_and_links() {
         },
         State {
             name: "two of three are down",
-            enter: |site| _ = site.end(&[2, 3], Fall::Killed),
+            enter: |site| _ = site.end(&[2, 3], StopMode::Killed),
             leave: |site| {
                 let begun = Instant::now();
                 site.run("topic create late --timeout 1s").fails(4, "no active controller");
@@ -314,7 +315,7 @@ fn all_signals_agree_about_disks_and_partitions() {
             name: "the follower of two replicas is down",
             enter: |site| {
                 site.create_on("two", &[1, 3]);
-                site.end(&[3], Fall::Killed);
+                site.end(&[3], StopMode::Killed);
             },
             leave: |site| {
                 site.start(&[3]);
@@ -327,14 +328,14 @@ fn all_signals_agree_about_disks_and_partitions() {
             enter: |site| {
                 site.create_on("one", &[3]);
                 site.run("produce one record").succeeds();
-                site.end(&[3], Fall::Stopped);
+                site.end(&[3], StopMode::Stopped);
             },
             ..offline
         },
         State {
             name: "the only replica is corrupt",
             enter: |site| {
-                site.end(&[3], Fall::Stopped);
+                site.end(&[3], StopMode::Stopped);
                 let segment = fs::File::options()
                     .write(true)
                     .open(site.data(3).join("one-0/00000000000000000000.log"))
@@ -361,7 +362,7 @@ fn all_signals_agree_about_disks_and_partitions() {
             ..on_node_3
         },
     ]);
-    let logs = site.end(&[1, 2, 3], Fall::Stopped);
+    let logs = site.end(&[1, 2, 3], StopMode::Stopped);
     let stops =
         logs.split("stopping: finishing requests").skip(1).filter_map(|it| it.split("stopped").next());
     assert!(stops.into_iter().all(|it| !it.contains("ERROR")) && !logs.contains("openraft"), "{logs}");
@@ -379,7 +380,7 @@ fn all_signals_agree_about_crashed_raft_tasks_and_stuck_leaders() {
         enter: |site| site.crash_raft_task(3, "one"),
         leave: |site| {
             fs::write(site.switch(3), "").expect("the switch");
-            site.end(&[3], Fall::Killed);
+            site.end(&[3], StopMode::Killed);
             site.start(&[3]);
         },
         witnesses: &[1, 2, 3],
@@ -391,7 +392,7 @@ fn all_signals_agree_about_crashed_raft_tasks_and_stuck_leaders() {
         name: "a leader commits nothing, although its follower's node responds",
         enter: |site| {
             site.crash_raft_task(3, "two");
-            site.nodes[&1].wait_for_log("leaders commit nothing");
+            site.nodes[&1].wait_for_log("leaders cannot commit");
         },
         ..crashed
     };
@@ -407,8 +408,8 @@ fn a_lost_voter_is_replaced_and_its_node_stays_visible() {
     let mut site = Site::of(4);
     site.run("topic create orders -p 4 -r 3").succeeds();
     site.run("cluster config set replica.absence.max.ms=1000").succeeds();
-    site.end(&[3], Fall::Killed);
+    site.end(&[3], StopMode::Killed);
     site.assert_signals("its replicas and its vote have moved", &[1, 2, 4], &[DOWN], &[3]);
-    site.end(&[2], Fall::Killed);
+    site.end(&[2], StopMode::Killed);
     eventually("the rest has a controller", || site.run("topic create later -r 1").code == 0);
 }

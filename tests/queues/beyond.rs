@@ -7,11 +7,11 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{run, start, well};
+use super::{run, run_ok, start};
 use crate::support::{
     broker::{Broker, http_get, program},
     http::{ask, each, ok},
-    toolchain::run_well,
+    toolchain::run_checked,
     wait::wait_for,
 };
 
@@ -21,7 +21,7 @@ fn receive(broker: &Broker, group: &str, wait: u32) -> Value {
         .take()
 }
 
-/// Receives and settles. Returns the values.
+/// Receives records and acknowledges them with `verb`. Returns their values.
 fn handle(broker: &Broker, group: &str, wait: u32, verb: &str) -> Value {
     let records = receive(broker, group, wait);
     ok(
@@ -36,9 +36,10 @@ fn send(broker: &Broker, records: Value) {
     ok(&broker.http, "POST /v1/topics/jobs/records", json!({"records": records}));
 }
 
-/// Letters say where they come from and why. They go back once, and only to their group.
+/// Dead-letter records carry their origin and failure reason. A redrive delivers them once, and only to the original
+/// group.
 #[test]
-fn dead_letters_are_kept_and_sent_back() {
+fn dead_letters_are_stored_and_redriven() {
     let broker = start(&[]);
     let at = &broker.bootstrap;
     send(
@@ -50,18 +51,18 @@ fn dead_letters_are_kept_and_sent_back() {
             .stderr
             .contains("errors.deadletterqueue.group.enable=true")
     );
-    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
-    well(
+    run_ok(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    run_ok(
         at,
         "group config a errors.deadletterqueue.topic.name=dead share.delivery.count.limit=2 share.auto.offset.reset=earliest",
         "",
     );
     let taken = ["--reject -n 1", "--release -n 1", "--release -n 1", "--ack -e"]
-        .map(|how| well(at, &format!("consume jobs --share-group a -f %v {how}"), ""));
+        .map(|how| run_ok(at, &format!("consume jobs --share-group a -f %v {how}"), ""));
     assert_eq!(taken, ["rejected", "released", "released", "fine"]);
     let origin = "topic=jobs,partition=0,offset";
     assert_eq!(
-        well(at, "consume dead -n 2 -f %k:%v:%h{%k=%v,}\\n", "")
+        run_ok(at, "consume dead -n 2 -f %k:%v:%h{%k=%v,}\\n", "")
             .replace("__dlq.errors.", "")
             .lines()
             .collect::<Vec<_>>(),
@@ -73,15 +74,15 @@ fn dead_letters_are_kept_and_sent_back() {
         ]
     );
     for row in ["dead,2,0", "dead,0,0"] {
-        assert!(well(at, "queue redrive a -O csv", "").contains(row));
+        assert!(run_ok(at, "queue redrive a -O csv", "").contains(row));
     }
     assert_eq!(handle(&broker, "b", 9, "ack"), json!(["rejected", "released", "fine"]));
 
-    // Without their topic, letters wait.
-    well(at, "topic delete dead --yes", "");
+    // While the dead-letter topic is missing, rejected records stay in the queue.
+    run_ok(at, "topic delete dead --yes", "");
     assert_eq!(handle(&broker, "a", 9, "reject"), json!(["rejected", "released"]));
-    broker.wait_for_log("dead letters wait in their queue");
-    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    broker.wait_for_log("failed to write dead-letter records");
+    run_ok(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
     wait_for(|| (ok(&broker.http, "POST /v1/queues/a/redrive", Value::Null)["sent"] == 2).then_some(()));
     assert_eq!(each(&receive(&broker, "a", 9), "delivery_count"), json!([1, 1]));
 }
@@ -91,27 +92,27 @@ fn the_commands_of_the_manual_work() {
     let broker = start(&[]);
     let script = include_str!("../../broker/QUEUES.md").split("```").nth(1).expect("commands");
     let script = format!("alluvium() {{ \"$0\" \"$@\" --brokers {}; }}{script}", broker.bootstrap);
-    let printed = run_well(Command::new("sh").args(["-ec", &script]).arg(program()), "").stdout;
+    let printed = run_checked(Command::new("sh").args(["-ec", &script]).arg(program()), "").stdout;
     assert_eq!(printed.matches("resize cat.png").count(), 3, "{printed}");
 }
 
 #[test]
-fn a_letter_that_cannot_go_back_holds_up_no_other() {
+fn a_failed_redrive_does_not_block_other_records() {
     let broker = start(&[]);
     let (at, agrees) = (&broker.bootstrap, "--config errors.deadletterqueue.group.enable=true");
-    well(at, &format!("topic create keyed --config cleanup.policy=compact {agrees}"), "");
+    run_ok(at, &format!("topic create keyed --config cleanup.policy=compact {agrees}"), "");
     assert!(
         run(at, "group config a errors.deadletterqueue.topic.name=keyed", "")
             .stderr
             .contains("not compacted")
     );
-    well(at, &format!("topic create dead {agrees}"), "");
+    run_ok(at, &format!("topic create dead {agrees}"), "");
     send(&broker, json!([{"value": "x".repeat(9000)}, {"value": "small"}]));
     for group in ["a", "b"] {
-        well(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
+        run_ok(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
         handle(&broker, group, 9, "reject");
     }
-    well(at, "consume dead -n 4", "");
+    run_ok(at, "consume dead -n 4", "");
     ok(&broker.http, "PATCH /v1/topics/jobs/settings", json!({"max.message.bytes": 1000}));
     let ran = run(at, "queue redrive a -O csv", "");
     assert!(!ran.success && ran.stdout.contains("dead,1,0,1"), "{}{}", ran.stdout, ran.stderr);
@@ -121,32 +122,32 @@ fn a_letter_that_cannot_go_back_holds_up_no_other() {
     );
 }
 
-/// The old record would replace the newer ones of its key.
+/// Redriving to a compacted topic would let an old record overwrite newer values of its key.
 #[test]
-fn no_letter_goes_back_to_a_compacted_topic() {
+fn no_redrive_to_a_compacted_topic() {
     let broker = start(&[]);
     let at = &broker.bootstrap;
-    well(at, "topic create jobs --config cleanup.policy=compact", "");
-    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    run_ok(at, "topic create jobs --config cleanup.policy=compact", "");
+    run_ok(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
     send(&broker, json!([{"key": "k", "value": "old"}]));
     for group in ["a", "b"] {
-        well(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
+        run_ok(at, &format!("group config {group} errors.deadletterqueue.topic.name=dead"), "");
         handle(&broker, group, 9, "reject");
     }
-    well(at, "consume dead -n 2", "");
+    run_ok(at, "consume dead -n 2", "");
     assert!(run(at, "queue redrive a -O csv", "").stdout.contains("dead,0,0,1"));
     assert_eq!(ok(&broker.http, "POST /v1/queues/b/redrive", Value::Null)["refused"], 1);
 }
 
 #[test]
-fn a_longer_delay_counts_at_once_and_deleted_records_are_counted() {
+fn a_longer_delay_applies_immediately_and_deleted_records_are_counted() {
     let broker = start(&[]);
     send(&broker, Value::from_iter((0..3000).map(|value| json!({"value": value}))));
     assert_eq!(handle(&broker, "g", 9, "ack").as_array().map(Vec::len), Some(99));
-    well(&broker.bootstrap, "group config g share.delivery.delay.ms=3600000", "");
+    run_ok(&broker.bootstrap, "group config g share.delivery.delay.ms=3600000", "");
     assert_eq!(receive(&broker, "g", 0), json!([]));
-    well(&broker.bootstrap, "topic trim jobs --before 1000 --yes", "");
-    broker.wait_for_log("deleted before their queue had finished them");
+    run_ok(&broker.bootstrap, "topic trim jobs --before 1000 --yes", "");
+    broker.wait_for_log("deleted before their queue had finished processing them");
     assert!(http_get(&broker.admin, "/metrics").contains("alluvium_queue_expired_total 901"));
 }
 
@@ -205,7 +206,7 @@ fn settings_delay_and_headers_go_first() {
         "POST /v1/topics",
         json!({"name": "jobs", "settings": {"delivery.delay.ms": 3_600_000}}),
     );
-    assert!(well(&broker.bootstrap, "cluster features -O csv", "").contains("share.version,1"));
+    assert!(run_ok(&broker.bootstrap, "cluster features -O csv", "").contains("share.version,1"));
     send(
         &broker,
         json!([{"value": "low"}, {"value": "now", "headers": {"alluvium-delay": "0"}}, {"value": "high", "headers": {"alluvium-priority": "9"}}]),
@@ -223,7 +224,7 @@ fn settings_delay_and_headers_go_first() {
         1
     );
     assert_eq!(handle(&broker, "a", 0, "ack"), json!(["high"]));
-    // A new topic of the same name has a new queue.
+    // A recreated topic starts with fresh queue state.
     ok(&broker.http, "DELETE /v1/topics/jobs", Value::Null);
     send(&broker, json!([{"value": "new"}]));
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["new"]));

@@ -1,10 +1,10 @@
-//! Consumer groups of KIP-848 on the wire. Each group has the name of its topic.
+//! Protocol tests for KIP-848 consumer groups. Each group is named after its topic.
 
 use alluvium::protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest as Heartbeat, TopicPartitions,
 };
 
-use super::{configure, run, topic, well};
+use super::{configure, run, run_ok, topic};
 use crate::support::{wait::wait_for, wire::Wire};
 
 fn joining(group: &str, member: &str) -> Heartbeat {
@@ -18,8 +18,9 @@ fn joining(group: &str, member: &str) -> Heartbeat {
     }
 }
 
-/// Sends a heartbeat, and makes of it the next one, which confirms the assignment. Returns the partitions, or the error.
-fn beat(wire: &mut Wire, member: &mut Heartbeat) -> Result<Vec<i32>, i16> {
+/// Sends a heartbeat and updates `member` so that the next one acknowledges the assignment. Returns the assigned
+/// partitions or the error code.
+fn send_heartbeat(wire: &mut Wire, member: &mut Heartbeat) -> Result<Vec<i32>, i16> {
     let answer = wire.call(member, 1);
     if answer.error_code != 0 {
         return Err(answer.error_code);
@@ -36,8 +37,11 @@ fn beat(wire: &mut Wire, member: &mut Heartbeat) -> Result<Vec<i32>, i16> {
 }
 
 #[track_caller]
-fn gets(wire: &mut Wire, member: &mut Heartbeat, count: usize) -> Vec<i32> {
-    wait_for(|| Some(beat(wire, member).expect("a heartbeat")).filter(|partitions| partitions.len() == count))
+fn wait_for_assignment(wire: &mut Wire, member: &mut Heartbeat, count: usize) -> Vec<i32> {
+    wait_for(|| {
+        Some(send_heartbeat(wire, member).expect("a heartbeat"))
+            .filter(|partitions| partitions.len() == count)
+    })
 }
 
 pub(crate) fn commit(
@@ -61,7 +65,7 @@ pub(crate) fn commit(
 pub(crate) fn partitions_change_hands(at: &str) {
     topic(at, "hands", 2);
     let (wire, [a, b]) = (&mut Wire::open(at), &mut ["a", "b"].map(|id| joining("hands", id)));
-    gets(wire, a, 2);
+    wait_for_assignment(wire, a, 2);
     let first = a.member_epoch;
     let short = Heartbeat {
         group_id: "hands".into(),
@@ -72,16 +76,16 @@ pub(crate) fn partitions_change_hands(at: &str) {
     let answer = wire.call(&short, 1);
     assert_eq!((answer.error_code, answer.heartbeat_interval_ms, answer.assignment), (0, 5000, None));
 
-    assert_eq!(beat(wire, b), Ok(vec![]));
-    let kept = gets(wire, a, 1)[0];
-    assert_eq!((beat(wire, b), a.member_epoch, b.member_epoch), (Ok(vec![]), first, first + 1));
+    assert_eq!(send_heartbeat(wire, b), Ok(vec![]));
+    let kept = wait_for_assignment(wire, a, 1)[0];
+    assert_eq!((send_heartbeat(wire, b), a.member_epoch, b.member_epoch), (Ok(vec![]), first, first + 1));
     assert_eq!(commit(wire, "hands", ("a", first), 1 - kept, 9), 0);
     let describe =
         make!(consumer_group_describe::ConsumerGroupDescribeRequest { group_ids: vec!["hands".into()] });
     assert_eq!(&*wire.call(&describe, 0).groups[0].group_state, "Reconciling");
-    // The answer to the confirmation is lost.
+    // Simulate a lost response to the heartbeat that acknowledges the assignment.
     assert_eq!(
-        [beat(wire, &mut a.clone()), beat(wire, a), beat(wire, b)],
+        [send_heartbeat(wire, &mut a.clone()), send_heartbeat(wire, a), send_heartbeat(wire, b)],
         [kept, kept, 1 - kept].map(|it| Ok(vec![it]))
     );
     assert_eq!(wire.call(&short, 1).error_code, 110);
@@ -110,20 +114,20 @@ pub(crate) fn partitions_change_hands(at: &str) {
     );
     assert!(group.members.iter().all(|it| it.assignment == it.target_assignment
         && &*it.assignment.topic_partitions[0].topic_name == "hands"));
-    assert_eq!(well(at, "group describe hands -O csv", "").matches("hands,Stable,hands,").count(), 2);
+    assert_eq!(run_ok(at, "group describe hands -O csv", "").matches("hands,Stable,hands,").count(), 2);
 
     configure(at, "hands", "consumer.heartbeat.interval.ms=7000");
     wait_for(|| (wire.call(a, 1).heartbeat_interval_ms == 7000).then_some(()));
     assert_eq!(wire.call(&Heartbeat { member_epoch: -1, ..b.clone() }, 1).member_epoch, -1);
-    well(at, "topic add-partitions hands --partitions 4", "");
+    run_ok(at, "topic add-partitions hands --partitions 4", "");
     a.rebalance_timeout_ms = 300;
-    gets(wire, a, 4);
-    // It never confirms, and is removed.
+    wait_for_assignment(wire, a, 4);
+    // Member `a` never acknowledges the revocation, so it is removed.
     let c = &mut joining("hands", "c");
-    gets(wire, c, 0);
-    gets(wire, a, 2);
-    gets(wire, c, 4);
-    assert_eq!(beat(wire, a), Err(25));
+    wait_for_assignment(wire, c, 0);
+    wait_for_assignment(wire, a, 2);
+    wait_for_assignment(wire, c, 4);
+    assert_eq!(send_heartbeat(wire, a), Err(25));
 }
 
 pub(crate) fn wrong_requests(at: &str) {
@@ -173,13 +177,13 @@ pub(crate) fn static_members(at: &str) {
     let wire = &mut Wire::open(at);
     let [old, new] =
         &mut ["old", "new"].map(|id| Heartbeat { instance_id: Some("one".into()), ..joining("static", id) });
-    gets(wire, old, 2);
-    assert_eq!(beat(wire, new), Err(111));
+    wait_for_assignment(wire, old, 2);
+    assert_eq!(send_heartbeat(wire, new), Err(111));
     assert_eq!(wire.call(&Heartbeat { member_epoch: -2, ..old.clone() }, 1).member_epoch, -2);
-    assert_eq!((beat(wire, new).map(|it| it.len()), new.member_epoch), (Ok(2), old.member_epoch));
-    assert_eq!(beat(wire, old), Err(82));
+    assert_eq!((send_heartbeat(wire, new).map(|it| it.len()), new.member_epoch), (Ok(2), old.member_epoch));
+    assert_eq!(send_heartbeat(wire, old), Err(82));
     assert_eq!(wire.call(&Heartbeat { member_epoch: -1, ..new.clone() }, 1).error_code, 0);
-    gets(wire, &mut joining("static", "other"), 2);
+    wait_for_assignment(wire, &mut joining("static", "other"), 2);
 }
 
 pub(crate) fn patterns(at: &str) {
@@ -190,8 +194,8 @@ pub(crate) fn patterns(at: &str) {
         &mut Wire::open(at),
         &mut Heartbeat { subscribed_topic_regex: Some(r"pattern-\d".into()), ..joining("patterns", "a") },
     );
-    gets(wire, member, 1);
+    wait_for_assignment(wire, member, 1);
     member.subscribed_topic_regex = None;
     topic(at, "pattern-2", 2);
-    gets(wire, member, 3);
+    wait_for_assignment(wire, member, 3);
 }

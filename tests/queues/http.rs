@@ -1,4 +1,4 @@
-//! Records by HTTP.
+//! Producing and consuming over HTTP.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -12,10 +12,10 @@ use proptest::{
 };
 use serde_json::{Value, json};
 
-use super::{start, well};
+use super::{run_ok, start};
 use crate::support::{
     broker::Broker,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     http::{ask, each, ok, send},
 };
 
@@ -25,7 +25,7 @@ fn read(base: &str, query: &str) -> Value {
     ok(base, &format!("GET /v1/topics/t/records?{query}"), Value::Null)
 }
 
-/// The lines of a stream of events.
+/// Opens a server-sent event stream and returns its lines.
 fn tail(base: &str, last_id: &str) -> impl Iterator<Item = String> + use<> {
     let mut stream = TcpStream::connect(base.trim_start_matches("http://")).expect("a connection");
     stream.set_read_timeout(Some(Duration::from_secs(14))).expect("a timeout");
@@ -35,7 +35,7 @@ fn tail(base: &str, last_id: &str) -> impl Iterator<Item = String> + use<> {
 }
 
 #[test]
-fn records_go_in_and_out_in_every_form() {
+fn records_round_trip_in_every_format() {
     let broker = start(&[]);
     let base = &broker.http;
     let records = json!([{"key": "k", "value": "é", "headers": {"h": "x"}, "timestamp": "2026-01-01T00:00Z"}, {"value": {"n": 1}}]);
@@ -55,7 +55,7 @@ fn records_go_in_and_out_in_every_form() {
         (each(&all["records"], "value"), &all["next"]),
         (json!(["é", "{\"n\":1}", "line", {"base64": "/wA="}]), &json!("0:4"))
     );
-    let printed = well(&broker.bootstrap, "consume t -e --jsonl", "");
+    let printed = run_ok(&broker.bootstrap, "consume t -e --jsonl", "");
     assert_eq!(
         all["records"],
         printed.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")).collect::<Value>()
@@ -71,10 +71,10 @@ fn records_go_in_and_out_in_every_form() {
     }
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| read(base, "offset=0:4&wait=50"));
-        well(&broker.bootstrap, "produce t", "awaited");
+        run_ok(&broker.bootstrap, "produce t", "awaited");
         assert_eq!(waiting.join().expect("an answer")["records"][0]["value"], "awaited");
     });
-    well(&broker.bootstrap, "topic trim t --before 4 --yes", "");
+    run_ok(&broker.bootstrap, "topic trim t --before 4 --yes", "");
     assert_eq!(each(&read(base, "offset=0:1")["records"], "offset"), json!([4]));
 }
 
@@ -88,11 +88,11 @@ fn a_stream_begins_with_its_position_as_data() {
 }
 
 #[test]
-fn large_bodies_hold_up_no_small_one_and_quotas_count() {
+fn large_bodies_do_not_block_small_ones_and_quotas_apply() {
     let broker = start(&[]);
     let base = &broker.http;
-    well(&broker.bootstrap, "topic create t", "");
-    // Eight such uploads take all room for large bodies, and never end.
+    run_ok(&broker.bootstrap, "topic create t", "");
+    // Eight stalled uploads use up the memory budget for large bodies.
     let stuck = [(); 8].map(|()| {
         let mut stream = TcpStream::connect(base.trim_start_matches("http://")).expect("a connection");
         let head = format!("{POST} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", 16 << 20);
@@ -103,7 +103,7 @@ fn large_bodies_hold_up_no_small_one_and_quotas_count() {
     drop(stuck);
     let bytes = [("Content-Type", "application/octet-stream")];
     assert_eq!(send(base, POST, &bytes, &vec![0; 900_000]).0, 200);
-    well(&broker.bootstrap, "quota set --for-user * producer_byte_rate=1000", "");
+    run_ok(&broker.bootstrap, "quota set --for-user * producer_byte_rate=1000", "");
     let begun = Instant::now();
     assert_eq!(send(base, POST, &bytes, &[0; 13_000]).0, 200);
     assert!(begun.elapsed() >= Duration::from_secs(1), "the quota does not count");
@@ -142,7 +142,7 @@ fn json_keeps_its_text() {
 }
 
 #[test]
-fn wrong_requests_say_why_and_change_nothing() {
+fn invalid_requests_are_explained_and_change_nothing() {
     let broker = start(&["num.partitions=2", "http.allowed.origins=http://localhost:*"]);
     let base = &broker.http;
     for (second, status, words) in [
@@ -150,7 +150,7 @@ fn wrong_requests_say_why_and_change_nothing() {
         (json!(7), 400, "records[1] is not an object"),
         (json!({"value": "x", "partition": 2}), 404, "has partitions 0 to 1, not 2"),
         (json!({"value": "x".repeat(2 << 20), "partition": 1}), 413, "max.message.bytes"),
-        (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "its time"),
+        (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "timestamp 2200"),
         (json!({"value": "x", "headers": {"alluvium-delay": "soon"}}), 400, "a duration such as"),
     ] {
         let answer = ask(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
@@ -189,10 +189,10 @@ fn wrong_requests_say_why_and_change_nothing() {
     fuzzed.expect("an answer to each");
 }
 
-/// A repeated request is stored once, and a stream goes on where it was, also at another node after the first has died.
+/// A retried request is stored once and a stream resumes at its position, even on another node after the first crashes.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn any_node_goes_on_for_one_that_died() {
+fn http_clients_can_fail_over_to_any_node() {
     let mut cluster = Cluster::start(&mut || {
         vec!["--set=num.partitions=3".to_owned(), "--set=http.listen=127.0.0.1:0".to_owned()]
     });
@@ -226,7 +226,7 @@ fn any_node_goes_on_for_one_that_died() {
     let mut lines = tail(&bases[0], "");
     assert!(lines.any(|line| line == "id: 0:0,1:0,2:0"));
     let (first, id) = (post(0, 0), follow(&mut lines, 20));
-    cluster.end(0, Fall::Killed);
+    cluster.end(0, StopMode::Killed);
     assert_eq!((first.0, post(1, 0), post(2, 50).0), (200, first, 200));
     follow(&mut tail(&bases[2], &id), 100);
     values.sort_unstable();
@@ -237,7 +237,7 @@ fn any_node_goes_on_for_one_that_died() {
     );
 }
 
-/// The manual names every path that OpenAPI describes, and every reference in that has its schema.
+/// Every OpenAPI path appears in the manual, and every schema reference resolves.
 #[test]
 fn the_api_describes_itself() {
     let described = ok(&start(&[]).http, "GET /v1/openapi.json", Value::Null);

@@ -1,14 +1,14 @@
-//! Bodies and files as people bring them: each is read correctly, or gets a warning or a clear rejection.
+//! Real-world request bodies and files: each is read correctly, or gets a warning or a clear rejection.
 
 use serde_json::{Value, json};
 
-use super::{run, start, well};
+use super::{run, run_ok, start};
 use crate::support::http::{ask, each, ok, send};
 
 const POST: &str = "POST /v1/topics/t/records";
 
 #[test]
-fn http_reads_a_body_or_says_why_not() {
+fn http_parses_a_body_or_explains_the_error() {
     let broker = start(&[]);
     let post = |kind: &str, body: &str| {
         send(&broker.http, POST, &[("Content-Type", kind), ("Idempotency-Key", "1")], body.as_bytes())
@@ -32,7 +32,7 @@ fn http_reads_a_body_or_says_why_not() {
         ("text/csv", "a,b\n1,2\n", 200, "--csv"),
         ("multipart/form-data; boundary=x", "--x--", 415, "--data-binary"),
         ("", "orders.json", 400, "@FILE"),
-        ("", r#"{"records": 7}"#, 400, "stands where a list"),
+        ("", r#"{"records": 7}"#, 400, ", expected a list"),
         ("", r#"[{"value":"x","timestamp":2013011510}]"#, 400, "2033-10-15"),
     ] {
         let answer = post(kind, body);
@@ -43,17 +43,17 @@ fn http_reads_a_body_or_says_why_not() {
         415
     );
     let answer = ask(&broker.http, "GET /v1/topics/t/records?limit=many", Value::Null);
-    assert_eq!(answer.1["message"], "limit: it takes a whole number");
+    assert_eq!(answer.1["message"], "limit: expected a whole number");
 }
 
 #[test]
-fn the_command_line_reads_a_file_or_says_why_not() {
+fn cli_parses_a_file_or_explains_the_error() {
     let (broker, folder) = (start(&[]), tempfile::tempdir().expect("a folder"));
     let (at, table) = (&broker.bootstrap, "id,name,at\n1,\"Meyer,\nAnna\",2013-01-15T10:00Z\n");
-    well(at, "topic create t", "");
-    well(at, "produce t --csv --key-column id --timestamp-column at", table);
+    run_ok(at, "topic create t", "");
+    run_ok(at, "produce t --csv --key-column id --timestamp-column at", table);
     let expected = r#"1 1358244000000 {"id":"1","name":"Meyer,\nAnna","at":"2013-01-15T10:00Z"}"#;
-    assert_eq!(well(at, r"consume t -e -f%k\x20%d\x20%v", ""), expected);
+    assert_eq!(run_ok(at, r"consume t -e -f%k\x20%d\x20%v", ""), expected);
     let file = folder.path().join("orders.json");
     std::fs::write(&file, "{}").expect("a file");
     let objects = "[\n  {\n    \"id\": 1\n  }\n]\n";
@@ -73,7 +73,7 @@ fn the_command_line_reads_a_file_or_says_why_not() {
             "warning: standard input, line 1: a record without 'value'",
         ),
         ("produce t --jsonl", r#"{"value":"x","timestamp":2013011510}"#, false, "2033-10-15"),
-        (&format!("produce t {}", file.display()), "", true, "sends what is in it"),
+        (&format!("produce t {}", file.display()), "", true, "sends its contents"),
         ("group seek g --to-file /dev/stdin", "t,0,999999", true, "so 999999 becomes"),
         ("topic config set t retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
         ("topic create u -c log.retention.days=1", "", false, "'retention.ms', which is in milliseconds"),
@@ -97,15 +97,15 @@ fn the_command_line_reads_a_file_or_says_why_not() {
 fn names_stay_text_in_every_output() {
     let broker = start(&[]);
     let at = &broker.bootstrap;
-    well(at, "topic create t", "");
-    well(at, "produce t x", "");
+    run_ok(at, "topic create t", "");
+    run_ok(at, "produce t x", "");
     let name = "=a\nbilling\u{1b}[2J\u{202e}";
-    well(at, &format!("consume t -g {name} -o start -n 1"), "");
-    assert_eq!(well(at, "group list -O name", ""), "=a\\nbilling\\u{1b}[2J\\u{202e}\n");
-    assert!(well(at, "group list -O csv", "").contains(&format!("\n\"{name}\",")));
-    assert!(well(at, "group list -O csv --escape-formulas", "").contains(&format!("\n\"'{name}\",")));
+    run_ok(at, &format!("consume t -g {name} -o start -n 1"), "");
+    assert_eq!(run_ok(at, "group list -O name", ""), "=a\\nbilling\\u{1b}[2J\\u{202e}\n");
+    assert!(run_ok(at, "group list -O csv", "").contains(&format!("\n\"{name}\",")));
+    assert!(run_ok(at, "group list -O csv --escape-formulas", "").contains(&format!("\n\"'{name}\",")));
     for text in
-        [well(at, "group list", ""), run(at, &format!("queue describe {name}"), "").stderr, broker.log()]
+        [run_ok(at, "group list", ""), run(at, &format!("queue describe {name}"), "").stderr, broker.log()]
     {
         assert!(!text.contains(['\u{1b}', '\u{202e}']) && !text.contains("\nbilling"), "{text}");
     }
@@ -113,7 +113,7 @@ fn names_stay_text_in_every_output() {
 }
 
 #[test]
-fn rest_proxy_takes_the_forms_of_its_clients() {
+fn rest_proxy_accepts_its_clients_formats() {
     let broker = start(&["num.partitions=12"]);
     let base = &broker.http;
     let produce = |path: &str, body: &str| {

@@ -1,8 +1,8 @@
-//! No queue skips a job, its counts are right, and a receipt settles only its own lock.
+//! Queues never skip a job and report correct counts, and a receipt is valid only for its own acquisition lock.
 
 use serde_json::{Value, json};
 
-use super::{configure, run, start, well};
+use super::{configure, run, run_ok, start};
 use crate::support::{
     broker::{Broker, http_get},
     cluster::Cluster,
@@ -20,7 +20,7 @@ fn settle(base: &str, verb: &str, body: Value) -> (u16, Value) {
     ask(base, &format!("POST /v1/queues/g/{verb}"), body)
 }
 
-/// Ready, in flight, delayed and dead-lettered.
+/// The numbers of ready, in-flight, delayed and dead-lettered records.
 fn counts(base: &str) -> Value {
     let group = ok(base, "GET /v1/groups/g", Value::Null);
     ["ready", "in_flight", "delayed", "dead_lettered"].map(|state| group["counts"][state].clone()).into()
@@ -33,7 +33,7 @@ fn with_jobs(records: Value) -> Broker {
 }
 
 fn keep_dead_letters(at: &str) {
-    well(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
+    run_ok(at, "topic create dead --config errors.deadletterqueue.group.enable=true", "");
     configure(at, "g", "errors.deadletterqueue.topic.name=dead");
 }
 
@@ -50,21 +50,21 @@ fn a_queue_has_one_start_position_on_all_nodes() {
     };
     let cluster = Cluster::start(&mut settings);
     let (brokers, base) = (&cluster.brokers(), &format!("http://{}", addresses[0]));
-    well(brokers, "topic create jobs -p 6", "");
-    well(
+    run_ok(brokers, "topic create jobs -p 6", "");
+    run_ok(
         brokers,
         "produce jobs -f%k:%v\\n",
         &(0..60).map(|job| format!("{job}:{job}\n")).collect::<String>(),
     );
     assert_eq!(settle(base, "ack", json!({"receipts": each(&receive(base, 1), "receipt")})).0, 200);
     eventually("all partitions count", || counts(base) == json!([59, 0, 0, 0]));
-    well(brokers, "topic add-partitions jobs -p 7", "");
-    well(brokers, "produce jobs -p 6 added", "");
-    let printed = well(brokers, "consume jobs --share-group g -n 60 -f%v\\n", "");
+    run_ok(brokers, "topic add-partitions jobs -p 7", "");
+    run_ok(brokers, "produce jobs -p 6 added", "");
+    let printed = run_ok(brokers, "consume jobs --share-group g -n 60 -f%v\\n", "");
     assert!(printed.lines().count() == 60 && printed.contains("added"), "{printed}");
 
-    well(&cluster.bootstrap[1], "group config early share.auto.offset.reset=earliest", "");
-    assert_eq!(well(brokers, "consume jobs --share-group early -n 61 -f%v\\n", "").lines().count(), 61);
+    run_ok(&cluster.bootstrap[1], "group config early share.auto.offset.reset=earliest", "");
+    assert_eq!(run_ok(brokers, "consume jobs --share-group early -n 61 -f%v\\n", "").lines().count(), 61);
 }
 
 #[test]
@@ -91,15 +91,15 @@ fn records_are_counted_by_state_everywhere() {
         "{letters}"
     );
     let listed = wait_for(|| {
-        Some(well(at, "queue list -O csv", "")).filter(|it| it.contains("g,jobs,Stable,2,1,1,1,"))
+        Some(run_ok(at, "queue list -O csv", "")).filter(|it| it.contains("g,jobs,Stable,2,1,1,1,"))
     });
     assert!(
         listed.trim().rsplit(',').next().and_then(|ms| ms.parse::<i64>().ok()) > Some(3_600_000),
         "{listed}"
     );
-    assert!(well(at, "queue describe g -O json", "").contains(r#""in_flight":1"#));
+    assert!(run_ok(at, "queue describe g -O json", "").contains(r#""in_flight":1"#));
     assert_eq!(
-        well(at, "queue describe g -O csv", "").lines().next(),
+        run_ok(at, "queue describe g -O csv", "").lines().next(),
         Some("topic,partition,start,unfinished")
     );
     let metrics = http_get(&broker.admin, "/metrics");
@@ -111,12 +111,12 @@ fn records_are_counted_by_state_everywhere() {
     }
     assert_eq!(settle(base, "release", json!({"receipts": [taken[0]["receipt"]], "delay": "1h"})).0, 200);
     assert_eq!(counts(base), json!([2, 0, 2, 1]));
-    well(at, "group delete g --yes", "");
+    run_ok(at, "group delete g --yes", "");
     assert_eq!(run(at, "queue describe g", "").code, Some(3));
     assert!(!http_get(&broker.admin, "/metrics").contains("alluvium_queue_records"));
 }
 
-/// The backlog is longer than the lookahead and one read.
+/// The backlog is larger than the queue's lookahead window plus one log read.
 #[test]
 fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     let broker = with_jobs(vec![json!({"value": "x".repeat(200)}); 5000].into());
@@ -124,13 +124,14 @@ fn delayed_records_and_markers_behind_a_backlog_are_not_ready() {
     receive(base, 1);
     let later = json!({"value": "later", "headers": {"alluvium-delay": "1h"}});
     ok(base, "POST /v1/topics/jobs/records", vec![later; 30].into());
-    well(at, "produce jobs last --tx=writer", "");
+    run_ok(at, "produce jobs last --tx=writer", "");
     eventually("the backlog is counted", || counts(base) == json!([5000, 1, 30, 0]));
     configure(at, "g", "share.delivery.delay.ms=3600000");
     eventually("it is counted anew", || counts(base) == json!([0, 1, 5030, 0]));
 }
 
-/// One read takes all records, so the next leader finds the delayed ones in pages behind its lookahead.
+/// One log read covers all records, so the next leader finds the delayed ones in state pages beyond its lookahead
+/// window.
 #[test]
 fn delayed_records_are_counted_after_a_leader_change() {
     let (data, http) =
@@ -175,7 +176,7 @@ fn a_receipt_whose_lock_has_ended_fails_alone() {
 fn the_acknowledgement_of_a_slow_job_can_be_repeated() {
     let broker = with_jobs(json!(vec![json!({"value": ""}); 10_100]));
     let base = &broker.http;
-    well(&broker.bootstrap, "group config g share.record.lock.duration.ms=60000", "");
+    run_ok(&broker.bootstrap, "group config g share.record.lock.duration.ms=60000", "");
     let (slow, mut left) = (json!({"receipts": each(&receive(base, 1), "receipt")}), 10_099);
     while left > 0 {
         let receipts = each(&receive(base, 1000), "receipt");
@@ -197,7 +198,7 @@ fn a_redrive_sends_a_selection_once() {
         [json!({"letters": ["0:2"]}), json!({"letters": ["0:2"]}), json!({"letters": []})].map(sent),
         [1, 0, 0]
     );
-    assert!(well(at, "queue redrive g --filter job-b -O csv", "").contains("dead,1,"));
+    assert!(run_ok(at, "queue redrive g --filter job-b -O csv", "").contains("dead,1,"));
     assert_eq!(run(at, "queue redrive g --letters 2", "").code, Some(2));
     assert_eq!(run(at, "queue redrive g --letters 0:99", "").code, Some(2));
     assert_eq!(settle(base, "redrive", json!({"letters": ["7:0"]})).0, 400);
@@ -210,11 +211,11 @@ fn a_redrive_sends_a_selection_once() {
 fn a_new_isolation_level_applies_to_released_and_waiting_records() {
     let broker = with_jobs(json!([{"value": "plain"}]));
     let (base, at) = (&broker.http, &broker.bootstrap);
-    // its last line is no record, so the transaction is aborted
+    // The last input line is malformed, so the transaction aborts.
     let aborted =
         run(at, "produce jobs --jsonl --tx=t", "{\"value\":\"aborted\"}\n{\"value\":\"aborted\"}\nwrong");
     assert!(aborted.stderr.contains("was aborted"), "{}", aborted.stderr);
-    well(at, "produce jobs last", "");
+    run_ok(at, "produce jobs last", "");
     let taken = receive(base, 2);
     assert_eq!(each(&taken, "value"), json!(["plain", "aborted"]));
     configure(at, "g", "share.isolation.level=read_committed");

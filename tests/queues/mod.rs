@@ -1,5 +1,5 @@
-//! Groups of KIP-848, share groups, what queues have beyond them, and HTTP, against the real binary. Outside clients and the browser are
-//! in `tests/clients`.
+//! Tests KIP-848 groups, share groups, Alluvium's queue extensions and HTTP against the real binary. Third-party client
+//! and browser tests are in `tests/clients`.
 
 mod beyond;
 mod consumers;
@@ -19,7 +19,7 @@ use crate::support::{
 };
 use uuid::Uuid;
 
-/// The settings that this broker and Kafka share.
+/// Settings applied to both Alluvium and Kafka.
 const SETTINGS: [&str; 6] = [
     "offsets.topic.num.partitions=1",
     "transaction.state.log.num.partitions=1",
@@ -43,7 +43,7 @@ fn run(at: &str, line: &str, input: &str) -> Printed {
 }
 
 #[track_caller]
-fn well(at: &str, line: &str, input: &str) -> String {
+fn run_ok(at: &str, line: &str, input: &str) -> String {
     let ran = run(at, line, input);
     assert!(ran.success, "{line}: {}{}", ran.stdout, ran.stderr);
     ran.stdout
@@ -51,18 +51,18 @@ fn well(at: &str, line: &str, input: &str) -> String {
 
 /// Creates a topic, and waits for it and for the coordinator of the group of the same name.
 fn topic(at: &str, name: &str, partitions: i32) -> Uuid {
-    well(at, &format!("topic create {name} --partitions {partitions}"), "");
+    run_ok(at, &format!("topic create {name} --partitions {partitions}"), "");
     wait_for(|| (run(at, &format!("group describe {name}"), "").code == Some(3)).then_some(()));
     let topics = Some(vec![make!(metadata::MetadataRequestTopic { name: Some(name.into()) })]);
     let request = make!(metadata::MetadataRequest { topics });
     wait_for(|| Some(Wire::open(at).call(&request, 12).topics[0].topic_id).filter(|id| !id.is_nil()))
 }
 
-/// Sets something on a group, and waits until it counts.
+/// Sets a group config and waits until it takes effect.
 fn configure(at: &str, group: &str, setting: &str) {
     let shown = setting.replace('=', ",");
     wait_for(|| {
-        well(at, &format!("group config {group} {setting} -O csv"), "").contains(&shown).then_some(())
+        run_ok(at, &format!("group config {group} {setting} -O csv"), "").contains(&shown).then_some(())
     });
 }
 

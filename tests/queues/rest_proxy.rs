@@ -1,4 +1,4 @@
-//! The paths and shapes of REST Proxy v2.
+//! Compatibility with the routes and payloads of REST Proxy v2.
 
 use serde_json::{Value, json};
 
@@ -68,9 +68,10 @@ fn producers_and_consumers_of_rest_proxy_work() {
     assert_eq!(each(&get(&b, "/records"), "offset"), json!([0, 1]));
 }
 
-/// The first client dies with its records. Its instance gives a partition to the second one, and must not commit them.
+/// The first client crashes after fetching records. When its consumer instance loses a partition to the second client,
+/// it must not commit those records.
 #[test]
-fn records_of_a_client_that_died_come_again() {
+fn records_of_a_crashed_client_are_redelivered() {
     let broker = start(&["num.partitions=2"]);
     let records = json!([{"value": 0, "partition": 0}, {"value": 1, "partition": 1}]);
     ok(&broker.http, "POST /v1/topics/t/records", json!({"records": records}));

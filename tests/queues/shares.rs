@@ -1,4 +1,4 @@
-//! Share groups on the wire. Each group has the name of its topic, which has one partition.
+//! Protocol tests for share groups. Each group is named after its single-partition topic.
 
 use alluvium::protocol::messages::{
     share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, ShareFetchRequest, ShareFetchResponse},
@@ -8,7 +8,7 @@ use log_store::batch::{BatchBuilder, TRANSACTIONAL_BIT};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{configure, consumers::commit, run, start, topic, well};
+use super::{configure, consumers::commit, run, run_ok, start, topic};
 use crate::support::{
     cluster::Cluster,
     http::{each, ok},
@@ -17,16 +17,16 @@ use crate::support::{
     wire::Wire,
 };
 
-/// First offset, last offset, number of the delivery.
+/// Acquired ranges, as (first offset, last offset, delivery count).
 type Acquired = Vec<(i64, i64, i16)>;
-/// First offset, last offset, types.
-type Said<'a> = &'a [(i64, i64, &'a [i8])];
+/// Acknowledgement batches, as (first offset, last offset, acknowledge types).
+type AckBatches<'a> = &'a [(i64, i64, &'a [i8])];
 
 struct Member {
     wire: Wire,
     heartbeat: ShareGroupHeartbeatRequest,
     topic_id: Uuid,
-    /// Of the session.
+    /// The share session epoch.
     epoch: i32,
 }
 
@@ -40,7 +40,7 @@ fn joining(group: &str) -> ShareGroupHeartbeatRequest {
     }
 }
 
-/// Appends a batch of so many records.
+/// Appends a batch of `count` records.
 fn append(at: &str, name: &str, count: usize) {
     let batch = peer::batch(&vec!["x".to_owned(); count]);
     wait_for(|| {
@@ -50,7 +50,7 @@ fn append(at: &str, name: &str, count: usize) {
     });
 }
 
-/// A topic with batches of these sizes, and the first member of a group that begins at its start.
+/// Creates a topic with batches of these sizes, and joins a new share group that starts at the earliest offset.
 fn begin(at: &str, name: &str, batches: &[usize]) -> Member {
     topic(at, name, 1);
     configure(at, name, "share.auto.offset.reset=earliest");
@@ -85,8 +85,8 @@ impl Member {
         );
     }
 
-    /// The next request of its session.
-    fn next(&mut self, max_records: i32, said: Said<'_>) -> ShareFetchRequest {
+    /// Builds the next ShareFetch request of this member's session.
+    fn next(&mut self, max_records: i32, said: AckBatches<'_>) -> ShareFetchRequest {
         let batch = |&(first_offset, last_offset, types): &(i64, i64, &[i8])| AcknowledgementBatch {
             first_offset,
             last_offset,
@@ -120,7 +120,7 @@ impl Member {
         wait_for(|| Some(self.fetch(max_records, mode)).filter(|ranges| !ranges.is_empty()))
     }
 
-    fn say(&mut self, said: Said<'_>, is_renew_ack: bool) -> i16 {
+    fn send_acks(&mut self, said: AckBatches<'_>, is_renew_ack: bool) -> i16 {
         let ShareFetchRequest { group_id, member_id, share_session_epoch, topics, .. } = self.next(0, said);
         let request = make!(share_acknowledge::ShareAcknowledgeRequest {
             group_id,
@@ -175,7 +175,7 @@ pub(crate) fn members(at: &str) {
         listed.iter().any(|it| it.group_id == group_id())
             && listed.iter().all(|it| &*it.protocol_type == "share")
     );
-    assert!(well(at, "cluster features -O csv", "").contains("share.version,1"));
+    assert!(run_ok(at, "cluster features -O csv", "").contains("share.version,1"));
 }
 
 pub(crate) fn sessions(at: &str) {
@@ -187,7 +187,7 @@ pub(crate) fn sessions(at: &str) {
         assert_eq!(a.wire.call(&request, 1).error_code, code);
     }
     a.epoch = 0;
-    assert_eq!(a.say(&[], false), 123);
+    assert_eq!(a.send_acks(&[], false), 123);
     assert_eq!(a.take(9, 0), [(0, 2, 1)]);
     let mut b = Member::join(at, "sessions");
     assert_eq!(b.fetch(9, 0), []);
@@ -196,19 +196,19 @@ pub(crate) fn sessions(at: &str) {
     drop(a);
     assert_eq!(acquired(&b.wire.receive::<ShareFetchRequest>(1, sent)), [(0, 2, 2)]);
     b.epoch = -1;
-    assert_eq!(b.say(&[(0, 1, &[1])], false), 0);
+    assert_eq!(b.send_acks(&[(0, 1, &[1])], false), 0);
     assert_eq!(Member::join(at, "sessions").take(9, 0), [(2, 2, 3)]);
     b.topic_id = Uuid::new_v4();
     let unknown = b.next(9, &[]);
     let answer = b.wire.call(&unknown, 1);
-    // Kafka 4.3.1 fails the whole request with -1.
+    // Kafka 4.3.1 fails the whole request with UNKNOWN_SERVER_ERROR.
     assert!(answer.error_code == -1 || answer.responses[0].partitions[0].error_code == 100, "{answer:?}");
 }
 
 pub(crate) fn acknowledgements(at: &str) {
     let (mut a, mut b) = (begin(at, "acks", &[5, 5]), Member::join(at, "acks"));
     assert_eq!([a.take(3, 0), b.take(2, 1)], [[(0, 4, 1)], [(5, 6, 1)]]);
-    let wrong: [(Said<'_>, i16); 8] = [
+    let wrong: [(AckBatches<'_>, i16); 8] = [
         (&[(2, 1, &[1])], 42),
         (&[(2, 3, &[1]), (0, 1, &[1])], 42),
         (&[(0, 1, &[])], 42),
@@ -218,13 +218,13 @@ pub(crate) fn acknowledgements(at: &str) {
         (&[(50, 50, &[1])], 42),
         (&[(0, 0, &[1]), (5, 5, &[1])], 121),
     ];
-    wrong.into_iter().for_each(|(said, code)| assert_eq!(a.say(said, false), code, "{said:?}"));
-    assert_eq!(a.say(&[(0, 4, &[4])], true), 0);
-    assert_eq!(a.say(&[(0, 4, &[1, 3, 2, 0, 1])], false), 0);
-    assert_eq!([a.say(&[(0, 0, &[1])], false), a.say(&[(4, 4, &[1])], false)], [0, 121]);
+    wrong.into_iter().for_each(|(said, code)| assert_eq!(a.send_acks(said, false), code, "{said:?}"));
+    assert_eq!(a.send_acks(&[(0, 4, &[4])], true), 0);
+    assert_eq!(a.send_acks(&[(0, 4, &[1, 3, 2, 0, 1])], false), 0);
+    assert_eq!([a.send_acks(&[(0, 0, &[1])], false), a.send_acks(&[(4, 4, &[1])], false)], [0, 121]);
     assert_eq!(b.take(1, 1), [(2, 2, 2)]);
     configure(at, "acks", "share.renew.acknowledge.enable=false");
-    wait_for(|| (b.say(&[(2, 2, &[4])], true) == 121).then_some(()));
+    wait_for(|| (b.send_acks(&[(2, 2, &[4])], true) == 121).then_some(()));
     let renewing = ShareFetchRequest { is_renew_ack: true, ..b.next(1, &[]) };
     assert_eq!(b.wire.call(&renewing, 2).error_code, 42);
 }
@@ -232,13 +232,13 @@ pub(crate) fn acknowledgements(at: &str) {
 pub(crate) fn limits_and_locks(at: &str) {
     let mut a = begin(at, "limits", &[1]);
     for count in 1..=5 {
-        assert_eq!((a.take(9, 0), a.say(&[(0, 0, &[2])], false)), (vec![(0, 0, count)], 0));
+        assert_eq!((a.take(9, 0), a.send_acks(&[(0, 0, &[2])], false)), (vec![(0, 0, count)], 0));
     }
     configure(at, "limits", "share.record.lock.duration.ms=1000");
     assert_eq!(a.fetch(9, 0), []);
     append(at, "limits", 1);
     assert_eq!([a.take(9, 0), Member::join(at, "limits").take(9, 0)], [[(1, 1, 1)], [(1, 1, 2)]]);
-    assert_eq!(a.say(&[(1, 1, &[1])], false), 121);
+    assert_eq!(a.send_acks(&[(1, 1, &[1])], false), 121);
 }
 
 pub(crate) fn places(at: &str) {
@@ -256,14 +256,14 @@ pub(crate) fn places(at: &str) {
     assert!(first.0 >= 2, "a new queue begins at the end");
 
     let mut b = begin(at, "trimmed", &[2, 2, 2]);
-    assert_eq!((b.take(1, 0), b.say(&[(0, 1, &[2])], false)), (vec![(0, 1, 1)], 0));
-    well(at, "topic trim trimmed --before 4 --yes", "");
+    assert_eq!((b.take(1, 0), b.send_acks(&[(0, 1, &[2])], false)), (vec![(0, 1, 1)], 0));
+    run_ok(at, "topic trim trimmed --before 4 --yes", "");
     assert_eq!(b.take(9, 0), [(4, 5, 1)]);
 
     topic(at, "recent", 1);
     configure(at, "recent", "share.auto.offset.reset=by_duration:PT1H");
-    well(at, "produce recent --jsonl", r#"{"value": "old", "timestamp": "2020-01-01T00:00Z"}"#);
-    well(at, "produce recent", "new");
+    run_ok(at, "produce recent --jsonl", r#"{"value": "old", "timestamp": "2020-01-01T00:00Z"}"#);
+    run_ok(at, "produce recent", "new");
     assert_eq!(Member::join(at, "recent").take(9, 0), [(1, 1, 1)]);
 }
 
@@ -272,7 +272,7 @@ pub(crate) fn administration(at: &str) {
     let stands = |row: &str| {
         wait_for(|| run(at, "queue describe admin -O csv", "").stdout.contains(row).then_some(()))
     };
-    assert_eq!((a.take(4, 0), a.say(&[(0, 3, &[2, 1, 1, 1])], false)), (vec![(0, 3, 1)], 0));
+    assert_eq!((a.take(4, 0), a.send_acks(&[(0, 3, &[2, 1, 1, 1])], false)), (vec![(0, 3, 1)], 0));
     stands("admin,0,0,5");
     let forget = |wire: &mut Wire, group: &str| {
         let topics = vec![make!(delete_share_group_offsets::RequestTopic { topic_name: "admin".into() })];
@@ -292,9 +292,9 @@ pub(crate) fn administration(at: &str) {
     );
     assert!(run(at, "queue seek admin admin --to 6", "").stderr.contains("NON_EMPTY_GROUP"));
     a.leave();
-    well(at, "queue seek admin admin --to 6", "");
+    run_ok(at, "queue seek admin admin --to 6", "");
     stands("admin,0,6,");
-    assert_eq!(well(at, "consume admin --share-group admin -n 2 -f %o", ""), "67");
+    assert_eq!(run_ok(at, "consume admin --share-group admin -n 2 -f %o", ""), "67");
     assert_eq!(
         [forget(wire, "admin"), forget(wire, "admin"), wire.call(&delete, 2).results[0].error_code],
         [0, 3, 0]
@@ -313,7 +313,7 @@ fn sessions_and_bytes_are_limited() {
     let broker = start(&["group.share.max.share.sessions=1"]);
     let at = &broker.bootstrap;
     let (mut a, mut b) = (begin(at, "few", &[9, 9]), Member::join(at, "few"));
-    well(at, "quota set --for-client * consumer_byte_rate=10", "");
+    run_ok(at, "quota set --for-client * consumer_byte_rate=10", "");
     let (first, refused) = (a.next(1, &[]), b.next(1, &[]));
     assert!(a.wire.call(&first, 1).throttle_time_ms > 0);
     assert_eq!(b.wire.call(&refused, 1).error_code, 133);
@@ -326,14 +326,14 @@ fn a_command_over_its_quota_does_not_take_a_queue_for_empty() {
     let broker = start(&[]);
     let at = &broker.bootstrap;
     let mut a = begin(at, "slow", &[]);
-    well(at, "produce slow", &"x".repeat(13_000));
+    run_ok(at, "produce slow", &"x".repeat(13_000));
     append(at, "slow", 1);
-    well(at, "quota set --for-user * consumer_byte_rate=1000", "");
+    run_ok(at, "quota set --for-user * consumer_byte_rate=1000", "");
     assert_eq!(a.take(1, 1), [(0, 0, 1)]);
-    assert_eq!(well(at, "consume slow --share-group slow -e -f %o", ""), "1");
+    assert_eq!(run_ok(at, "consume slow --share-group slow -e -f %o", ""), "1");
 }
 
-/// The old connection stays open, as it does when a network drops it without a word.
+/// The old connection stays open on the broker, as after a silent network failure.
 #[test]
 fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     let broker = start(&["group.share.record.lock.duration.ms=60000"]);
@@ -343,7 +343,7 @@ fn a_session_at_a_new_connection_frees_the_records_of_the_old_one() {
     a.epoch = 0;
     assert_eq!(a.take(9, 0), [(0, 1, 2)]);
     drop(old);
-    assert_eq!(a.say(&[(0, 1, &[1])], false), 0);
+    assert_eq!(a.send_acks(&[(0, 1, &[1])], false), 0);
 }
 
 /// Proves: S20.

@@ -1,4 +1,4 @@
-//! The requests that change ACLs, users and quotas: what they refuse, and what is described afterwards.
+//! Admin APIs for ACLs, users and quotas: validation, and the state described afterwards.
 
 use alluvium::protocol::{
     Str,
@@ -7,7 +7,7 @@ use alluvium::protocol::{
 use replication::access::acl::{Operation::Read, Permission::Allow, ResourceType::Topic};
 
 use super::{
-    Doors,
+    Endpoints,
     requests::{acl, acls_of},
     start,
 };
@@ -133,13 +133,13 @@ fn quotas(wire: &mut Wire) {
     }
 }
 
-pub(crate) fn check(doors: &Doors) {
-    [acls, users, quotas].iter().for_each(|check| check(&mut Wire::open(&doors.open)));
+pub(crate) fn check(endpoints: &Endpoints) {
+    [acls, users, quotas].iter().for_each(|check| check(&mut Wire::open(&endpoints.open)));
 }
 
 /// Proves: Q11, Q13, Q14.
 #[test]
-fn wrong_items_are_refused_and_the_others_stand() {
-    let (_broker, doors) = start(&[]);
-    check(&doors);
+fn invalid_items_fail_independently() {
+    let (_broker, endpoints) = start(&[]);
+    check(&endpoints);
 }

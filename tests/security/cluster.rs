@@ -1,4 +1,4 @@
-//! A cluster without security becomes one with it while it runs, by the steps of `deploy/SECURITY.md`.
+//! Enables security on a running cluster by following `deploy/SECURITY.md`.
 
 use std::{
     io::Write,
@@ -8,16 +8,16 @@ use std::{
     time::Duration,
 };
 
-use super::{PASSWORD, fails, run, tls::certificates, well};
+use super::{PASSWORD, fails, run, run_ok, tls::certificates};
 use crate::support::{
     broker::{Broker, program},
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     ports::free_addresses,
     wait::eventually,
     wire::Wire,
 };
 
-/// Restarts one node after the other with these arguments, while one producer writes the next numbers.
+/// Does a rolling restart with `arguments` while a producer keeps writing consecutive numbers.
 fn roll(
     cluster: &mut Cluster,
     arguments: impl Fn(usize) -> String + Send,
@@ -31,7 +31,7 @@ fn roll(
     thread::scope(|scope| {
         let rolling = scope.spawn(move || {
             for at in 0..3 {
-                cluster.end(at, Fall::Stopped);
+                cluster.end(at, StopMode::Stopped);
                 cluster.start_all(&mut || arguments(at).split(' ').map(str::to_owned).collect());
                 eventually("all copies are in sync", || {
                     run(brokers, &format!("cluster health {sign_in}"), "").success
@@ -52,7 +52,7 @@ fn roll(
 /// Proves: fault A07.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn a_running_cluster_is_closed() {
+fn security_is_enabled_by_rolling_restarts() {
     let (_folder, certs) = certificates();
     let mut cluster = Cluster::start(&mut Vec::new);
     let (old, new) = (cluster.bootstrap.clone(), free_addresses(3));
@@ -76,10 +76,10 @@ fn a_running_cluster_is_closed() {
     };
     roll(&mut cluster, both, (&open, "-X security=PLAINTEXT"), &mut written);
 
-    // At least two of these are passed on to the node that decides.
-    well(&old[0], "user create admin");
-    well(&old[1], "user create ann");
-    well(&old[2], "acl create ann read,write topic:orders");
+    // At least two of these requests are forwarded to the controller.
+    run_ok(&old[0], "user create admin");
+    run_ok(&old[1], "user create ann");
+    run_ok(&old[2], "acl create ann read,write topic:orders");
     let [admin, ann] =
         ["admin", "ann"].map(|user| format!("-X ca={certs}/ca.pem -X user={user} -X password={PASSWORD}"));
     roll(
@@ -89,17 +89,17 @@ fn a_running_cluster_is_closed() {
         &mut written,
     );
 
-    assert!(well(&guarded, &format!("consume orders -o start -e -f %v\\n {ann}")) == written);
+    assert!(run_ok(&guarded, &format!("consume orders -o start -e -f %v\\n {ann}")) == written);
     for (old, new) in old.iter().zip(&new) {
         assert!(TcpStream::connect(old).is_err());
         fails(new, &format!("topic delete orders --yes {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
     }
-    well(&guarded, &format!("produce orders x --tx {admin}"));
+    run_ok(&guarded, &format!("produce orders x --tx {admin}"));
 
-    // Neither a node without TLS nor one with a client's certificate gets in.
+    // A node cannot join without TLS, or with a client certificate.
     let first = cluster.nodes[0].as_ref().expect("a node");
     for (more, reason) in
-        [(String::new(), "it speaks no TLS"), (format!("{nodes}/client.pem"), "UnknownIssuer")]
+        [(String::new(), "the peer is not using TLS"), (format!("{nodes}/client.pem"), "UnknownIssuer")]
     {
         let line = format!(
             "--node-id 4 --peer-listen 127.0.0.1:0 --seeds {} --set=wal.file.bytes=4194304 {more}",
@@ -116,13 +116,14 @@ fn a_running_cluster_is_closed() {
             first.log().contains(reason)
         });
     }
-    assert_eq!(well(&guarded, &format!("cluster info -O jsonl {admin}")).lines().count(), 3);
+    assert_eq!(run_ok(&guarded, &format!("cluster info -O jsonl {admin}")).lines().count(), 3);
 }
 
-/// A node that allows more than the one that decides, as with outdated ACLs, gets no change through.
+/// The controller authorizes forwarded changes again, so a more permissive node, such as one with stale ACLs, cannot
+/// bypass it.
 #[test]
 #[ignore = ".ci/run cluster"]
-fn the_deciding_node_checks_again() {
+fn the_controller_reauthorizes_forwarded_requests() {
     let mut lenient = ["ANONYMOUS", "other", "other"].into_iter().cycle();
     let mut arguments = || {
         vec![
@@ -134,10 +135,10 @@ fn the_deciding_node_checks_again() {
     let brokers = cluster.bootstrap.clone();
     let another_decides =
         |at: usize| Wire::open(&brokers[at]).call(&make!(metadata::MetadataRequest {}), 12).controller_id > 1;
-    cluster.end(0, Fall::Killed);
+    cluster.end(0, StopMode::Killed);
     eventually("another node decides", || another_decides(1));
     cluster.start_all(&mut arguments);
     eventually("the first node knows that", || another_decides(0));
     fails(&brokers[0], "acl create ANONYMOUS all cluster", 5, "CLUSTER_AUTHORIZATION_FAILED");
-    assert_eq!(well(&brokers[0], "acl list -O jsonl"), "");
+    assert_eq!(run_ok(&brokers[0], "acl list -O jsonl"), "");
 }

@@ -1,39 +1,47 @@
-//! `alluvium user`, `acl` and `quota`, and commands that sign in.
+//! Tests of `alluvium user`, `acl` and `quota`, and of CLI authentication.
 
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{PASSWORD, fails, run, start, well};
+use super::{PASSWORD, fails, run, run_ok, start};
 use crate::support::broker::{Broker, http_get};
 
 fn rows(brokers: &str, line: &str) -> Value {
-    serde_json::from_str::<Value>(&well(brokers, &format!("{line} -O json"))).expect("JSON")["data"].take()
+    serde_json::from_str::<Value>(&run_ok(brokers, &format!("{line} -O json"))).expect("JSON")["data"].take()
 }
 
 /// Proves: Q6.
 #[test]
 fn a_user_gets_permissions() {
-    let (_broker, doors) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
-    let (admin, ann) = (&doors.open, format!("-X user=a=n,n -X password={PASSWORD}"));
-    well(admin, "topic create orders-eu orders-us");
-    well(admin, "user create a=n,n");
+    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512"]);
+    let (admin, ann) = (&endpoints.open, format!("-X user=a=n,n -X password={PASSWORD}"));
+    run_ok(admin, "topic create orders-eu orders-us");
+    run_ok(admin, "user create a=n,n");
     fails(admin, "user create a=n,n", 1, "--replace");
     assert_eq!(
         rows(admin, "user list"),
         json!([{"user": "a=n,n", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}])
     );
-    fails(&doors.guarded, &format!("produce orders-eu x {ann}"), 5, "AUTHORIZATION_FAILED");
-    well(admin, "acl create a=n,n Read,write topic:orders-* group:billing");
-    well(admin, "acl create * write orders-us --deny --from-host 127.0.0.1");
+    fails(&endpoints.guarded, &format!("produce orders-eu x {ann}"), 5, "AUTHORIZATION_FAILED");
+    run_ok(admin, "acl create a=n,n Read,write topic:orders-* group:billing");
+    run_ok(admin, "acl create * write orders-us --deny --from-host 127.0.0.1");
     for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
-        well(&doors.guarded, &format!("produce orders-eu x {ann} -X mechanism={mechanism}"));
-        fails(&doors.guarded, &format!("topic list {ann}x -X mechanism={mechanism}"), 5, "cannot sign in");
+        run_ok(&endpoints.guarded, &format!("produce orders-eu x {ann} -X mechanism={mechanism}"));
+        fails(
+            &endpoints.guarded,
+            &format!("topic list {ann}x -X mechanism={mechanism}"),
+            5,
+            "cannot authenticate",
+        );
     }
-    assert_eq!(well(&doors.guarded, &format!("consume orders-eu -g billing -o start -e -f %v {ann}")), "xxx");
-    fails(&doors.guarded, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
-    fails(&doors.guarded, "topic list", 4, "-X user=");
-    fails(&doors.guarded, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
+    assert_eq!(
+        run_ok(&endpoints.guarded, &format!("consume orders-eu -g billing -o start -e -f %v {ann}")),
+        "xxx"
+    );
+    fails(&endpoints.guarded, &format!("produce orders-us x {ann}"), 5, "TOPIC_AUTHORIZATION_FAILED");
+    fails(&endpoints.guarded, "topic list", 4, "-X user=");
+    fails(&endpoints.guarded, "topic list -X user=ann", 2, "ALLUVIUM_SASL_PASSWORD");
 
     assert_eq!(
         rows(admin, "acl check a=n,n read orders-us"),
@@ -46,24 +54,24 @@ fn a_user_gets_permissions() {
         5,
         "deny User:* write topic:orders-us from",
     );
-    fails(admin, "acl check a=n,n reed orders-us", 2, "is none of all, read");
+    fails(admin, "acl check a=n,n reed orders-us", 2, "is not one of all, read");
     fails(admin, "acl delete a=n,n read topic:orders-*", 2, "--yes");
-    well(admin, "acl delete a=n,n read topic:orders-* --dry-run");
-    well(admin, "acl delete a=n,n read topic:orders-* --yes");
+    run_ok(admin, "acl delete a=n,n read topic:orders-* --dry-run");
+    run_ok(admin, "acl delete a=n,n read topic:orders-* --yes");
     fails(admin, "acl delete a=n,n read topic:orders-* --yes", 3, "there is no ACL");
     fails(admin, "acl check a=n,n read orders-us", 5, "no ACL allows it");
     assert_eq!(rows(admin, "acl list a=n,n").as_array().map(Vec::len), Some(3));
     fails(admin, "user delete bob --yes", 3, "there is no user");
 
     fails(admin, "quota set --for-user * producer_rate=5", 1, "producer_byte_rate");
-    well(admin, "quota set --for-user * --for-client app producer_byte_rate=5");
+    run_ok(admin, "quota set --for-user * --for-client app producer_byte_rate=5");
     assert_eq!(
         rows(admin, "quota list"),
         json!([{"user": "*", "client_id": "app", "ip": null, "quota": "producer_byte_rate", "value": 5}])
     );
 }
 
-/// A broker without settings says who reaches it, and takes no ACLs.
+/// A broker without security settings logs who can reach it, and rejects ACL changes.
 #[test]
 fn a_broker_without_security_says_so() {
     let broker = Broker::ephemeral();

@@ -1,4 +1,4 @@
-//! HTTP has the TLS and the sign-in of a listener, and the same ACLs.
+//! HTTP uses a Kafka listener's TLS and authentication settings, and the same ACLs.
 
 use alluvium::protocol::messages::{alter_configs, incremental_alter_configs as incremental};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -10,19 +10,19 @@ use replication::access::acl::{
 use serde_json::json;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
-use super::{PASSWORD, requests::acl, start, tls::certificates, well};
+use super::{PASSWORD, requests::acl, run_ok, start, tls::certificates};
 use crate::support::{broker::Broker, http::send, tokens::Issuer, wire::Wire};
 
 #[test]
-fn requests_sign_in_and_need_permissions() {
+fn requests_are_authenticated_and_authorized() {
     assert_eq!(start(&[]).0.http, "", "a guarded broker opens no door that nobody asked for");
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");
     let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
-    let (broker, doors) =
+    let (broker, endpoints) =
         start(&["http.listen=127.0.0.1:0", "sasl.enabled.mechanisms=SCRAM-SHA-256,OAUTHBEARER", &url]);
-    well(&doors.open, "user create ann");
-    well(&doors.open, "topic create t");
+    run_ok(&endpoints.open, "user create ann");
+    run_ok(&endpoints.open, "topic create t");
     let basic = |pair: &str| format!("Basic {}", BASE64_STANDARD.encode(pair));
     let bearer = |exp: u64| format!("Bearer {}", issuer.token(&json!({"sub": "ann", "exp": exp})));
     let ann = basic(&format!("ann:{PASSWORD}"));
@@ -45,7 +45,7 @@ fn requests_sign_in_and_need_permissions() {
     ];
     for (at, (right, line)) in steps.into_iter().enumerate() {
         assert!(steps[at..].iter().all(|(_, line)| call(&ann, line).0 == 403), "{line}");
-        Wire::open(&doors.open)
+        Wire::open(&endpoints.open)
             .call(&make!(create_acls::CreateAclsRequest { creations: vec![acl("ann", Allow, right)] }), 3);
         assert_eq!(call(&ann, line).0, 200, "{line}");
     }
@@ -61,16 +61,16 @@ fn requests_sign_in_and_need_permissions() {
     }
     let audited = |it: &&str| it.contains("signed in") && it.contains("User:ann");
     assert!(broker.log().lines().filter(audited).count() > 1, "{}", broker.log());
-    well(&doors.open, "user delete ann --yes");
+    run_ok(&endpoints.open, "user delete ann --yes");
     assert_eq!(call(&ann, "GET /v1/topics").0, 401);
     assert!(!broker.log().contains(PASSWORD));
 }
 
 #[test]
-fn dead_letters_cross_no_permissions() {
-    let (broker, doors) = start(&["http.listen=127.0.0.1:0"]);
-    well(&doors.open, "user create ann");
-    well(&doors.open, "topic create dead --config errors.deadletterqueue.group.enable=true");
+fn dead_letters_respect_acls() {
+    let (broker, endpoints) = start(&["http.listen=127.0.0.1:0"]);
+    run_ok(&endpoints.open, "user create ann");
+    run_ok(&endpoints.open, "topic create dead --config errors.deadletterqueue.group.enable=true");
     let ann = format!("Basic {}", BASE64_STANDARD.encode(format!("ann:{PASSWORD}")));
     let set = |body: &str| {
         send(&broker.http, "PATCH /v1/groups/g/settings", &[("Authorization", &ann)], body.as_bytes()).0
@@ -79,11 +79,11 @@ fn dead_letters_cross_no_permissions() {
         r#"{"errors.deadletterqueue.topic.name":"dead"}"#,
         r#"{"errors.deadletterqueue.copy.record.enable":"#,
     );
-    well(&doors.open, "acl create ann alter-configs group:g");
+    run_ok(&endpoints.open, "acl create ann alter-configs group:g");
     assert_eq!([set(name), set(&format!("{copy}false}}")), set(&format!("{copy}null}}"))], [403, 200, 403]);
     let (mut wire, resource_type, copies) =
-        (doors.enter("u1"), 32, "errors.deadletterqueue.copy.record.enable");
-    well(&doors.open, "acl create u1 alter-configs group:g");
+        (endpoints.connect_as("u1"), 32, "errors.deadletterqueue.copy.record.enable");
+    run_ok(&endpoints.open, "acl create u1 alter-configs group:g");
     let resources = vec![alter_configs::AlterConfigsResource {
         resource_type,
         resource_name: "g".into(),
@@ -104,14 +104,14 @@ fn dead_letters_cross_no_permissions() {
         [30, 30],
         "the default copies records"
     );
-    well(&doors.open, "acl create ann read group:g");
+    run_ok(&endpoints.open, "acl create ann read group:g");
     assert_eq!(set(name), 403);
-    well(&doors.open, "acl create ann write topic:dead");
+    run_ok(&endpoints.open, "acl create ann write topic:dead");
     assert_eq!(set(name), 200);
 }
 
 #[test]
-fn a_certificate_says_who_asks() {
+fn a_client_certificate_sets_the_principal() {
     let (_folder, certs) = certificates();
     let line = format!(
         "--listen SSL://127.0.0.1:0 --set=http.listen=127.0.0.1:0 --set=ssl.client.auth=required \
@@ -146,20 +146,20 @@ fn a_certificate_says_who_asks() {
 
 #[test]
 fn one_user_cannot_load_all_queues() {
-    // room for 512 queues
-    let (broker, doors) = start(&[
+    // This memory budget allows 512 queues.
+    let (broker, endpoints) = start(&[
         "http.listen=127.0.0.1:0",
         "queued.max.request.bytes=16777216",
         "socket.request.max.bytes=4194304",
     ]);
-    well(&doors.open, "topic create wide --partitions 530");
-    well(&doors.open, "topic create narrow --partitions 1");
+    run_ok(&endpoints.open, "topic create wide --partitions 530");
+    run_ok(&endpoints.open, "topic create narrow --partitions 1");
     for (user, topic) in [("ann", "wide"), ("bob", "narrow")] {
-        well(&doors.open, &format!("user create {user}"));
+        run_ok(&endpoints.open, &format!("user create {user}"));
         for right in
             [format!("read topic:{topic}"), format!("write topic:{topic}"), format!("read group:{user}")]
         {
-            well(&doors.open, &format!("acl create {user} {right}"));
+            run_ok(&endpoints.open, &format!("acl create {user} {right}"));
         }
         let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{PASSWORD}")));
         let call = |line: String, body: String| {

@@ -1,4 +1,5 @@
-//! TLS, sign-in, ACLs and quotas, against the real binary. Outside clients do the same in `tests/clients/security.rs`.
+//! Tests TLS, authentication, ACLs and quotas against the real binary. `tests/clients/security.rs` covers third-party
+//! clients.
 
 mod administration;
 mod cluster;
@@ -21,13 +22,13 @@ use crate::support::{
 /// The password of most users here.
 const PASSWORD: &str = "canary-of-a-password";
 
-/// Where a broker is reached: by the super user ANONYMOUS, and by users who sign in.
-struct Doors {
+/// A broker's two listeners: `open` for the super user ANONYMOUS, and `guarded` for SASL users.
+struct Endpoints {
     open: String,
     guarded: String,
 }
 
-/// The settings that this broker and Kafka share. The users `u0` to `u63` sign in by PLAIN.
+/// Settings applied to both Alluvium and Kafka. The users `u0` to `u63` authenticate with SASL/PLAIN.
 fn settings() -> Vec<String> {
     let users: String = (0..64).map(|user| format!(" user_u{user}=\"{PASSWORD}\"")).collect();
     let module = "org.apache.kafka.common.security.plain.PlainLoginModule required";
@@ -41,8 +42,8 @@ fn settings() -> Vec<String> {
     ]
 }
 
-/// A broker with these settings, and more.
-fn start(more: &[&str]) -> (Broker, Doors) {
+/// Starts a broker with `settings()` plus `more`.
+fn start(more: &[&str]) -> (Broker, Endpoints) {
     let guarded = free_addresses(1).remove(0);
     let listeners = format!("PLAINTEXT://127.0.0.1:0,SASL_PLAINTEXT://{guarded}");
     let settings = settings();
@@ -51,23 +52,23 @@ fn start(more: &[&str]) -> (Broker, Doors) {
         all.flat_map(|setting| ["--set", setting]).chain(["--listen", &listeners]).collect();
     let broker = Broker::ephemeral_with(&arguments);
     let open = broker.bootstrap.clone();
-    (broker, Doors { open, guarded })
+    (broker, Endpoints { open, guarded })
 }
 
-/// Runs a command of ours.
+/// Runs an `alluvium` command.
 fn run(brokers: &str, line: &str, input: &str) -> Printed {
     let mut command = Command::new(program());
     toolchain::run(command.args(line.split(' ')).args(["--brokers", brokers, "--timeout", "30s"]), input)
 }
 
-/// What a command prints that has to succeed. Its input is [`PASSWORD`].
-fn well(brokers: &str, line: &str) -> String {
+/// Runs a command with `PASSWORD` on stdin, asserts that it succeeds, and returns its stdout.
+fn run_ok(brokers: &str, line: &str) -> String {
     let ran = run(brokers, line, PASSWORD);
     assert!(ran.success, "{line}: {}{}", ran.stdout, ran.stderr);
     ran.stdout
 }
 
-/// Runs a command that has to end with this code and these words.
+/// Asserts that a command exits with status `code` and prints `words`.
 fn fails(brokers: &str, line: &str, code: i32, words: &str) {
     let Printed { stdout, stderr, code: ended, .. } = run(brokers, line, PASSWORD);
     assert!(
@@ -76,7 +77,7 @@ fn fails(brokers: &str, line: &str, code: i32, words: &str) {
     );
 }
 
-/// A real Kafka passes the checks that the other tests make of this broker, and names the same authorized operations.
+/// Apache Kafka passes the same checks as Alluvium and reports the same authorized operations.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_real_kafka_does_the_same() {
@@ -91,7 +92,7 @@ fn a_real_kafka_does_the_same() {
         ];
         [own, settings()].concat()
     });
-    let theirs = Doors { open: kafka.bootstrap.clone(), guarded };
+    let theirs = Endpoints { open: kafka.bootstrap.clone(), guarded };
     let (_broker, ours) = start(&[]);
     assert_eq!(permissions::check(&ours), permissions::check(&theirs));
     sign_in::check_order(&theirs);

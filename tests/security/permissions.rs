@@ -1,7 +1,9 @@
-//! Every API in every version, asked by every kind of principal, against a model of what it needs.
+//! Calls every API version as every kind of principal, and compares the results with a model of the required
+//! permissions.
 //!
-//! The principals are a super user, one without any ACL, and for each operation on each kind of resource one who may do only that and one who
-//! may do all but that. Most requests are harmless where they are allowed: they only validate, or name a partition that does not exist.
+//! The principals are a super user, a user without ACLs, and two users per operation and resource type: one with only
+//! that permission and one with all others. Most requests have no effect even when authorized, because they only
+//! validate or use a nonexistent partition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +27,7 @@ use replication::access::acl::{
 use uuid::Uuid;
 
 use super::{
-    Doors,
+    Endpoints,
     requests::{acl, acls_of, create, fetch, metadata, produce},
     start,
 };
@@ -68,7 +70,8 @@ impl Principal {
         }
     }
 
-    /// The error where one of these rights is needed; the first one names it.
+    /// The expected authorization error if the principal has none of these permissions. The first one's resource type
+    /// determines the code.
     fn lacks(self, any: &[Right]) -> Option<i64> {
         let code = match any[0].0 {
             Topic => 29,
@@ -80,7 +83,7 @@ impl Principal {
     }
 }
 
-/// The values of all fields of an answer whose names end so.
+/// The numeric values of all fields whose names end with `end`, parsed from a response's debug output.
 fn fields<'a>(answer: &'a str, end: &'a str) -> impl Iterator<Item = i64> + 'a {
     answer
         .split(end)
@@ -88,13 +91,13 @@ fn fields<'a>(answer: &'a str, end: &'a str) -> impl Iterator<Item = i64> + 'a {
         .filter_map(|rest| rest.strip_prefix(": ")?.split([',', ' ']).next()?.parse().ok())
 }
 
-/// One principal's requests, and what all have found.
+/// Sends requests as one principal at a time and accumulates the results.
 struct Survey {
     who: Principal,
     wire: Wire,
     is_ours: bool,
     asked: BTreeSet<(i16, i16)>,
-    /// One example for each line of this file that does not hold.
+    /// One example failure per failed check, keyed by source line.
     wrong: BTreeMap<u32, String>,
     operations: BTreeSet<String>,
 }
@@ -108,7 +111,7 @@ impl Survey {
         holds: impl Fn(&str) -> bool,
     ) {
         let api = APIS.iter().find(|api| api.key == R::KEY).expect("a served API");
-        // Kafka 4 has dropped these.
+        // Kafka 4 removed the oldest versions of these APIs.
         let oldest = match api.name {
             "CreateTopics" => 2,
             "DeleteTopics" | "DescribeConfigs" => 1,
@@ -133,7 +136,7 @@ impl Survey {
         }
     }
 
-    /// The answer has this error of authorization and no other.
+    /// Checks that `code` is the only authorization error in the response.
     #[track_caller]
     fn gets<R: Request<Response: Debug>>(
         &mut self,
@@ -147,7 +150,7 @@ impl Survey {
         });
     }
 
-    /// The request needs all these rights, which are checked in this order.
+    /// Checks that the request requires all these permissions, in this order.
     #[track_caller]
     fn needs<R: Request<Response: Debug>>(
         &mut self,
@@ -158,7 +161,7 @@ impl Survey {
         self.gets(versions, &request, all.iter().find_map(|right| self.who.lacks(&[*right])));
     }
 
-    /// The answer has this text just if the principal may see it.
+    /// Checks that the response contains `text` if and only if `may` is true.
     #[track_caller]
     fn shows<R: Request<Response: Debug>>(
         &mut self,
@@ -594,8 +597,8 @@ fn commit(topic: &str) -> alluvium::protocol::messages::offset_commit::OffsetCom
     make!(offset_commit::OffsetCommitRequest { group_id: "g".into(), topics })
 }
 
-/// Checks a broker against the model. Returns the authorized operations that its answers named.
-pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
+/// Checks a broker against the model. Returns the authorized operations listed in its responses.
+pub(crate) fn check(endpoints: &Endpoints) -> BTreeSet<String> {
     let rights =
         RIGHTS.iter().flat_map(|(kind, operations)| operations.iter().map(|operation| (*kind, *operation)));
     let principals = [Principal::Super, Principal::Nobody]
@@ -611,7 +614,7 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
             .chain([acl(user, Deny, right)])
             .collect(),
     });
-    let mut admin = Wire::open(&doors.open);
+    let mut admin = Wire::open(&endpoints.open);
     admin.call(&make!(create_acls::CreateAclsRequest { creations: creations.collect() }), 3);
     let id = admin.call(&create("t", 1), 7).topics[0].topic_id;
     eventually("there are a group and a transactional id", || {
@@ -625,7 +628,7 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
         admin.call(&commit("t"), 8).topics[0].partitions[0].error_code == 0
             && admin.call(&begin, 4).error_code == 0
     });
-    // Kafka looks for a share group before it says which topics are denied.
+    // Create the share group first, because Kafka checks that it exists before reporting topic authorization errors.
     for member_epoch in [0, -1] {
         let (group_id, subscribed_topic_names) = ("g-share".into(), Some(vec!["t-none".into()]));
         let beat = make!(share_group_heartbeat::ShareGroupHeartbeatRequest {
@@ -639,9 +642,9 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
     let is_ours = admin.call(&make!(api_versions::ApiVersionsRequest {}), 0).api_keys.len() == APIS.len();
     let (asked, wrong, operations) = Default::default();
     let mut survey =
-        Survey { who: Principal::Super, wire: doors.enter("u0"), is_ours, asked, wrong, operations };
+        Survey { who: Principal::Super, wire: endpoints.connect_as("u0"), is_ours, asked, wrong, operations };
     for (user, who) in principals {
-        (survey.who, survey.wire) = (who, doors.enter(&user));
+        (survey.who, survey.wire) = (who, endpoints.connect_as(&user));
         survey.records(id);
         survey.topics(id, &mut admin);
         survey.groups();
@@ -662,18 +665,18 @@ pub(crate) fn check(doors: &Doors) -> BTreeSet<String> {
 
 /// Proves: Q7, Q10, Q12, Q15, M12, fault A02, fault A03.
 #[test]
-fn every_request_needs_what_the_model_says() {
-    let (_broker, doors) = start(&[]);
-    check(&doors);
+fn authorization_matches_the_model() {
+    let (_broker, endpoints) = start(&[]);
+    check(&endpoints);
 }
 
-/// The parts of a request stand alone, and a permission ends with its ACL, also for a fetch that waits.
+/// Each item in a request is authorized separately. Deleting an ACL revokes access, even for a pending fetch.
 ///
 /// Proves: fault A09.
 #[test]
-fn only_what_is_allowed_happens() {
-    let (broker, doors) = start(&[]);
-    let (mut admin, mut user) = (Wire::open(&doors.open), doors.enter("u1"));
+fn acls_apply_per_item_and_to_pending_fetches() {
+    let (broker, endpoints) = start(&[]);
+    let (mut admin, mut user) = (Wire::open(&endpoints.open), endpoints.connect_as("u1"));
     admin.call(&make!(create_acls::CreateAclsRequest { creations: vec![acl("u1", Allow, (Topic, All))] }), 3);
     let mut both = create("t", 1);
     both.topics.extend(create("secret", 1).topics);
@@ -696,13 +699,14 @@ fn only_what_is_allowed_happens() {
     assert_eq!((partition.error_code, partition.records.len()), (29, 0));
 }
 
-/// A pattern finds only topics that its member may describe, and a group that reads others is not described to it.
+/// A regex subscription matches only topics that the member may describe. A user cannot describe a group that consumes
+/// topics hidden from that user.
 ///
 /// Proves: N6, N14, S29.
 #[test]
 fn groups_show_no_hidden_topic() {
-    let (_broker, doors) = start(&["group.consumer.assignment.interval.ms=0"]);
-    let (mut admin, mut user) = (Wire::open(&doors.open), doors.enter("u1"));
+    let (_broker, endpoints) = start(&["group.consumer.assignment.interval.ms=0"]);
+    let (mut admin, mut user) = (Wire::open(&endpoints.open), endpoints.connect_as("u1"));
     admin.call(
         &make!(create_acls::CreateAclsRequest {
             creations: [Topic, Group].map(|kind| acl("u1", Allow, (kind, Read))).into()

@@ -1,4 +1,4 @@
-//! Quotas on the wire. Rates are so low that the time which a test takes hardly counts.
+//! Protocol tests for quotas. The rates are low enough that test execution time barely affects the results.
 
 use std::time::{Duration, Instant};
 
@@ -6,21 +6,21 @@ use log_store::batch::BatchBuilder;
 
 use super::{
     requests::{create, fetch, metadata, produce},
-    start, well,
+    run_ok, start,
 };
 use crate::support::{wait::eventually, wire::Wire};
 
 /// Proves: P18, F21, fault M05.
 #[test]
 fn bytes_are_limited() {
-    let (_broker, doors) = start(&[]);
-    well(&doors.open, "quota set --for-user u0 producer_byte_rate=1000 consumer_byte_rate=1");
-    let (mut other, mut limited) = (Wire::open(&doors.open), doors.enter("u0"));
+    let (_broker, endpoints) = start(&[]);
+    run_ok(&endpoints.open, "quota set --for-user u0 producer_byte_rate=1000 consumer_byte_rate=1");
+    let (mut other, mut limited) = (Wire::open(&endpoints.open), endpoints.connect_as("u0"));
     let id = other.call(&create("t", 1), 7).topics[0].topic_id;
     let write = produce(id, 0, BatchBuilder::default(), 11_000);
     let begun = Instant::now();
     let answer = limited.call(&write, 13);
-    // Ten seconds' worth is free; the rest is a second, and a millisecond for each byte of the headers.
+    // The first 10 s of quota is a free burst. The excess costs 1 s, plus 1 ms per byte of headers.
     assert!((1_000..1_200).contains(&answer.throttle_time_ms), "{answer:?}");
     assert_eq!(
         (answer.responses[0].partitions[0].base_offset, other.call(&write, 13).throttle_time_ms),
@@ -35,17 +35,17 @@ fn bytes_are_limited() {
     let second = limited.call(&read, 13);
     assert_eq!((second.error_code, second.session_id, second.responses.len()), (0, first.session_id, 0));
     assert!(second.throttle_time_ms > 10_000_000, "{second:?}");
-    well(&doors.open, "quota unset --for-user u0 consumer_byte_rate");
+    run_ok(&endpoints.open, "quota unset --for-user u0 consumer_byte_rate");
     read.session_epoch = 2;
-    assert_eq!(doors.enter("u0").call(&read, 13).responses, first.responses);
+    assert_eq!(endpoints.connect_as("u0").call(&read, 13).responses, first.responses);
 }
 
-/// A producer without acks leaves while it is delayed, and what it has sent is still written.
+/// If an acks=0 producer disconnects while throttled, the records it sent are still written.
 #[test]
-fn a_delay_loses_no_record() {
-    let (_broker, doors) = start(&[]);
-    well(&doors.open, "quota set --for-user u0 producer_byte_rate=1000");
-    let mut wire = doors.enter("u0");
+fn throttling_loses_no_records() {
+    let (_broker, endpoints) = start(&[]);
+    run_ok(&endpoints.open, "quota set --for-user u0 producer_byte_rate=1000");
+    let mut wire = endpoints.connect_as("u0");
     let id = wire.call(&create("t", 1), 7).topics[0].topic_id;
     for bytes in [10_000, 1, 1, 1] {
         let mut write = produce(id, 0, BatchBuilder::default(), bytes);
@@ -53,7 +53,7 @@ fn a_delay_loses_no_record() {
         wire.send(&write, 13);
     }
     drop(wire);
-    let mut reader = Wire::open(&doors.open);
+    let mut reader = Wire::open(&endpoints.open);
     eventually("all four arrive", || {
         reader.call(&fetch("t", id), 13).responses[0].partitions[0].high_watermark == 4
     });
@@ -62,16 +62,16 @@ fn a_delay_loses_no_record() {
 /// Proves: Q8.
 #[test]
 fn partitions_time_and_connections_are_limited() {
-    let (broker, doors) = start(&[]);
-    well(&doors.open, "quota set --for-client maker controller_mutation_rate=0.001");
+    let (broker, endpoints) = start(&[]);
+    run_ok(&endpoints.open, "quota set --for-client maker controller_mutation_rate=0.001");
     for (topic, version, code) in [("first", 7, 0), ("refused", 6, 89), ("delayed", 5, 0)] {
-        let answer = Wire::open_as(&doors.open, "maker").call(&create(topic, 2), version);
+        let answer = Wire::open_as(&endpoints.open, "maker").call(&create(topic, 2), version);
         assert!(answer.topics[0].error_code == code && answer.throttle_time_ms > 1_000_000, "{answer:?}");
     }
-    well(&doors.open, "quota set --for-client busy request_percentage=0.0001");
-    let mut busy = Wire::open_as(&doors.open, "busy");
+    run_ok(&endpoints.open, "quota set --for-client busy request_percentage=0.0001");
+    let mut busy = Wire::open_as(&endpoints.open, "busy");
     eventually("the busy client is delayed", || busy.call(&metadata("first"), 12).throttle_time_ms == 1000);
-    well(&doors.open, "quota set --for-ip 127.0.0.1 connection_creation_rate=1");
-    let _many: Vec<_> = (0..100).map(|_| Wire::open(&doors.open)).collect();
+    run_ok(&endpoints.open, "quota set --for-ip 127.0.0.1 connection_creation_rate=1");
+    let _many: Vec<_> = (0..100).map(|_| Wire::open(&endpoints.open)).collect();
     broker.wait_for_log("too many new connections");
 }

@@ -10,7 +10,7 @@ use log_store::batch::BatchBuilder;
 use replication::access::acl::{Operation, Permission, ResourceType};
 use uuid::Uuid;
 
-use super::{Doors, PASSWORD};
+use super::{Endpoints, PASSWORD};
 use crate::support::wire::Wire;
 
 pub(crate) fn handshake(wire: &mut Wire, mechanism: &str, version: i16) -> i16 {
@@ -18,28 +18,32 @@ pub(crate) fn handshake(wire: &mut Wire, mechanism: &str, version: i16) -> i16 {
         .error_code
 }
 
-pub(crate) fn say(wire: &mut Wire, message: &str, version: i16) -> SaslAuthenticateResponse {
+pub(crate) fn sasl_authenticate_with(
+    wire: &mut Wire,
+    message: &str,
+    version: i16,
+) -> SaslAuthenticateResponse {
     wire.call(
         &make!(sasl_authenticate::SaslAuthenticateRequest { auth_bytes: Bytes::from(message.to_owned()) }),
         version,
     )
 }
 
-/// Signs in by PLAIN.
+/// Authenticates with SASL/PLAIN.
 pub(crate) fn sign_in(wire: &mut Wire, user: &str, password: &str) -> SaslAuthenticateResponse {
     assert_eq!(handshake(wire, "PLAIN", 1), 0);
-    say(wire, &format!("\0{user}\0{password}"), 2)
+    sasl_authenticate_with(wire, &format!("\0{user}\0{password}"), 2)
 }
 
-impl Doors {
-    pub(crate) fn enter(&self, user: &str) -> Wire {
+impl Endpoints {
+    pub(crate) fn connect_as(&self, user: &str) -> Wire {
         let mut wire = Wire::open(&self.guarded);
         assert_eq!(sign_in(&mut wire, user, PASSWORD).error_code, 0, "{user}");
         wire
     }
 }
 
-/// An ACL about the cluster, or about all names that begin with `t` (topics), `g` (groups) or `x` (transactional ids).
+/// An ACL for the cluster, or for the prefix `t` (topics), `g` (groups) or `x` (transactional IDs).
 pub(crate) fn acl(
     user: &str,
     permission: Permission,
@@ -89,7 +93,7 @@ pub(crate) fn metadata(topic: &str) -> MetadataRequest {
     })
 }
 
-/// A produce of one record of so many bytes to the topic `t`.
+/// A Produce request to the topic `t` with one record of `bytes` bytes.
 pub(crate) fn produce(topic_id: Uuid, index: i32, mut batch: BatchBuilder, bytes: usize) -> ProduceRequest {
     batch.append(1, None, Some(&vec![b'x'; bytes]), &[]);
     let partitions = vec![make!(produce::PartitionData { index, records: Some(batch.build().to_bytes()) })];

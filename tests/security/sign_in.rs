@@ -1,4 +1,4 @@
-//! SASL on the wire.
+//! Protocol tests for SASL.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -16,11 +16,10 @@ use rustls::{
 use serde_json::json;
 
 use super::{
-    Doors, PASSWORD, fails,
-    requests::{handshake, metadata, say, sign_in},
-    start,
+    Endpoints, PASSWORD, fails,
+    requests::{handshake, metadata, sasl_authenticate_with, sign_in},
+    run_ok, start,
     tls::certificates,
-    well,
 };
 use crate::support::{broker::Broker, tokens::Issuer, wait::eventually, wire::Wire};
 
@@ -28,22 +27,31 @@ fn is_served(wire: &mut Wire) -> bool {
     wire.try_call(&make!(metadata::MetadataRequest {}), 12).is_some()
 }
 
-/// Which requests a connection takes before, during and after its sign-in.
-pub(crate) fn check_order(doors: &Doors) {
-    let open = || Wire::open(&doors.guarded);
+/// Checks which requests are accepted before, during and after authentication.
+pub(crate) fn check_order(endpoints: &Endpoints) {
+    let open = || Wire::open(&endpoints.guarded);
     let message = format!("\0u0\0{PASSWORD}");
     for version in 0..=2 {
         let mut wire = open();
         assert_eq!(wire.call(&make!(api_versions::ApiVersionsRequest {}), 2).error_code, 0);
-        assert_eq!((handshake(&mut wire, "PLAIN", 1), say(&mut wire, &message, version).error_code), (0, 0));
         assert_eq!(
-            (handshake(&mut wire, "PLAIN", 1), say(&mut wire, &message, version).error_code),
+            (
+                handshake(&mut wire, "PLAIN", 1),
+                sasl_authenticate_with(&mut wire, &message, version).error_code
+            ),
+            (0, 0)
+        );
+        assert_eq!(
+            (
+                handshake(&mut wire, "PLAIN", 1),
+                sasl_authenticate_with(&mut wire, &message, version).error_code
+            ),
             (34, 34)
         );
         assert!(is_served(&mut wire));
     }
     let (mut wire, versions) = (open(), make!(api_versions::ApiVersionsRequest {}));
-    // Version 3 has to name the client's software.
+    // ApiVersions v3 requires a client software name, so it fails with INVALID_REQUEST.
     assert_eq!([3, 3, 3, 2].map(|version| wire.call(&versions, version).error_code), [42, 42, 42, 0]);
     assert!(wire.try_call(&versions, 2).is_none());
     let mut bare = open();
@@ -62,63 +70,63 @@ pub(crate) fn check_order(doors: &Doors) {
     for wrong in ["\0u0\0wrong", "\0nobody\0wrong", &format!("u0\0u1\0{PASSWORD}"), "\0u0\0", "x"] {
         let mut wire = open();
         handshake(&mut wire, "PLAIN", 1);
-        assert_eq!(say(&mut wire, wrong, 2).error_code, 58, "{wrong:?}");
+        assert_eq!(sasl_authenticate_with(&mut wire, wrong, 2).error_code, 58, "{wrong:?}");
         wire.assert_closed();
     }
 }
 
 /// Proves: Q1, Q2, Q3, fault A01.
 #[test]
-fn nothing_is_served_before_the_sign_in() {
-    let (broker, doors) = start(&[]);
-    let mut silent = Wire::open(&doors.guarded);
-    check_order(&doors);
+fn nothing_is_served_before_authentication() {
+    let (broker, endpoints) = start(&[]);
+    let mut silent = Wire::open(&endpoints.guarded);
+    check_order(&endpoints);
     for api in APIS.iter().filter(|api| !["ApiVersions", "SaslHandshake"].contains(&api.name)) {
-        let mut wire = Wire::open(&doors.guarded);
+        let mut wire = Wire::open(&endpoints.guarded);
         wire.raw_frame(&[&api.key.to_be_bytes()[..], &api.served_from.to_be_bytes(), &[0; 64]].concat());
         wire.assert_closed();
     }
     silent.assert_closed();
-    let mut large = Wire::open(&doors.guarded);
+    let mut large = Wire::open(&endpoints.guarded);
     large.raw(&524_289_u32.to_be_bytes());
     large.assert_closed();
     let metrics = || crate::support::broker::http_get(&broker.admin, "/metrics");
     eventually("the frame is refused for its length", || metrics().contains("{reason=\"frame_length\"} 1"));
 }
 
-/// A wrong password and an unknown user get the same answer, after the delay. A new password counts at once and ends no connection; the
-/// deletion of the user does.
+/// A wrong password and an unknown user get the same delayed response. A password change applies immediately but keeps
+/// existing connections. Deleting the user closes them.
 ///
 /// Proves: Q4, Q13, fault A09.
 #[test]
-fn passwords_come_and_go() {
-    let (broker, doors) = start(&[]);
-    well(&doors.open, "user create ann");
-    let mut ann = doors.enter("ann");
-    assert!(super::run(&doors.open, "user create ann --replace", "\u{feff}new\r\n").success);
+fn password_changes_and_user_deletion() {
+    let (broker, endpoints) = start(&[]);
+    run_ok(&endpoints.open, "user create ann");
+    let mut ann = endpoints.connect_as("ann");
+    assert!(super::run(&endpoints.open, "user create ann --replace", "\u{feff}new\r\n").success);
     let [wrong, unknown] = ["ann", "nobody"].map(|user| {
         let begun = Instant::now();
-        let answer = sign_in(&mut Wire::open(&doors.guarded), user, PASSWORD);
+        let answer = sign_in(&mut Wire::open(&endpoints.guarded), user, PASSWORD);
         assert!(begun.elapsed() >= Duration::from_millis(100));
         answer
     });
     assert_eq!((wrong.error_code, wrong), (58, unknown));
     broker.wait_for_log("wrong password of 'ann'");
-    assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 0);
+    assert_eq!(sign_in(&mut Wire::open(&endpoints.guarded), "ann", "new").error_code, 0);
     assert!(is_served(&mut ann));
-    well(&doors.open, "user delete ann --yes");
-    well(&doors.open, "user create ann");
+    run_ok(&endpoints.open, "user delete ann --yes");
+    run_ok(&endpoints.open, "user create ann");
     assert!(!is_served(&mut ann), "this is another ann");
-    assert_eq!(sign_in(&mut Wire::open(&doors.guarded), "ann", "new").error_code, 58);
+    assert_eq!(sign_in(&mut Wire::open(&endpoints.guarded), "ann", "new").error_code, 58);
 }
 
 /// Proves: Q5.
 #[test]
 fn a_session_is_renewed_or_ends() {
-    let (_broker, doors) =
+    let (_broker, endpoints) =
         start(&["connections.max.reauth.ms=4000", "sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256"]);
     let [mut expired, mut renewed, mut other_user, mut other_mechanism] =
-        ["u1"; 4].map(|user| doors.enter(user));
+        ["u1"; 4].map(|user| endpoints.connect_as(user));
     thread::sleep(Duration::from_millis(4100));
     assert!(!is_served(&mut expired));
     assert_eq!(sign_in(&mut renewed, "u1", PASSWORD).session_lifetime_ms, 4000);
@@ -133,11 +141,11 @@ fn a_session_ends_with_its_token() {
     let (issuer, keys) = (Issuer::new("only"), tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&keys, issuer.keys()).expect("the keys");
     let url = format!("sasl.oauthbearer.jwks.endpoint.url=file:{}", keys.path().display());
-    let (_broker, doors) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url]);
+    let (_broker, endpoints) = start(&["sasl.enabled.mechanisms=OAUTHBEARER", &url]);
     let token = issuer.token(&json!({"sub": "u0", "exp": crate::support::peer::now_ms() / 1000 + 2}));
-    let mut wire = Wire::open(&doors.guarded);
+    let mut wire = Wire::open(&endpoints.guarded);
     handshake(&mut wire, "OAUTHBEARER", 1);
-    let authenticated = say(&mut wire, &format!("n,,\x01auth=Bearer {token}\x01\x01"), 2);
+    let authenticated = sasl_authenticate_with(&mut wire, &format!("n,,\x01auth=Bearer {token}\x01\x01"), 2);
     assert!(
         authenticated.error_code == 0 && (1..=2000).contains(&authenticated.session_lifetime_ms),
         "{authenticated:?}"
@@ -145,7 +153,7 @@ fn a_session_ends_with_its_token() {
     eventually("the connection ends", || !is_served(&mut wire));
 }
 
-/// Tokens are checked by the keys at a URL, which is asked again when the issuer has a new key.
+/// Tokens are verified against a JWKS URL, which is fetched again when the issuer rotates its key.
 #[test]
 fn tokens_are_checked() {
     let (first, second) = (Issuer::new("first"), Issuer::new("second"));
@@ -160,7 +168,7 @@ fn tokens_are_checked() {
             send_keys(stream, keys).expect("answering");
         }
     });
-    let (broker, doors) = start(&[
+    let (broker, endpoints) = start(&[
         "sasl.enabled.mechanisms=OAUTHBEARER",
         &url,
         "sasl.oauthbearer.expected.audience=kafka",
@@ -172,20 +180,25 @@ fn tokens_are_checked() {
         claims.as_object_mut().expect("claims").retain(|_, value| !value.is_null());
         format!("user list -X token={}", issuer.token(&claims))
     };
-    well(&doors.guarded, &line(&first, "sub", json!("u0")));
-    fails(&doors.guarded, &line(&first, "sub", json!("u1")), 5, "CLUSTER_AUTHORIZATION_FAILED");
+    run_ok(&endpoints.guarded, &line(&first, "sub", json!("u0")));
+    fails(&endpoints.guarded, &line(&first, "sub", json!("u1")), 5, "CLUSTER_AUTHORIZATION_FAILED");
     let wrong =
         [("exp", json!(1000)), ("nbf", json!(1_u64 << 33)), ("aud", json!("other")), ("iss", json!("them"))];
     for (claim, value) in
         wrong.into_iter().chain(["exp", "aud", "iss", "sub"].map(|claim| (claim, json!(null))))
     {
-        fails(&doors.guarded, &line(&first, claim, value), 5, "cannot sign in");
+        fails(&endpoints.guarded, &line(&first, claim, value), 5, "cannot authenticate");
     }
-    fails(&doors.guarded, &line(&Issuer::new("first"), "sub", json!("u0")), 5, "cannot sign in");
-    // {"alg":"none"}.{"sub":"u0"}.
-    fails(&doors.guarded, "user list -X token=eyJhbGciOiJub25lIn0.eyJzdWIiOiJ1MCJ9.", 5, "cannot sign in");
+    fails(&endpoints.guarded, &line(&Issuer::new("first"), "sub", json!("u0")), 5, "cannot authenticate");
+    // An unsigned token: {"alg":"none"}.{"sub":"u0"}.
+    fails(
+        &endpoints.guarded,
+        "user list -X token=eyJhbGciOiJub25lIn0.eyJzdWIiOiJ1MCJ9.",
+        5,
+        "cannot authenticate",
+    );
     eventually("the new key is known", || {
-        super::run(&doors.guarded, &line(&second, "sub", json!("u0")), "").success
+        super::run(&endpoints.guarded, &line(&second, "sub", json!("u0")), "").success
     });
     server.join().expect("the issuer");
     assert!(!broker.log().contains("eyJ"), "a token is in the log");
@@ -197,9 +210,10 @@ fn send_keys(mut stream: impl Read + Write, keys: &str) -> std::io::Result<()> {
     stream.flush()
 }
 
-/// An issuer with an RSA key behind HTTPS, as most are. Its keys count only if the broker trusts its certificate.
+/// A typical issuer serves an RSA key over HTTPS. The broker accepts the key only if it trusts the server's
+/// certificate.
 #[test]
-fn keys_come_by_https() {
+fn jwks_is_fetched_over_https() {
     let ((_own, certs), (_other, others)) = (certificates(), certificates());
     let pem = format!("{certs}/broker.pem");
     let chain = CertificateDer::pem_file_iter(&pem).expect("the file").flatten().collect();
@@ -222,17 +236,18 @@ fn keys_come_by_https() {
         );
         let arguments =
             ["--listen", "SASL_PLAINTEXT://127.0.0.1:0", "--set=sasl.enabled.mechanisms=OAUTHBEARER", &url];
-        let broker = Broker::ephemeral_behind(&format!("export SSL_CERT_FILE={trusted}/ca.pem"), &arguments);
+        let broker =
+            Broker::ephemeral_after_shell(&format!("export SSL_CERT_FILE={trusted}/ca.pem"), &arguments);
         let (stream, _) = server.accept().expect("the broker asks");
         drop(server);
         let connection = ServerConnection::new(Arc::clone(&tls)).expect("a connection");
         let sent = send_keys(StreamOwned::new(connection, stream), &issuer.keys());
         if *trusted == certs {
             sent.expect("answering");
-            well(&broker.bootstrap, &line);
+            run_ok(&broker.bootstrap, &line);
         } else {
             broker.wait_for_log("invalid peer certificate");
-            fails(&broker.bootstrap, &line, 5, "cannot sign in");
+            fails(&broker.bootstrap, &line, 5, "cannot authenticate");
         }
     }
 }

@@ -8,18 +8,18 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
-use super::{fails, run, well};
+use super::{fails, run, run_ok};
 use crate::support::{
     broker::{Broker, try_http_get},
     wait::eventually,
     wire::Wire,
 };
 
-/// A folder with what `generate certs` writes, and its name.
+/// Runs `generate certs` in a temporary directory. Returns the directory and its path.
 pub(crate) fn certificates() -> (TempDir, String) {
     let folder = tempfile::tempdir().expect("a folder");
     let name = folder.path().display().to_string();
-    well("localhost", &format!("generate certs {name}"));
+    run_ok("localhost", &format!("generate certs {name}"));
     (folder, name)
 }
 
@@ -29,7 +29,7 @@ fn start(certs: &str, more: &[&str]) -> Broker {
     Broker::ephemeral_with(&settings.chain(["--listen", "SSL://127.0.0.1:0"]).collect::<Vec<_>>())
 }
 
-/// Records go through TLS whole. A certificate that is replaced is used by the next connection.
+/// Records round-trip over TLS, and new connections use a replaced certificate.
 ///
 /// Proves: fault A06.
 #[test]
@@ -38,17 +38,17 @@ fn clients_speak_tls() {
     let own = format!("{certs}/broker.pem");
     fs::set_permissions(&own, Permissions::from_mode(0o644)).expect("a mode");
     let broker = start(&certs, &["log.segment.bytes=1048576"]);
-    broker.wait_for_log("everybody on this machine may use this private key");
+    broker.wait_for_log("this private key is accessible to all users on this machine");
     let (at, ca) = (&broker.bootstrap, format!("-X ca={certs}/ca.pem"));
     let lines: String = (0..100_000).map(|line| format!("{line} {}\n", "x".repeat(line % 100))).collect();
-    well(at, &format!("topic create orders {ca}"));
+    run_ok(at, &format!("topic create orders {ca}"));
     assert!(run(at, &format!("produce orders {ca}"), &lines).success);
-    assert!(well(at, &format!("consume orders -o start -e -f %v\\n {ca}")) == lines);
+    assert!(run_ok(at, &format!("consume orders -o start -e -f %v\\n {ca}")) == lines);
 
     fails(at, "topic list", 4, "-X ca=");
     broker.wait_for_log("the client speaks plain text");
     let mut old = Wire::open(at);
-    // A hello of TLS 1.1, with one cipher suite.
+    // A TLS 1.1 ClientHello with one cipher suite.
     old.raw(
         &[&[0x16, 3, 2, 0, 47, 1, 0, 0, 43, 3, 2][..], &[7; 32], &[0, 0, 2, 0, 0x2f, 1, 0, 0, 0]].concat(),
     );
@@ -56,7 +56,7 @@ fn clients_speak_tls() {
 
     fs::write(&own, "nothing").expect("writing");
     broker.wait_for_log("the old certificates stay in use");
-    well(at, &format!("topic list {ca}"));
+    run_ok(at, &format!("topic list {ca}"));
     let renewed = fs::read_to_string(format!("{next}/broker.pem")).expect("reading");
     fs::write(&own, format!("\u{feff}{}", renewed.replace('\n', "\r\n"))).expect("writing as on Windows");
     eventually("the new certificate is used", || {
@@ -66,11 +66,11 @@ fn clients_speak_tls() {
     fails(at, &format!("generate certs {certs}"), 1, "nothing was written");
 }
 
-/// Where a certificate is required, only a valid one from a trusted issuer will do, and it names the user.
+/// A required client certificate must be valid and from a trusted issuer. It determines the principal.
 ///
 /// Proves: Q9, fault A06.
 #[test]
-fn clients_show_a_certificate() {
+fn clients_authenticate_with_certificates() {
     let (_folder, certs) = certificates();
     let [issuers, own] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
     let [mut issuer, mut expired] = <[CertificateParams; 2]>::default();
@@ -103,12 +103,12 @@ fn clients_show_a_certificate() {
         fails(at, &format!("topic list {settings}"), 4, "error");
         broker.wait_for_log(reason);
     }
-    well(at, &format!("topic create orders {}", showing("client")));
+    run_ok(at, &format!("topic create orders {}", showing("client")));
 
     assert!(!try_http_get(&broker.admin, "/livez").is_ok_and(|answer| answer.contains("200")));
     for (settings, is_served) in [(showing("client"), true), (ca.clone(), false)] {
         let file = format!("{certs}/{is_served}");
-        well(at, &format!("bundle -f {file} --admin https://{} {settings}", broker.admin));
+        run_ok(at, &format!("bundle -f {file} --admin https://{} {settings}", broker.admin));
         let bundle = zstd::decode_all(fs::File::open(file).expect("the bundle")).expect("its contents");
         assert_eq!(
             String::from_utf8_lossy(&bundle)
@@ -118,7 +118,7 @@ fn clients_show_a_certificate() {
     }
 }
 
-/// A converted Java keystore has its CA first, and `openssl req -x509` makes certificates that call themselves a CA.
+/// A converted Java keystore has its CA first, and `openssl req -x509` makes certificates with the CA flag set.
 #[test]
 fn certificates_that_java_accepts_work() {
     let (_folder, certs) = certificates();
@@ -139,7 +139,7 @@ fn certificates_that_java_accepts_work() {
         start(&certs, &["ssl.client.auth=required", &format!("ssl.truststore.location={certs}/trusted.pem")]);
     let line = |name: &str| format!("topic list -X ca={certs}/ca.pem -X certificate={certs}/{name}.pem");
     for name in ["listed", "node"] {
-        well(&broker.bootstrap, &line(name));
+        run_ok(&broker.bootstrap, &line(name));
     }
     for (name, reason) in [("stranger", "basicConstraints=CA:FALSE"), ("expired", "Expired")] {
         fails(&broker.bootstrap, &line(name), 4, "error");
@@ -163,6 +163,6 @@ fn a_listed_certificate_that_is_no_ca_vouches_for_nobody_else() {
     let broker =
         start(&certs, &["ssl.client.auth=required", &format!("ssl.truststore.location={certs}/ann.pem")]);
     let line = |name: &str| format!("topic list -X ca={certs}/ca.pem -X certificate={certs}/{name}.pem");
-    well(&broker.bootstrap, &line("ann"));
+    run_ok(&broker.bootstrap, &line("ann"));
     fails(&broker.bootstrap, &line("admin"), 4, "error");
 }

@@ -22,13 +22,13 @@ use super::{
     wait::{DEADLINE, poll},
 };
 
-/// The program under test. `ALLUVIUM_TEST_PROGRAM` names another build of it, for long runs beside other work.
+/// The binary under test. `ALLUVIUM_TEST_PROGRAM` overrides it, so that long runs can use a separate build.
 pub(crate) fn program() -> PathBuf {
     let built = || env!("CARGO_BIN_EXE_alluvium").into();
     std::env::var_os("ALLUVIUM_TEST_PROGRAM").map_or_else(built, PathBuf::from)
 }
 
-/// Removes the variables that steer the tests from a server's environment: it would warn that they stand for no setting.
+/// Removes `ALLUVIUM_*` test variables from a server's environment, because it would warn about unknown settings.
 pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
     let ours = std::env::vars_os()
         .map(|(name, _)| name)
@@ -36,11 +36,11 @@ pub(crate) fn without_test_variables(command: &mut Command) -> &mut Command {
     ours.fold(command, Command::env_remove)
 }
 
-/// How a broker ended that did not become ready.
-pub(crate) struct Refused {
-    /// What it wrote to stderr.
+/// The result of a broker that failed to start.
+pub(crate) struct StartFailure {
+    /// The broker's stderr.
     pub(crate) log: String,
-    /// Its exit code; none where it had to be killed.
+    /// The exit status, or `None` if the broker had to be killed.
     pub(crate) code: Option<i32>,
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// A broker on a temporary directory of its own.
+    /// Starts a broker with a temporary data directory.
     pub(crate) fn ephemeral() -> Self {
         Self::ephemeral_with(&[])
     }
@@ -68,10 +68,10 @@ impl Broker {
         Self::ready(Self::try_start(&[&["--ephemeral"], arguments].concat()))
     }
 
-    /// [`Broker::ephemeral_with`] for a static that is never dropped: it ends with the process of the tests, however that ends.
-    /// Its process id is that of the shell that waits for it.
+    /// Like `Broker::ephemeral_with`, but for statics, which are never dropped: the broker stops when the test process
+    /// exits for any reason. `pid` returns the PID of a wrapper shell.
     pub(crate) fn ephemeral_until_exit(arguments: &[&str]) -> Self {
-        // The shell's stdin is a pipe that this process keeps open: when this process ends, the read ends.
+        // The shell blocks reading a pipe from this process, and kills the broker when the pipe closes.
         let script =
             r#"exec 3<&0; "$0" "$@" </dev/null & broker=$!; read -r _ <&3; kill "$broker"; wait "$broker""#;
         let mut command = Command::new("sh");
@@ -79,54 +79,55 @@ impl Broker {
         Self::ready(Self::spawn_with(command, "0", &[&["--ephemeral"], arguments].concat(), Stdio::piped()))
     }
 
-    /// [`Broker::ephemeral_with`] for a process that may have so many descriptors.
+    /// Like `Broker::ephemeral_with`, with a file descriptor limit.
     pub(crate) fn ephemeral_with_descriptors(descriptors: u32, arguments: &[&str]) -> Self {
-        Self::ephemeral_behind(&format!("ulimit -n {descriptors}"), arguments)
+        Self::ephemeral_after_shell(&format!("ulimit -n {descriptors}"), arguments)
     }
 
-    /// [`Broker::ephemeral_with`] for a process that a shell starts after this line.
-    pub(crate) fn ephemeral_behind(line: &str, arguments: &[&str]) -> Self {
+    /// Like `Broker::ephemeral_with`, but started from a shell that first runs `line`.
+    pub(crate) fn ephemeral_after_shell(line: &str, arguments: &[&str]) -> Self {
         let mut command = Command::new("sh");
         let script = format!(r#"{line}; exec "$0" "$@""#);
         command.args(["-c", &script]).arg(program());
         Self::ready(Self::spawn(command, "0", &[&["--ephemeral"], arguments].concat()))
     }
 
-    /// [`Broker::ephemeral`] whose temporary directories are made in `folder`.
+    /// Like `Broker::ephemeral`, with `folder` as TMPDIR.
     pub(crate) fn ephemeral_in(folder: &Path) -> Self {
         let mut command = Command::new(program());
         command.env("TMPDIR", folder);
         Self::ready(Self::spawn(command, "0", &["--ephemeral"]))
     }
 
-    /// A broker on `data`, which outlives it. Its port stays reserved for [`Broker::again`].
+    /// Starts a broker on the persistent directory `data`. Its port stays reserved for `Broker::again`.
     pub(crate) fn on(data: &Path, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
         let port = ports::reserve(1).start.to_string();
         Self::ready(Self::spawn(Command::new(program()), &port, &[&["--data-dir", data], arguments].concat()))
     }
 
-    /// A broker on `data` that runs as the user nobody, so that permissions bind it.
+    /// Starts a broker on `data` as the user `nobody`, so that file permissions apply.
     pub(crate) fn on_as_nobody(data: &Path) -> Self {
-        // The user nobody may not be allowed to enter every folder on the way to the binary, but it can reach a copy beside the data.
+        // Run a copy of the binary, because `nobody` may not have access to the build directory.
         let folder =
             tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().expect("a folder");
         let copy = folder.path().join("alluvium");
-        // In a process of its own: a child of another test could inherit the open file, and `exec` would fail with ETXTBSY.
+        // Copy with `cp`. If this process opened the file, another test's child could inherit it, and `exec` would fail
+        // with ETXTBSY.
         assert!(Command::new("cp").arg(program()).arg(&copy).status().expect("cp").success());
         let mut command = Command::new(copy);
-        // Give it a home of its own, because it could not read the caller's settings.
+        // Override HOME, because `nobody` cannot read the current user's configuration.
         command.uid(65534).gid(65534).env("HOME", folder.path());
         let data = data.to_str().expect("a data directory in UTF-8");
         Self::ready(Self::spawn(command, "0", &["--data-dir", data]))
     }
 
-    /// A broker on `data` at a fixed address, as after a restart: clients find it where it was.
+    /// Restarts a broker on `data` at its previous address, `bootstrap`.
     pub(crate) fn again(data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
         Self::again_as(&program(), data, bootstrap, arguments)
     }
 
-    /// The same with another program.
+    /// Like `Broker::again`, with a different binary.
     pub(crate) fn again_as(program: &Path, data: &Path, bootstrap: &str, arguments: &[&str]) -> Self {
         let data = data.to_str().expect("a data directory in UTF-8");
         let port = bootstrap.rsplit(':').next().expect("a port");
@@ -134,7 +135,7 @@ impl Broker {
         Self::ready(Self::spawn(Command::new(program), port, &arguments))
     }
 
-    /// Starts it on `data` as [`Broker::again`] does and kills it `after` that, ready or not.
+    /// Starts a broker like `Broker::again` and kills it after the given delay, whether or not it is ready.
     pub(crate) fn killed_while_starting(data: &Path, bootstrap: &str, arguments: &[&str], after: Duration) {
         let port = bootstrap.rsplit(':').next().expect("a port");
         let mut child = Command::new(program())
@@ -151,19 +152,19 @@ impl Broker {
         drop(child.wait());
     }
 
-    fn ready(started: Result<Self, Refused>) -> Self {
+    fn ready(started: Result<Self, StartFailure>) -> Self {
         match started {
             Ok(broker) => broker,
-            Err(Refused { log, code }) => panic!("the broker did not become ready ({code:?}):\n{log}"),
+            Err(StartFailure { log, code }) => panic!("the broker did not become ready ({code:?}):\n{log}"),
         }
     }
 
-    /// Starts `alluvium server`; the error is how it ended.
-    pub(crate) fn try_start(arguments: &[&str]) -> Result<Self, Refused> {
+    /// Starts `alluvium server`. If it does not become ready, returns its log and exit status.
+    pub(crate) fn try_start(arguments: &[&str]) -> Result<Self, StartFailure> {
         Self::spawn(Command::new(program()), "0", arguments)
     }
 
-    fn spawn(program: Command, port: &str, arguments: &[&str]) -> Result<Self, Refused> {
+    fn spawn(program: Command, port: &str, arguments: &[&str]) -> Result<Self, StartFailure> {
         Self::spawn_with(program, port, arguments, Stdio::null())
     }
 
@@ -172,7 +173,7 @@ impl Broker {
         port: &str,
         arguments: &[&str],
         stdin: Stdio,
-    ) -> Result<Self, Refused> {
+    ) -> Result<Self, StartFailure> {
         let listens = arguments.contains(&"--listen");
         let port: &[&str] = if listens { &[] } else { &["--port", port] };
         let admin: &[&str] =
@@ -211,14 +212,14 @@ impl Broker {
         });
         let line = receiver.recv_timeout(DEADLINE).ok().and_then(Result::ok);
         let Ok(ready) = serde_json::from_str::<serde_json::Value>(line.as_deref().unwrap_or_default()) else {
-            // Where its output ended without a line, it ends by itself.
+            // EOF on stdout means that the broker is already exiting. Otherwise kill it.
             if line.as_deref() != Some("") {
                 drop(child.kill());
             }
             let code = child.wait().ok().and_then(|status| status.code());
             drop(reader.join());
             let log = log.lock().expect("the log").clone();
-            return Err(Refused { log, code });
+            return Err(StartFailure { log, code });
         };
         let text = |key: &str| ready[key].as_str().unwrap_or_default().to_owned();
         Ok(Self {
@@ -231,24 +232,23 @@ impl Broker {
         })
     }
 
-    /// [`Broker::admin`], or the new address if it has restarted inside its process.
+    /// The current admin address, which may change when the broker restarts in-process.
     pub(crate) fn current_admin(&self) -> String {
         let log = self.log.lock().expect("the log");
         let last = log.rsplit_once(" admin=\"").and_then(|(_, rest)| rest.split('"').next());
         last.unwrap_or(&self.admin).to_owned()
     }
 
-    /// The process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it wrote to stderr so far.
+    /// The broker's stderr so far.
     pub(crate) fn log(&self) -> String {
         self.log.lock().expect("the log").clone()
     }
 
-    /// Waits until it has written `text` to stderr; fails the test if it does not.
+    /// Waits until the broker logs `text`. Panics on timeout.
     #[track_caller]
     pub(crate) fn wait_for_log(&self, text: &str) {
         let found = poll(|| self.log.lock().expect("the log").contains(text).then_some(()));
@@ -260,7 +260,7 @@ impl Broker {
         );
     }
 
-    /// Kills it as `kill -9` does and waits for its end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
@@ -271,7 +271,7 @@ impl Broker {
         self.signal(Signal::TERM);
     }
 
-    /// Sends a signal. After [`Signal::STOP`] none of its threads runs any more.
+    /// Sends a signal. For SIGSTOP, waits until all threads have stopped.
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).expect("a process id");
         kill_process(pid, signal).expect("signalling the broker");
@@ -284,17 +284,16 @@ impl Broker {
         }
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         self.child.wait().expect("waiting for the broker")
     }
 
-    /// Whether it has not ended yet.
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("looking at the broker").is_none()
     }
 
-    /// The most resident memory that it ever had, in bytes. It never falls, though the kernel's own figure does by some pages.
+    /// Peak resident memory in bytes. The result never decreases, although the kernel's VmHWM can drop by a few pages.
     pub(crate) fn peak_resident_bytes(&self) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("its status");
@@ -303,10 +302,10 @@ impl Broker {
         self.peak.fetch_max(kib * 1024, Ordering::Relaxed).max(kib * 1024)
     }
 
-    /// Processor time that it has used so far.
-    pub(crate) fn processor_time(&self) -> Duration {
+    /// The CPU time that the broker has used so far.
+    pub(crate) fn cpu_time(&self) -> Duration {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("its times");
-        // Fields 14 and 15, counted behind the name in brackets, which is field 2; in hundredths of a second.
+        // utime and stime are fields 14 and 15, in 10 ms ticks. Count from the end of field 2, the parenthesized name.
         let fields = stat.rsplit(')').next().expect("fields").split_whitespace().skip(11).take(2);
         fields.map(|ticks| Duration::from_millis(10 * ticks.parse::<u64>().expect("a number"))).sum()
     }
@@ -321,12 +320,12 @@ impl Drop for Broker {
     }
 }
 
-/// What the admin port answers, head and all.
+/// Sends a GET request to the admin port and returns the response, including headers.
 pub(crate) fn http_get(admin: &str, path: &str) -> String {
     try_http_get(admin, path).expect("an answer of the admin port")
 }
 
-/// [`http_get`] of a broker that may have ended.
+/// Like `http_get`, but returns an error if the broker has exited.
 pub(crate) fn try_http_get(admin: &str, path: &str) -> std::io::Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(admin)?;

@@ -1,4 +1,4 @@
-//! Three brokers as processes that make a cluster.
+//! A test cluster of broker processes.
 
 use std::{
     fs,
@@ -14,55 +14,55 @@ use super::{
     ports::free_addresses,
 };
 
-/// Three nodes; each keeps its ports and its directory.
+/// A cluster, usually of three nodes. Each keeps its ports and data directory across restarts.
 pub(crate) struct Cluster {
     pub(crate) folder: tempfile::TempDir,
-    /// Where in the folder the data directories are, each under the node's number.
+    /// The parent of the data directories, which are named by node ID.
     data: PathBuf,
-    /// Where each node is reached by the others.
+    /// Each node's advertised peer address.
     pub(crate) seeds: Vec<String>,
-    /// How many of these are named to all nodes.
-    founders: usize,
+    /// The number of initial voters. Their addresses, the first in `seeds`, are passed to every node.
+    initial_voters: usize,
     pub(crate) nodes: Vec<Option<Broker>>,
-    /// Where clients reach each node.
+    /// Each node's client address.
     pub(crate) bootstrap: Vec<String>,
-    /// Where each node listens for the others, if they do not reach it directly.
+    /// Each node's real peer listen address, if it is behind a `Gate` proxy.
     behind: Vec<String>,
-    /// In front of these nodes.
+    /// The proxies in front of the nodes' peer ports.
     pub(crate) gates: Vec<Gate>,
-    /// What nodes are started with from now on.
+    /// The binary used for subsequent node starts.
     pub(crate) program: PathBuf,
 }
 
-/// How a node ends.
+/// How to stop a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fall {
+pub(crate) enum StopMode {
     /// SIGKILL.
     Killed,
     /// SIGTERM.
     Stopped,
 }
 
-/// Copies a data directory in place of another one.
+/// Replaces the directory `to` with a copy of `from`.
 pub(crate) fn copy(from: &Path, to: &Path) {
     _ = fs::remove_dir_all(to);
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp").success());
 }
 
 impl Cluster {
-    /// Three nodes; `more` gives arguments for each start of one.
+    /// Starts three nodes. `more` is called for each node's extra arguments.
     pub(crate) fn start(more: &mut dyn FnMut() -> Vec<String>) -> Self {
         Self::on(tempfile::tempdir().expect("a folder"), "".as_ref(), more)
     }
 
-    /// Three nodes that run another program.
+    /// Starts three nodes with the given binary.
     pub(crate) fn start_as(program: PathBuf) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let data = folder.path().to_owned();
         Self::with(program, folder, data, (free_addresses(3), Vec::new()), &mut Vec::new)
     }
 
-    /// One node behind a gate, which others can join: [`Cluster::add`].
+    /// Starts a single node behind a `Gate` proxy. Use `Cluster::add` to add more.
     pub(crate) fn alone(more: &mut dyn FnMut() -> Vec<String>) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let data = folder.path().to_owned();
@@ -70,7 +70,7 @@ impl Cluster {
             folder,
             data,
             seeds: Vec::new(),
-            founders: 1,
+            initial_voters: 1,
             nodes: Vec::new(),
             bootstrap: Vec::new(),
             behind: Vec::new(),
@@ -82,7 +82,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts more nodes behind gates; these are their addresses for clients.
+    /// Adds one node per client address in `bootstrap`, each behind a `Gate` proxy.
     pub(crate) fn add(&mut self, bootstrap: &[String], more: &mut dyn FnMut() -> Vec<String>) {
         for client in bootstrap {
             let [seed, behind] = free_addresses(2).try_into().expect("two addresses");
@@ -95,8 +95,8 @@ impl Cluster {
         self.start_all(more);
     }
 
-    /// Removes the directories of nodes that have left, so that others can have their numbers.
-    pub(crate) fn forget_leavers(&mut self) {
+    /// Removes the directories of decommissioned nodes, so that their IDs can be reused.
+    pub(crate) fn remove_decommissioned(&mut self) {
         let stay = self.nodes.len();
         for left in stay..self.bootstrap.len() {
             std::fs::remove_dir_all(self.data.join((left + 1).to_string())).expect("removing a directory");
@@ -107,13 +107,13 @@ impl Cluster {
         self.gates.truncate(stay);
     }
 
-    /// Three nodes with directories that may be there already, in a part of a folder.
+    /// Starts three nodes with data directories under `folder/part`, which may already exist.
     pub(crate) fn on(folder: tempfile::TempDir, part: &Path, more: &mut dyn FnMut() -> Vec<String>) -> Self {
         let data = folder.path().join(part);
         Self::with(program(), folder, data, (free_addresses(3), Vec::new()), more)
     }
 
-    /// Three nodes, each with a gate in front of the port through which the others reach it.
+    /// Starts three nodes, each with a `Gate` proxy in front of its peer port.
     pub(crate) fn behind_gates(more: &mut dyn FnMut() -> Vec<String>) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let data = folder.path().to_owned();
@@ -131,17 +131,18 @@ impl Cluster {
     ) -> Self {
         let (nodes, bootstrap) = (vec![None, None, None], free_addresses(3));
         let gates = Vec::new();
-        let mut cluster = Self { folder, data, seeds, founders: 3, nodes, bootstrap, behind, gates, program };
+        let mut cluster =
+            Self { folder, data, seeds, initial_voters: 3, nodes, bootstrap, behind, gates, program };
         cluster.start_all(more);
         cluster
     }
 
-    /// Starts every node that does not run. They wait for each other, so they start at the same time.
+    /// Starts all stopped nodes concurrently, because they wait for each other.
     pub(crate) fn start_all(&mut self, more: &mut dyn FnMut() -> Vec<String>) {
         self.start_from(0, more);
     }
 
-    /// The same without the first nodes, which have left.
+    /// Like `start_all`, but skips the nodes before index `first`.
     pub(crate) fn start_from(&mut self, first: usize, more: &mut dyn FnMut() -> Vec<String>) {
         let missing: Vec<usize> = (first..self.nodes.len()).filter(|at| self.nodes[*at].is_none()).collect();
         let arguments: Vec<_> =
@@ -165,24 +166,24 @@ impl Cluster {
         }
     }
 
-    /// How a node is started.
+    /// The command-line arguments of the node at index `at`.
     pub(crate) fn arguments(&self, at: usize) -> Vec<String> {
         let own = [
             ("--node-id", (at + 1).to_string()),
             ("--peer-listen", self.behind.get(at).unwrap_or(&self.seeds[at]).clone()),
             ("--peer-advertise", self.seeds[at].clone()),
-            ("--seeds", self.seeds[..self.founders].join(",")),
+            ("--seeds", self.seeds[..self.initial_voters].join(",")),
             ("--set", "wal.file.bytes=4194304".to_owned()),
         ];
         own.into_iter().flat_map(|(name, value)| [name.to_owned(), value]).collect()
     }
 
-    /// Ends a node, if it runs.
-    pub(crate) fn end(&mut self, at: usize, fall: Fall) {
+    /// Stops or kills a node, if it is running.
+    pub(crate) fn end(&mut self, at: usize, stop_mode: StopMode) {
         let Some(mut broker) = self.nodes[at].take() else { return };
-        match fall {
-            Fall::Killed => broker.kill(),
-            Fall::Stopped => {
+        match stop_mode {
+            StopMode::Killed => broker.kill(),
+            StopMode::Stopped => {
                 broker.terminate();
                 assert!(
                     broker.wait().success(),
@@ -199,13 +200,13 @@ impl Cluster {
         self.set_for_all("replica.moves.disk.max.percent", "100");
     }
 
-    /// Changes a setting of all nodes, through the first one.
+    /// Sets a cluster-wide broker config through the first node.
     pub(crate) fn set_for_all(&self, name: &str, value: &str) {
         let mut first = peer::Connection::open(&self.bootstrap[0]).expect("a connection");
         assert_eq!(peer::set_for_all_brokers(&mut first, name, value).expect("an answer"), 0, "{name}");
     }
 
-    /// All addresses for clients.
+    /// The comma-separated client addresses of all nodes.
     pub(crate) fn brokers(&self) -> String {
         self.bootstrap.join(",")
     }

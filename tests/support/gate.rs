@@ -1,5 +1,6 @@
-//! A port in front of a node's own, through which the others reach it. It can be shut: bytes then wait in both directions, as behind a
-//! cable that was pulled, while the node still reaches the others. Or it can be narrow, shut for some callers only, or lead to the wrong node.
+//! A fault-injecting TCP proxy in front of a node's peer port. When shut, it stalls traffic in both directions like a
+//! pulled cable, but the node's outbound connections still work. It can also limit bandwidth, block specific processes,
+//! or redirect connections to the wrong node.
 
 use std::{
     collections::HashMap,
@@ -14,25 +15,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How soon a change of the gate is seen.
-const LOOK: Duration = Duration::from_millis(5);
-/// A blocked connection is closed after this time. Its caller has given up by then, and its threads would pile up.
+/// How often the proxy threads check for state changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Blocked connections are closed after this time, so that proxy threads do not accumulate. The caller has timed out by
+/// then.
 const BLOCKED_FOR: Duration = Duration::from_secs(8);
 
-/// The states of a gate.
+/// Fault settings shared with the proxy threads.
 #[derive(Debug, Default)]
 struct State {
     shut: AtomicBool,
-    /// Most bytes a second in each direction of a connection; 0: as many as come.
+    /// The bandwidth limit in bytes/s, per connection and direction. 0 means unlimited.
     rate: AtomicU64,
     gone: AtomicBool,
-    /// The processes whose connections carry nothing.
+    /// The PIDs whose connections are blocked.
     blocked: Mutex<Vec<u32>>,
-    /// Where new connections lead instead, and until when.
+    /// A temporary destination for new connections, and its expiry time.
     detour: Mutex<Option<(SocketAddr, Instant)>>,
 }
 
-/// See the module.
+/// A fault-injecting TCP proxy for one node.
 #[derive(Debug)]
 pub(crate) struct Gate {
     state: Arc<State>,
@@ -41,7 +43,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Takes connections at `address` and carries them to `node`.
+    /// Listens on `address` and forwards connections to `node`.
     pub(crate) fn open(address: &str, node: &str) -> Self {
         let listener = TcpListener::bind(address).expect("the gate's port");
         listener.set_nonblocking(true).expect("a listener that does not wait");
@@ -53,12 +55,12 @@ impl Gate {
             move || {
                 while !state.gone.load(Ordering::Relaxed) {
                     let Ok((near, caller)) = listener.accept() else {
-                        thread::sleep(LOOK);
+                        thread::sleep(POLL_INTERVAL);
                         continue;
                     };
                     let detour =
                         state.detour.lock().expect("the detour").filter(|(_, until)| Instant::now() < *until);
-                    // nobody behind the gate: the connection ends, as at a closed port
+                    // If the node is down, drop the connection, as a closed port would.
                     let Ok(far) = TcpStream::connect(detour.map_or(node, |(other, _)| other)) else {
                         continue;
                     };
@@ -70,7 +72,7 @@ impl Gate {
                     });
                     for (from, to) in [(clone(&near), clone(&far)), (far, near)] {
                         let (caller, state) = (Arc::clone(&caller), Arc::clone(&state));
-                        thread::spawn(move || carry(from, to, &caller, &state));
+                        thread::spawn(move || forward(from, to, &caller, &state));
                     }
                 }
             }
@@ -82,7 +84,7 @@ impl Gate {
         self.state.shut.store(shut, Ordering::Relaxed);
     }
 
-    /// Shuts the gate for the connections that one process opens. What that process relays for others is among them.
+    /// Blocks the connections opened by one process, including traffic that it relays for other nodes.
     pub(crate) fn block(&self, pid: u32) {
         self.state.blocked.lock().expect("the callers").push(pid);
     }
@@ -91,13 +93,13 @@ impl Gate {
         self.state.blocked.lock().expect("the callers").clear();
     }
 
-    /// Leads new connections to the node of another gate for a time, as a stale name does.
+    /// Temporarily redirects new connections to the node behind `other`, like a stale DNS entry.
     pub(crate) fn misdirect(&self, other: &Self, time: Duration) {
         *self.state.detour.lock().expect("the detour") = Some((other.node, Instant::now() + time));
     }
 
-    /// Lets no more than so many bytes a second pass in each direction of a connection; 0: as many as come.
-    pub(crate) fn narrow(&self, rate: u64) {
+    /// Limits each connection to `rate` bytes/s in each direction. 0 means unlimited.
+    pub(crate) fn limit_bandwidth(&self, rate: u64) {
         self.state.rate.store(rate, Ordering::Relaxed);
     }
 }
@@ -109,13 +111,13 @@ impl Drop for Gate {
     }
 }
 
-/// The end of a connection that its caller has.
+/// The client side of a proxied connection.
 struct Caller {
-    /// Its port, and the gate's.
+    /// The client's port and the proxy's port.
     ports: (u16, u16),
-    /// What a descriptor of its socket links to, unless it is closed.
+    /// The link target of the socket's entry in `/proc/PID/fd`, or `None` if it is closed.
     socket: OnceLock<Option<String>>,
-    /// Which processes have it.
+    /// Caches, per PID, whether that process owns the socket.
     owners: Mutex<HashMap<u32, bool>>,
 }
 
@@ -137,8 +139,8 @@ impl Caller {
     }
 }
 
-/// Carries bytes in one direction until an end closes or the gate is gone.
-fn carry(mut from: TcpStream, mut to: TcpStream, caller: &Caller, state: &State) {
+/// Forwards bytes in one direction until either side closes or the `Gate` is dropped.
+fn forward(mut from: TcpStream, mut to: TcpStream, caller: &Caller, state: &State) {
     let mut buffer = vec![0; 64 << 10];
     drop(from.set_nonblocking(false));
     drop(from.set_read_timeout(Some(Duration::from_millis(100))));
@@ -152,13 +154,13 @@ fn carry(mut from: TcpStream, mut to: TcpStream, caller: &Caller, state: &State)
         };
         let arrived = Instant::now();
         while caller.is_blocked(state) && arrived.elapsed() < BLOCKED_FOR {
-            thread::sleep(20 * LOOK);
+            thread::sleep(20 * POLL_INTERVAL);
         }
         if caller.is_blocked(state) {
             break;
         }
         while state.shut.load(Ordering::Relaxed) && !state.gone.load(Ordering::Relaxed) {
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         let rate = state.rate.load(Ordering::Relaxed);
         if let Some(micros) = (count as u64 * 1_000_000).checked_div(rate) {

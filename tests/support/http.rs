@@ -1,16 +1,16 @@
-//! A client of `http.listen`.
+//! A client for the broker's HTTP API.
 
 use std::time::Duration;
 
 use serde_json::Value;
 use ureq::{Agent, http::Request};
 
-/// Sends a request such as `GET /v1/topics`. Returns the status, or 0 without an answer, and the body.
+/// Sends a request such as `GET /v1/topics`. Returns the status (0 if there was no response) and the body.
 pub(crate) fn send(base: &str, line: &str, headers: &[(&str, &str)], body: &[u8]) -> (u16, Value) {
     send_within(Duration::from_secs(90), base, line, headers, body)
 }
 
-/// The same with another timeout.
+/// Like `send`, with a custom timeout.
 pub(crate) fn send_within(
     timeout: Duration,
     base: &str,
@@ -32,12 +32,12 @@ pub(crate) fn send_within(
     )
 }
 
-/// The same with a body of JSON; null is none.
+/// Like `send`, with a JSON body. `Value::Null` sends an empty body.
 pub(crate) fn ask(base: &str, line: &str, body: Value) -> (u16, Value) {
     send(base, line, &[], if body.is_null() { String::new() } else { body.to_string() }.as_bytes())
 }
 
-/// The body of an answer that has to be a success.
+/// Sends a request, asserts a 2xx status, and returns the response body.
 #[track_caller]
 pub(crate) fn ok(base: &str, line: &str, body: Value) -> Value {
     let (status, answer) = ask(base, line, body);
@@ -45,7 +45,7 @@ pub(crate) fn ok(base: &str, line: &str, body: Value) -> Value {
     answer
 }
 
-/// One field of each item.
+/// Extracts `field` from each element of a JSON array.
 pub(crate) fn each(items: &Value, field: &str) -> Value {
     items.as_array().into_iter().flatten().map(|item| item[field].clone()).collect()
 }

@@ -1,6 +1,6 @@
-//! Short requests.
+//! A macro for building protocol messages concisely.
 
-/// A message whose other fields have their defaults.
+/// Builds a protocol message, with defaults for omitted fields.
 macro_rules! make {
     ($module:ident::$name:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
         #[allow(clippy::needless_update, reason = "some messages have no other fields")]

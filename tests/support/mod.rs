@@ -1,4 +1,4 @@
-//! What the tests of the whole share: the broker as a process.
+//! Shared support code for the integration tests.
 
 #[macro_use]
 mod make;

@@ -1,5 +1,5 @@
-//! A Kafka connection for tests, blocking, over the crate `kafka-protocol`: not the broker's own codec, so that a mistake there
-//! cannot hide itself.
+//! A blocking Kafka test client. It uses the `kafka-protocol` crate instead of the broker's codec, so that codec bugs
+//! cannot cancel out.
 
 use std::{
     io::{self, Read, Write},
@@ -28,10 +28,9 @@ use kafka_protocol::{
     },
 };
 
-/// Longer than anything a living broker takes; a connection that is silent for so long is broken.
-const READ_LIMIT: Duration = Duration::from_secs(20);
+/// The read timeout, longer than a healthy broker ever needs.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One connection.
 pub(crate) struct Connection {
     stream: TcpStream,
     correlation: i32,
@@ -39,7 +38,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn open(bootstrap: &str) -> io::Result<Self> {
-        Self::open_with_timeout(bootstrap, READ_LIMIT)
+        Self::open_with_timeout(bootstrap, READ_TIMEOUT)
     }
 
     pub(crate) fn open_with_timeout(bootstrap: &str, timeout: Duration) -> io::Result<Self> {
@@ -66,7 +65,7 @@ impl Connection {
         self.stream.write_all(&frame)
     }
 
-    /// Reads the next answer, which must be to a request of type `R`.
+    /// Reads the next response, which must be to a request of type `R`.
     pub(crate) fn receive<R: Request>(&mut self, version: i16) -> io::Result<R::Response> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length)?;
@@ -79,7 +78,7 @@ impl Connection {
         R::Response::decode(&mut frame, version).map_err(io::Error::other)
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(crate) fn call<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
         self.send(request, version)?;
         self.receive::<R>(version)
@@ -98,7 +97,7 @@ impl Connection {
     }
 }
 
-/// Creates a topic; one that exists already is fine.
+/// Creates a topic and returns the error code.
 pub(crate) fn create_topic(connection: &mut Connection, topic: &str, partitions: i32) -> io::Result<i16> {
     let new = CreatableTopic::default()
         .with_name(name(topic))
@@ -108,7 +107,7 @@ pub(crate) fn create_topic(connection: &mut Connection, topic: &str, partitions:
     Ok(connection.call(&request, 5)?.topics[0].error_code)
 }
 
-/// The address of the broker that leads a partition, as one of `brokers` names it.
+/// The address of a partition's leader, from the first of `brokers` that reports one.
 pub(crate) fn leader(brokers: &str, topic: &str, partition: i32) -> io::Result<String> {
     let named = |broker| Connection::open(broker).and_then(|mut it| it.leader(topic, partition)).ok();
     brokers.split(',').find_map(named).ok_or_else(|| io::Error::other("no broker names a leader"))
@@ -137,7 +136,8 @@ pub(crate) fn batch_at(values: &[String], first: i64) -> Bytes {
             producer_epoch: -1,
             timestamp_type: TimestampType::Creation,
             offset,
-            // The crate makes one batch only of sequences that follow each other: from -1, which stands for none.
+            // The encoder batches only records with consecutive sequence numbers. Starting at -1 gives a batch without
+            // a sequence.
             sequence: offset as i32 - 1,
             timestamp: first + offset,
             key: None,
@@ -151,7 +151,7 @@ pub(crate) fn batch_at(values: &[String], first: i64) -> Bytes {
     bytes.freeze()
 }
 
-/// Produces one batch with acks=all; (error code, base offset).
+/// Produces one batch with acks=all. Returns (error code, base offset).
 pub(crate) fn produce(
     connection: &mut Connection,
     topic: &str,
@@ -161,7 +161,7 @@ pub(crate) fn produce(
     produce_within(connection, topic, partition, batch, 30_000)
 }
 
-/// The same with another `timeout_ms`.
+/// Like `produce`, with a custom `timeout_ms`.
 pub(crate) fn produce_within(
     connection: &mut Connection,
     topic: &str,
@@ -182,15 +182,15 @@ pub(crate) fn produce_request(topic: &str, partition: i32, batch: Bytes, timeout
     ])
 }
 
-/// What one fetch of one partition brought.
+/// The result of fetching one partition.
 pub(crate) struct Fetched {
     pub(crate) error_code: i16,
     pub(crate) high_watermark: i64,
-    /// (offset, value) from the offset asked for on.
+    /// (offset, value) pairs, starting at the requested offset.
     pub(crate) records: Vec<(i64, Bytes)>,
 }
 
-/// The request for up to 1 MiB of a partition, in version 12 or before.
+/// A Fetch request (v12 or older) for up to 1 MiB of one partition.
 pub(crate) fn fetch_request(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> FetchRequest {
     let wanted = FetchPartition::default()
         .with_partition(partition)
@@ -218,7 +218,7 @@ pub(crate) fn fetch(
     fetch_in_version(connection, 11, topic, partition, offset, wait_ms)
 }
 
-/// The same in another version, up to 12.
+/// Like `fetch`, with a given API version up to 12.
 pub(crate) fn fetch_in_version(
     connection: &mut Connection,
     version: i16,
@@ -240,13 +240,13 @@ pub(crate) fn fetch_in_version(
     Ok(Fetched { error_code: data.error_code, high_watermark: data.high_watermark, records })
 }
 
-/// Asks for the coordinator of a group; the error code.
+/// Sends FindCoordinator for a group and returns the error code.
 pub(crate) fn find_coordinator(connection: &mut Connection, group: &str) -> io::Result<i16> {
     let request = FindCoordinatorRequest::default().with_key(StrBytes::from_string(group.to_owned()));
     Ok(connection.call(&request, 3)?.error_code)
 }
 
-/// The offset after the last record of partition 0; (error code, offset).
+/// Returns (error code, latest offset) for partition 0.
 pub(crate) fn end_offset(connection: &mut Connection, topic: &str) -> io::Result<(i16, i64)> {
     let wanted = ListOffsetsPartition::default().with_timestamp(-1).with_current_leader_epoch(-1);
     let topics = vec![ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted])];
@@ -265,12 +265,11 @@ pub(crate) fn coordinator(connection: &mut Connection, group: &str) -> io::Resul
     }
 }
 
-/// Commits an offset of partition 0, as a consumer without a group does; the error code.
+/// Commits an offset for partition 0 without joining the group. Returns the error code.
 pub(crate) fn commit(connection: &mut Connection, group: &str, topic: &str, offset: i64) -> io::Result<i16> {
     Ok(connection.call(&commit_request(group, topic, offset), 8)?.topics[0].partitions[0].error_code)
 }
 
-/// The request of [`commit`].
 pub(crate) fn commit_request(group: &str, topic: &str, offset: i64) -> OffsetCommitRequest {
     let partition = OffsetCommitRequestPartition::default().with_committed_offset(offset);
     let topics =
@@ -278,7 +277,7 @@ pub(crate) fn commit_request(group: &str, topic: &str, offset: i64) -> OffsetCom
     OffsetCommitRequest::default().with_group_id(group_id(group)).with_topics(topics)
 }
 
-/// The offset committed for partition 0; (error code, offset).
+/// Returns (error code, committed offset) for partition 0.
 pub(crate) fn committed(connection: &mut Connection, group: &str, topic: &str) -> io::Result<(i16, i64)> {
     let topics =
         vec![OffsetFetchRequestTopic::default().with_name(name(topic)).with_partition_indexes(vec![0])];
@@ -292,7 +291,7 @@ fn group_id(group: &str) -> GroupId {
     GroupId(StrBytes::from_string(group.to_owned()))
 }
 
-/// Changes a setting of all brokers while they run.
+/// Sets a dynamic cluster-wide broker config.
 pub(crate) fn set_for_all_brokers(connection: &mut Connection, name: &str, value: &str) -> io::Result<i16> {
     let text = |text: &str| StrBytes::from_string(text.to_owned());
     let config = AlterableConfig::default().with_name(text(name)).with_value(Some(text(value)));
@@ -306,7 +305,7 @@ pub(crate) fn read_all(connection: &mut Connection, topic: &str, partition: i32)
     read_if_it_leads(connection, topic, partition).unwrap_or_else(|| panic!("{topic}-{partition}: error 6"))
 }
 
-/// [`read_all`] in a cluster, whose leaders may move for balance at any time.
+/// Like `read_all`, but finds the leader and retries, because the balancer may move it at any time.
 pub(crate) fn read_at_leader(brokers: &str, topic: &str, partition: i32) -> Vec<String> {
     let read = (0..300).find_map(|attempt| {
         std::thread::sleep(Duration::from_millis(100) * attempt.min(1));

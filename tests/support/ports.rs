@@ -1,7 +1,7 @@
 //! Ports that stay reserved for one test, also while its broker is down.
 //!
-//! They lie below the range from which the kernel assigns ports to connections and to listeners on port 0. Test processes that run at
-//! the same time share them in blocks: a block belongs to the process that has bound its first port by UDP.
+//! The ports are below the kernel's ephemeral range. Concurrent test processes claim them in blocks, by binding a UDP
+//! socket to the block's first port.
 
 use std::{
     net::{Ipv4Addr, TcpStream, UdpSocket},
@@ -12,13 +12,13 @@ use std::{
 const PORTS: Range<u16> = 20_000..32_000;
 const BLOCK: u16 = 200;
 
-/// The blocks of this process, and what is left of the last one.
+/// The port blocks claimed by this process, and the unused ports of the latest one.
 struct Blocks {
     locks: Vec<UdpSocket>,
     left: Range<u16>,
 }
 
-/// Consecutive ports that no other test gets.
+/// Reserves `count` consecutive ports.
 pub(crate) fn reserve(count: u16) -> Range<u16> {
     static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks { locks: Vec::new(), left: 0..0 });
     let mut blocks = BLOCKS.lock().expect("the blocks");
@@ -31,15 +31,15 @@ pub(crate) fn reserve(count: u16) -> Range<u16> {
         }
         let ports = blocks.left.start..blocks.left.start + count;
         blocks.left.start = ports.end;
-        // Another program may listen there. A trial listener would not do: a child that another thread is spawning could inherit it
-        // and hold the port until its `exec`.
+        // Check that no other program listens on these ports. Connect instead of binding, because a child forked by
+        // another thread could inherit the listener and hold the port until `exec`.
         if ports.clone().all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err()) {
             return ports;
         }
     }
 }
 
-/// [`reserve`] as `host:port`.
+/// Reserves `count` ports and returns them as `host:port`.
 pub(crate) fn free_addresses(count: u16) -> Vec<String> {
     reserve(count).map(|port| format!("127.0.0.1:{port}")).collect()
 }

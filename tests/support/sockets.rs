@@ -2,13 +2,13 @@
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink::SOCK_DIAG, socket_with};
 
-/// `None` if it is closed.
+/// The socket's inode, or `None` if it is closed.
 pub(super) fn inode(ports: (u16, u16)) -> Option<u32> {
-    // a row can be missed while the table changes
+    // Read `/proc/net/tcp` twice, because a row can be missed while it changes.
     by_sock_diag(ports).or_else(|| by_table(ports)).or_else(|| by_table(ports)).filter(|inode| *inode != 0)
 }
 
-/// See sock_diag(7). Not every kernel has it.
+/// Looks up the inode with sock_diag(7), which not every kernel supports.
 #[expect(clippy::host_endian_bytes, reason = "netlink uses the host's byte order")]
 fn by_sock_diag((own, peer): (u16, u16)) -> Option<u32> {
     const BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
@@ -27,7 +27,8 @@ fn by_sock_diag((own, peer): (u16, u16)) -> Option<u32> {
     response.last_chunk().filter(|_| response[4..6] == BY_FAMILY).map(|inode| u32::from_ne_bytes(*inode))
 }
 
-/// With thousands of sockets in TIME_WAIT this is so slow that a gate delays the connections that it should carry.
+/// Fallback that scans `/proc/net/tcp`. With thousands of sockets in TIME_WAIT, it is slow enough to delay proxied
+/// connections.
 fn by_table((own, peer): (u16, u16)) -> Option<u32> {
     let ends = format!("0100007F:{own:04X} 0100007F:{peer:04X}");
     let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets");

@@ -8,7 +8,7 @@ use aws_lc_rs::{
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use serde_json::{Value, json};
 
-/// A new key with this id.
+/// A token issuer's key ID and signing key.
 pub(crate) struct Issuer(&'static str, Key);
 
 enum Key {
@@ -25,7 +25,7 @@ impl Issuer {
         Self(id, Key::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).expect("a key")))
     }
 
-    /// The JWKS.
+    /// The public key as a JWKS document.
     pub(crate) fn keys(&self) -> String {
         let key = match &self.1 {
             Key::Curve(pair) => {

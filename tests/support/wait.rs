@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Far longer than anything takes that works, also on a busy machine.
+/// Far longer than any successful operation takes, even on a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(90);
 
 /// Polls until `find` returns something; `None` after [`DEADLINE`].
@@ -16,7 +16,7 @@ pub(crate) fn poll<T>(mut find: impl FnMut() -> Option<T>) -> Option<T> {
         if found.is_some() || start.elapsed() > DEADLINE {
             return found;
         }
-        // Some conditions start a process, so a long wait polls less often.
+        // Back off, because some conditions spawn a process on every check.
         thread::sleep((start.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }
 }

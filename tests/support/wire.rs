@@ -1,4 +1,4 @@
-//! A raw connection over the broker's own codec, blocking: single frames, also malformed ones, in any version.
+//! A blocking test connection that uses the broker's own codec. It can send any API version, and malformed frames.
 
 use std::{
     io::{Read, Write},
@@ -9,10 +9,9 @@ use std::{
 use alluvium::protocol::{Request, Str, decode_response, encode_request};
 use bytes::Bytes;
 
-/// Longer than any answer takes; a silent connection fails the test.
+/// The test fails if a response takes longer than this.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A connection.
 pub(crate) struct Wire {
     pub(crate) stream: TcpStream,
     correlation: i32,
@@ -48,7 +47,7 @@ impl Wire {
         self.correlation
     }
 
-    /// Reads the next answer, to a request of type `R` with this correlation id.
+    /// Reads the next response, to a request of type `R` with this correlation id.
     pub(crate) fn receive<R: Request>(&mut self, version: i16, correlation: i32) -> R::Response {
         let frame = self.frame().expect("an answer, not a closed connection");
         let (echoed, response) = decode_response::<R>(frame, version).expect("a well-formed answer");
@@ -56,33 +55,33 @@ impl Wire {
         response
     }
 
-    /// Sends a request and reads its answer.
+    /// Sends a request and reads its response.
     pub(crate) fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
         let correlation = self.send(request, version);
         self.receive::<R>(version, correlation)
     }
 
-    /// Sends a request and reads its answer; `None` where the connection is closed instead.
+    /// Like `call`, but returns `None` if the broker closes the connection.
     pub(crate) fn try_call<R: Request>(&mut self, request: &R, version: i16) -> Option<R::Response> {
         self.correlation += 1;
         self.stream.write_all(&encode_request(request, version, self.correlation, &self.client_id)).ok()?;
         Some(decode_response::<R>(self.frame()?, version).expect("a well-formed answer").1)
     }
 
-    /// Whether something has come: an answer, or that the connection is closed.
-    pub(crate) fn has_something(&self) -> bool {
+    /// Whether a response or EOF can be read without blocking.
+    pub(crate) fn is_readable(&self) -> bool {
         self.stream.set_nonblocking(true).expect("not to wait");
         let peeked = self.stream.peek(&mut [0]);
         self.stream.set_nonblocking(false).expect("to wait again");
         peeked.is_ok()
     }
 
-    /// Sends bytes as they are. The other side may have closed already.
+    /// Sends raw bytes, ignoring errors because the broker may have closed the connection.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         drop(self.stream.write_all(bytes));
     }
 
-    /// Sends a body as a frame.
+    /// Sends `body` with a length prefix.
     pub(crate) fn raw_frame(&mut self, body: &[u8]) {
         let length = i32::try_from(body.len()).expect("a short frame");
         self.raw(&[&length.to_be_bytes(), body].concat());
@@ -109,14 +108,14 @@ impl Wire {
         }
     }
 
-    /// Waits until the broker closes the connection, which must come without another byte.
+    /// Asserts that the broker closes the connection without another response.
     pub(crate) fn assert_closed(&mut self) {
         if let Some(frame) = self.frame() {
             panic!("an answer of {} bytes where the connection should be closed", frame.len());
         }
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the write side of the connection.
     pub(crate) fn finish(&mut self) {
         drop(self.stream.shutdown(Shutdown::Write));
     }

@@ -1,7 +1,7 @@
-//! Data directories that earlier commits wrote, opened by this one. `README.md` in `tests` names the commit of each format.
+//! Opens data directories written by older versions. `tests/README.md` lists the commit for each format.
 //!
-//! `format-N/NAME.tar.gz` is the directory, `format-N/NAME.json` what an outside client read from it when that commit served it:
-//! per partition a CRC-32 of each record, and what groups committed.
+//! `format-N/NAME.tar.gz` holds the directory. `format-N/NAME.json` holds the data that a third-party client read from
+//! the older version: a CRC-32 of each record by partition, and the committed offsets.
 
 use std::{
     path::Path,
@@ -24,11 +24,12 @@ use serde_json::Value;
 
 use crate::support::{
     broker::Broker,
-    cluster::{Cluster, Fall},
+    cluster::{Cluster, StopMode},
     peer::{self, Connection},
 };
 
-/// The CRC of a record in `NAME.json`: offset, kind of timestamp, timestamp, key, value, headers; lengths in front, -1 for null.
+/// A record's CRC as stored in `NAME.json`. It covers offset, timestamp type, timestamp, key, value and headers, with
+/// length prefixes and -1 for null.
 fn digest(record: &Record<'_>, of_append: bool) -> String {
     let mut hasher = Hasher::new();
     hasher.update(&record.offset.to_be_bytes());
@@ -70,13 +71,14 @@ fn digests(
         let before = next;
         let told = data.aborted_transactions.iter().flatten();
         let aborted: Vec<_> = told.map(|it| (it.producer_id.0, it.first_offset)).collect();
-        // Not kafka-protocol's decoder, which keeps one of several headers of the same name.
+        // Avoid kafka-protocol's decoder, because it drops duplicate header keys.
         while let Some(batch) = RecordBatch::take_first(&mut bytes).expect("whole batches") {
             let header = batch.header();
             if let (true, Ok(marker)) = (header.is_control(), Marker::read(&batch)) {
                 ended.extend((!marker.commits).then_some((header.producer_id, header.base_offset)));
             }
-            // an aborted transaction of the producer that began before this batch, and whose marker did not come yet
+            // The batch is aborted if its producer has an aborted transaction that starts at or before it and whose
+            // marker has not been read yet.
             let is_aborted = |(producer, first): &(i64, i64)| {
                 let ends = ended.iter().any(|(of, at)| of == producer && at >= first);
                 *producer == header.producer_id && *first <= header.base_offset && !ends
@@ -99,7 +101,7 @@ fn digests(
     Some(text)
 }
 
-/// Compares everything that `expected` says with what is served there.
+/// Asserts that the broker serves exactly the data in `expected`.
 fn compare(bootstrap: &str, expected: &Value) {
     let mut connection = Connection::open(bootstrap).expect("connecting");
     let metadata = connection.call(&MetadataRequest::default().with_topics(None), 12).expect("metadata");
@@ -113,7 +115,7 @@ fn compare(bootstrap: &str, expected: &Value) {
         assert_eq!(base64(found.topic_id.as_bytes()), wanted["id"], "{topic}");
         for (partition, wanted) in (0..).zip(partitions) {
             let number = |key: &str| wanted[key].as_i64().expect("an offset");
-            // the balancer may move the partition meanwhile
+            // Retry, because the balancer may move the partition.
             let read = crate::support::wait::wait_for(|| {
                 let mut leader = leader_of(&mut connection, topic, partition)?;
                 digests(&mut leader, (topic, partition), number("start"), number("end"))
@@ -122,7 +124,7 @@ fn compare(bootstrap: &str, expected: &Value) {
         }
         compare_settings(&mut connection, (2, topic, 1), &wanted["settings"]);
     }
-    // What the first format cannot hold.
+    // Format 1 has no dynamic broker configs.
     if let Some(wanted) = expected.get("broker") {
         compare_settings(&mut connection, (4, "1", 2), wanted);
     }
@@ -131,7 +133,7 @@ fn compare(bootstrap: &str, expected: &Value) {
     compare_groups(&mut connection, expected);
 }
 
-/// What is set on a resource: its type and name, and the source that such settings have.
+/// Checks a resource's configs against `wanted`. The tuple is (resource type, name, expected config source).
 fn compare_settings(connection: &mut Connection, (kind, name, source): (i8, &str, i8), wanted: &Value) {
     let resource = DescribeConfigsResource::default().with_resource_type(kind).with_resource_name(text(name));
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
@@ -152,7 +154,8 @@ fn leader_of(connection: &mut Connection, topic: &str, partition: i32) -> Option
     Some(Connection::open(&connection.leader(topic, partition).ok()?).expect("connecting"))
 }
 
-/// What groups committed, by `topic-partition`: offset and metadata (`null`: none was given).
+/// Checks each group's committed offsets and metadata, keyed by `topic-partition`. `null` means that no metadata was
+/// committed.
 fn compare_groups(connection: &mut Connection, expected: &Value) {
     use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, OffsetFetchRequest};
     for (group, wanted) in expected["groups"].as_object().expect("groups") {
@@ -169,7 +172,7 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
                     break response;
                 }
             }
-            // after the start of a cluster it may still be elected or load
+            // Just after startup, the coordinator may not be elected or loaded yet.
             assert!(begun.elapsed() < Duration::from_secs(20), "{group} has no coordinator");
             thread::sleep(Duration::from_millis(50));
         };
@@ -177,7 +180,7 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
         for topic in &response.topics {
             for partition in &topic.partitions {
                 let key = format!("{}-{}", topic.name.as_str(), partition.partition_index);
-                // confluent-kafka sends the end of its C string with it, and does not show it.
+                // confluent-kafka commits the metadata with its trailing NUL, but hides it when reading.
                 let metadata = partition.metadata.as_deref().unwrap_or_default().trim_end_matches('\0');
                 found.insert(key, serde_json::json!([partition.committed_offset, metadata]));
             }
@@ -189,7 +192,7 @@ fn compare_groups(connection: &mut Connection, expected: &Value) {
     }
 }
 
-/// A producer whose last answer was lost sends its batch again: it gets the offset that it has, and nothing is appended.
+/// Resends a producer's last batch, as after a lost response. It must be deduplicated and get its original offset.
 fn resend(broker: &Broker, producer: &Value) {
     let hex = producer["batch"].as_str().expect("a batch");
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
@@ -201,7 +204,7 @@ fn resend(broker: &Broker, producer: &Value) {
     assert_eq!(answer, (0, producer["offset"].as_i64().expect("an offset")));
 }
 
-/// Unpacks an archive into an empty folder. Also returns what is expected of it.
+/// Unpacks a fixture into a temporary directory. Also returns its expected contents.
 fn unpack(format: &str, name: &str) -> (tempfile::TempDir, Value) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/upgrade").join(format);
     let expected = std::fs::read_to_string(folder.join(format!("{name}.json"))).expect("what is expected");
@@ -214,7 +217,7 @@ fn unpack(format: &str, name: &str) -> (tempfile::TempDir, Value) {
     (temporary, expected)
 }
 
-fn opens_whole(format: &str, name: &str) {
+fn assert_opens_intact(format: &str, name: &str) {
     let (temporary, expected) = unpack(format, name);
     // Retention must not delete these old records now.
     let mut arguments =
@@ -225,7 +228,7 @@ fn opens_whole(format: &str, name: &str) {
     }
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let data = temporary.path().join("data");
-    // The second start opens what this commit wrote over it.
+    // Start twice, to also open the files that the current version wrote.
     for _ in 0..2 {
         let mut broker = Broker::on(&data, &arguments);
         compare(&broker.bootstrap, &expected);
@@ -238,10 +241,10 @@ fn opens_whole(format: &str, name: &str) {
     }
 }
 
-/// A node whose cluster has a feature's level, which it keeps.
+/// The fixture has a finalized feature level, which must be preserved.
 #[test]
 fn format_4_of_a_stopped_node_opens_whole() {
-    opens_whole("format-4", "stopped");
+    assert_opens_intact("format-4", "stopped");
     let (temporary, _) = unpack("format-4", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=wal.file.bytes=1048576"]);
     let mut connection = Connection::open(&broker.bootstrap).expect("connecting");
@@ -252,24 +255,24 @@ fn format_4_of_a_stopped_node_opens_whole() {
     assert_eq!((&*levels[0].name, levels[0].max_version_level), ("alluvium.version", 1));
 }
 
-/// Transactions that were committed and aborted, and a group whose offsets were stored with one.
+/// The fixture has committed and aborted transactions, and transactionally committed offsets.
 ///
 /// Proves: T11.
 #[test]
 fn format_5_of_a_stopped_node_opens_whole() {
-    opens_whole("format-5", "stopped");
+    assert_opens_intact("format-5", "stopped");
 }
 
-/// A topic that was compacted, with a tombstone and a transaction in it.
+/// The fixture has a compacted topic with a tombstone and a transaction.
 #[test]
 fn format_6_of_a_stopped_node_opens_whole() {
-    opens_whole("format-6", "stopped");
+    assert_opens_intact("format-6", "stopped");
 }
 
-/// A user, two ACLs and a quota; others of each kind were deleted.
+/// The fixture has a user, two ACLs and a quota, plus deleted entries of each kind.
 #[test]
 fn format_7_of_a_stopped_node_opens_whole() {
-    opens_whole("format-7", "stopped");
+    assert_opens_intact("format-7", "stopped");
     let (temporary, _) = unpack("format-7", "stopped");
     let arguments =
         ["--listen", "SASL_PLAINTEXT://127.0.0.1:0", "--set=authorizer.class.name=StandardAuthorizer"];
@@ -286,7 +289,7 @@ fn format_7_of_a_stopped_node_opens_whole() {
         ("quota", &["ann,*,,producer_byte_rate,1000"]),
     ] {
         let line = format!("{what} list -O csv -X user=ann -X password=secret -B {}", broker.bootstrap);
-        let listed = crate::support::toolchain::run_well(
+        let listed = crate::support::toolchain::run_checked(
             Command::new(crate::support::broker::program()).args(line.split(' ')),
             "",
         )
@@ -298,10 +301,11 @@ fn format_7_of_a_stopped_node_opens_whole() {
     }
 }
 
-/// A static member of KIP-848, and a queue whose records are delayed, accepted, dead, released and new.
+/// The fixture has a static KIP-848 member, and a queue with delayed, accepted, dead-lettered, released and new
+/// records.
 #[test]
 fn format_8_of_a_stopped_node_opens_whole() {
-    opens_whole("format-8", "stopped");
+    assert_opens_intact("format-8", "stopped");
     let (temporary, _) = unpack("format-8", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
     let ask = |line| crate::support::http::ok(&broker.http, line, Value::Null);
@@ -312,11 +316,12 @@ fn format_8_of_a_stopped_node_opens_whole() {
     assert_eq!(ask("GET /v1/groups/readers")["members"].as_array().map(Vec::len), Some(1));
 }
 
-/// A queue over two partitions, with one dead letter, one record that was in flight, and two that are ready.
+/// The fixture has a queue over two partitions, with one dead letter, one record that was in flight, and two that are
+/// ready.
 #[test]
 fn format_10_of_a_stopped_node_opens_whole() {
     use crate::support::http::{each, ok};
-    opens_whole("format-10", "stopped");
+    assert_opens_intact("format-10", "stopped");
     let (temporary, _) = unpack("format-10", "stopped");
     let broker = Broker::on(&temporary.path().join("data"), &["--set=log.retention.ms=-1"]);
     let mut values = Vec::new();
@@ -332,7 +337,7 @@ fn format_10_of_a_stopped_node_opens_whole() {
     assert_eq!(ok(&broker.http, "GET /v1/groups/workers", Value::Null)["counts"]["dead_lettered"], 1);
 }
 
-/// Standard base64 without padding of a topic's id, as Kafka's tools and the files here have it.
+/// Encodes a topic ID as unpadded standard base64, as in Kafka's tools and the fixtures.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::new();
@@ -347,45 +352,45 @@ fn text(value: &str) -> StrBytes {
     StrBytes::from_string(value.to_owned())
 }
 
-/// A node that was stopped: topics with settings, all codecs, headers, null keys and values, a topic made again, records deleted by
-/// retention, an idempotent producer, three groups.
+/// The fixture has topic configs, all codecs, headers, null keys and values, a recreated topic, records deleted by
+/// retention, an idempotent producer and three groups.
 #[test]
 fn format_1_of_a_stopped_node_opens_whole() {
-    opens_whole("format-1", "stopped");
+    assert_opens_intact("format-1", "stopped");
 }
 
-/// A node that was killed under load, before its next checkpoint.
+/// The fixture is from a node that was killed under load, before its next checkpoint.
 #[test]
 fn format_1_of_a_killed_node_opens_whole() {
-    opens_whole("format-1", "killed");
+    assert_opens_intact("format-1", "killed");
 }
 
-/// A node that was stopped: topics that got more partitions later, settings of topics and of the broker that were changed at run time, records
-/// that were deleted, a group that forgot a topic.
+/// The fixture has added partitions, dynamic topic and broker configs, deleted records, and a group whose offsets for
+/// one topic were deleted.
 #[test]
 fn format_2_of_a_stopped_node_opens_whole() {
-    opens_whole("format-2", "stopped");
+    assert_opens_intact("format-2", "stopped");
 }
 
-/// The same of a node that was killed.
+/// Like the stopped format 2 fixture, but from a killed node.
 #[test]
 fn format_2_of_a_killed_node_opens_whole() {
-    opens_whole("format-2", "killed");
+    assert_opens_intact("format-2", "killed");
 }
 
 #[test]
 fn format_3_of_a_cluster_opens_whole() {
-    cluster_opens_whole("format-3");
+    assert_cluster_opens_intact("format-3");
 }
 
-/// After both kinds of recovery, with explicit assignments.
+/// The fixture has explicit assignments and has been through both `recover` and `cluster recover`.
 #[test]
 fn format_9_of_a_cluster_opens_whole() {
-    cluster_opens_whole("format-9");
+    assert_cluster_opens_intact("format-9");
 }
 
-/// Three nodes that were killed, opened at other addresses.
-fn cluster_opens_whole(format: &str) {
+/// Starts a fixture of three killed nodes at new addresses and checks its contents.
+fn assert_cluster_opens_intact(format: &str) {
     let (temporary, expected) = unpack(format, "cluster");
     let settings = ["--set=log.retention.ms=-1", "--set=offsets.retention.minutes=2147483647"];
     let mut settings = || settings.map(str::to_owned).to_vec();
@@ -397,7 +402,7 @@ fn cluster_opens_whole(format: &str) {
             .expect("the program");
         assert!(waited.status.success(), "{waited:?}");
         compare(&cluster.bootstrap[0], &expected);
-        (0..3).for_each(|at| cluster.end(at, Fall::Killed));
+        (0..3).for_each(|at| cluster.end(at, StopMode::Killed));
         cluster.start_all(&mut settings);
     }
 }

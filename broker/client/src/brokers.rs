@@ -1,4 +1,4 @@
-//! What brokers are there for, and where replicas are.
+//! Client requests for broker configs, partition reassignments, features and the metadata quorum.
 
 use alluvium_protocol::{
     Str,
@@ -28,10 +28,7 @@ const SET: i8 = 0;
 const UNSET: i8 = 1;
 
 impl Client {
-    /// The settings of a broker with their synonyms, as it reports them itself. Secrets have no value.
-    ///
-    /// # Errors
-    /// It does not respond, or denies access.
+    /// Fetches a broker's configs and their synonyms from that broker. Sensitive values are null.
     pub async fn broker_configs(&self, node: i32) -> Result<Vec<DescribeConfigsResourceResult>, Failure> {
         let resource = DescribeConfigsResource {
             resource_type: BROKER,
@@ -56,18 +53,12 @@ impl Client {
     }
 
     /// [`Client::broker_configs`] as lines of `NAME=VALUE`.
-    ///
-    /// # Errors
-    /// The same.
     pub async fn settings_of_broker(&self, node: i32) -> Result<String, Failure> {
         let settings = self.broker_configs(node).await?.into_iter();
         Ok(settings.map(|it| format!("{}={}\n", it.name, it.value.as_deref().unwrap_or_default())).collect())
     }
 
-    /// Sets a value on one broker or on all of them, or (`None`) takes it away.
-    ///
-    /// # Errors
-    /// It is refused, or no broker answers.
+    /// Sets a config on one broker, or on all if `broker` is `None`. A `None` value deletes the config.
     pub async fn set_on_broker(
         &self,
         broker: Option<i32>,
@@ -77,10 +68,7 @@ impl Client {
         self.alter_brokers(broker, &[(name, value)], false).await
     }
 
-    /// [`Client::set_on_broker`] for several settings, which change together or not at all.
-    ///
-    /// # Errors
-    /// The change is rejected, or no broker responds.
+    /// Like `set_on_broker`, but changes several configs atomically.
     pub async fn alter_brokers(
         &self,
         broker: Option<i32>,
@@ -98,7 +86,7 @@ impl Client {
             configs: configs.collect(),
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only };
-        let answers = self.ask_admin(&request).await?.responses;
+        let answers = self.request_admin(&request).await?.responses;
         match answers.iter().find(|answer| answer.error_code != 0) {
             Some(refused) => {
                 let item = broker.map_or("all brokers".to_owned(), |broker| format!("broker {broker}"));
@@ -109,11 +97,8 @@ impl Client {
         }
     }
 
-    /// Asks for replicas of partitions on these brokers; `None` takes the present move back. Each partition has its own answer: a code
-    /// and a message.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Reassigns partitions to the given replicas; `None` cancels the reassignment in progress. Returns (partition,
+    /// error code, error message) for each partition.
     pub async fn reassign(
         &self,
         topic: &str,
@@ -128,16 +113,16 @@ impl Client {
         let timeout_ms = millis(ADMIN_TIMEOUT);
         let request =
             AlterPartitionReassignmentsRequest { timeout_ms, topics, pinning, ..Default::default() };
-        let answer = self.ask_admin(&request).await?;
+        let answer = self.request_admin(&request).await?;
         let partitions = answer.responses.into_iter().flat_map(|topic| topic.partitions);
-        let told = partitions.map(|partition| {
+        let outcomes = partitions.map(|partition| {
             let message = partition.error_message.map(|message| message.to_string());
             (partition.partition_index, partition.error_code, message)
         });
-        Ok(told.collect())
+        Ok(outcomes.collect())
     }
 
-    /// The bytes of all replicas on a broker; `None` if it does not answer.
+    /// Total size in bytes of the replicas on a broker; `None` if the broker does not respond.
     pub async fn disk_use_of(&self, broker: i32) -> Option<i64> {
         let answer =
             self.node(broker).await.ok()?.ask(&DescribeLogDirsRequest { topics: None }).await.ok()?;
@@ -145,41 +130,30 @@ impl Client {
         Some(topics.flat_map(|topic| topic.partitions).map(|partition| partition.partition_size).sum())
     }
 
-    /// The partitions whose replicas move.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Lists the partition reassignments in progress.
     pub async fn moving(&self) -> Result<Vec<OngoingTopicReassignment>, Failure> {
         Ok(self.ask(&ListPartitionReassignmentsRequest::default()).await?.topics)
     }
 
-    /// Which features there are, and their levels.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Fetches the supported and finalized feature levels.
     pub async fn features(&self) -> Result<ApiVersionsResponse, Failure> {
         self.ask(&versions_request()).await
     }
 
-    /// Raises a feature to a level.
-    ///
-    /// # Errors
-    /// It is refused, or no broker answers.
     pub async fn raise_feature(&self, feature: &str, level: i16, validate_only: bool) -> Result<(), Failure> {
         let update =
             FeatureUpdate { feature: Str::from(feature), max_version_level: level, ..Default::default() };
         let request =
             UpdateFeaturesRequest { feature_updates: vec![update], validate_only, ..Default::default() };
-        let answer = self.ask_admin(&request).await?;
+        let answer = self.request_admin(&request).await?;
         let code = answer.error_code;
-        let refused = || answered(code, feature, "the level stays", answer.error_message.as_deref());
+        let refused =
+            || answered(code, feature, "the feature level was not changed", answer.error_message.as_deref());
         if code == 0 { Ok(()) } else { Err(refused()) }
     }
 
-    /// All brokers with their states, and the cluster's health; `None` from a broker that is Kafka's, or of an older version.
-    ///
-    /// # Errors
-    /// No broker responds.
+    /// Fetches broker states and cluster health. Returns `None` from Apache Kafka or an older Alluvium version, which
+    /// do not report health.
     pub async fn assessment(&self) -> Result<Option<DescribeClusterResponse>, Failure> {
         let request = DescribeClusterRequest {
             include_fenced_brokers: true,
@@ -193,17 +167,16 @@ impl Client {
         }
     }
 
-    /// Who votes about the metadata.
+    /// Describes the metadata quorum.
     ///
-    /// # Errors
-    /// No broker answers, or none leads.
+    /// Fails if no broker responds or the quorum has no leader.
     pub async fn quorum(&self) -> Result<QuorumPartition, Failure> {
         const TOPIC: &str = "__cluster_metadata";
         let partitions = vec![PartitionRequest { partition_index: 0 }];
         let topics = vec![TopicRequest { topic_name: Str::from_static(TOPIC), partitions }];
-        let answer = self.ask_admin(&DescribeQuorumRequest { topics }).await?;
+        let answer = self.request_admin(&DescribeQuorumRequest { topics }).await?;
         let partition = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
         let code = if answer.error_code != 0 { answer.error_code } else { 6 };
-        partition.ok_or_else(|| answered(code, TOPIC, "the metadata has no leader", None))
+        partition.ok_or_else(|| answered(code, TOPIC, "the metadata quorum has no leader", None))
     }
 }

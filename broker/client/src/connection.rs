@@ -1,7 +1,8 @@
-//! One connection to a broker: requests leave as they are submitted, each answer goes to the caller that waits for it.
+//! A pipelined client connection to one broker. Requests are sent in submission order, and responses are matched to
+//! callers by correlation ID.
 //!
-//! Two tasks serve it, one for each direction; both end with the connection, and every waiting caller then gets an error.
-//! Versions are the highest that both sides know.
+//! Each connection has a reader task and a writer task. When it closes, both stop and all pending requests fail. Each
+//! request uses the highest API version that both sides support.
 
 use std::{
     collections::HashMap,
@@ -31,8 +32,8 @@ use tokio::{
 use super::failure::{Exit, Failure};
 use crate::{Options, sasl::Credentials};
 
-/// The versions of each API that this client speaks: (key, name, lowest, highest).
-const SPOKEN: [(i16, &str, i16, i16); 51] = [
+/// The APIs that this client supports: (key, name, min version, max version).
+const CLIENT_APIS: [(i16, &str, i16, i16); 51] = [
     (0, "Produce", 3, 12),
     (1, "Fetch", 4, 12),
     (2, "ListOffsets", 1, 7),
@@ -86,76 +87,45 @@ const SPOKEN: [(i16, &str, i16, i16); 51] = [
     (91, "AlterShareGroupOffsets", 0, 0),
 ];
 
-/// The largest response that is read.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
-/// Why a request got no answer.
+/// A failure to connect, or to get a response to a request.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectionError {
-    /// No connection could be made.
     #[error("cannot connect to {address}: {reason}")]
-    Unreachable {
-        /// The broker's address.
-        address: String,
-        /// The system's error.
-        reason: String,
-    },
-    /// The sign-in failed, or its files cannot be read: another broker would not help.
+    Unreachable { address: String, reason: String },
+    /// Authentication failed or the TLS files are unreadable, so trying another broker would not help.
     #[error("{0}")]
     Refused(Box<Failure>),
-    /// The connection ended.
     #[error("{address} closed the connection")]
-    Closed {
-        /// The broker's address.
-        address: String,
-    },
-    /// No answer in time.
-    #[error("{address} did not answer {api} within {} ms", limit.as_millis())]
-    TimedOut {
-        /// The broker's address.
-        address: String,
-        /// The API that was asked.
-        api: &'static str,
-        /// How long the client waited.
-        limit: Duration,
-    },
-    /// The answer does not follow the protocol.
-    #[error("{address} sent a malformed answer to {api}: {reason}")]
-    Malformed {
-        /// The broker's address.
-        address: String,
-        /// The API that was asked.
-        api: &'static str,
-        /// What is wrong.
-        reason: String,
-    },
-    /// The broker does not speak this API, or no version of it that this client knows.
-    #[error("{address} does not speak {api}, which this command needs")]
-    Unsupported {
-        /// The broker's address.
-        address: String,
-        /// The API that was asked.
-        api: &'static str,
-    },
+    Closed { address: String },
+    #[error("{address} did not respond to {api} within {} ms", limit.as_millis())]
+    TimedOut { address: String, api: &'static str, limit: Duration },
+    /// The response could not be decoded.
+    #[error("{address} sent a malformed response to {api}: {reason}")]
+    Malformed { address: String, api: &'static str, reason: String },
+    /// The broker and this client have no version of this API in common.
+    #[error("{address} does not support {api}, which this command needs")]
+    Unsupported { address: String, api: &'static str },
 }
 
 impl ConnectionError {
-    /// As the failure of a command.
+    /// Converts to a command `Failure` with an exit status and a hint.
     pub fn into_failure(self) -> Failure {
         let message = self.to_string();
         match self {
             Self::Unreachable { address, .. } => {
                 Failure::local(Exit::Unreachable, "BROKER_UNREACHABLE", address, message)
-                    .hint("is the broker running there? name another with -B HOST:PORT")
+                    .hint("is the broker running there? specify another with -B HOST:PORT")
             }
 Self::Refused(failure) => *failure,
 Self::Closed { address } => {
                 Failure::local(Exit::Unreachable, "CONNECTION_CLOSED", address, message)
-                    .hint("is this a Kafka port? does it need -X ca=FILE or -X user=NAME? its log tells why it closed the connection")
+                    .hint("is this a Kafka port? does it need -X ca=FILE or -X user=NAME? the broker's log shows why it closed the connection")
             }
             Self::TimedOut { address, .. } => {
                 Failure::local(Exit::Unreachable, "TIMED_OUT", address, message)
-                    .hint("a longer --timeout, if the broker is only slow")
+                    .hint("increase --timeout if the broker is just slow")
             }
             Self::Malformed { address, .. } => {
                 Failure::local(Exit::Failed, "MALFORMED_ANSWER", address, message)
@@ -163,22 +133,22 @@ Self::Closed { address } => {
             }
             Self::Unsupported { address, .. } => {
                 Failure::local(Exit::Failed, "UNSUPPORTED_API", address, message)
-                    .hint("a newer broker; `alluvium api versions` lists what this one speaks")
+                    .hint("use a newer broker; `alluvium api versions` lists what this one supports")
             }
         }
     }
 }
 
-/// A request on its way to the socket.
+/// An encoded request queued for the writer task.
 struct Outgoing {
     frame: Bytes,
-    /// Signalled once it is written, for a request without an answer.
+    /// Signalled once the frame is written. Set only for requests that get no response (`acks=0`).
     written: Option<oneshot::Sender<()>>,
 }
 
 type Waiting = Arc<Mutex<HashMap<i32, oneshot::Sender<Bytes>>>>;
 
-/// A connection; dropping it closes it.
+/// A connection to one broker, closed on drop.
 #[derive(Debug)]
 pub struct Connection {
     address: String,
@@ -199,7 +169,7 @@ impl Drop for Connection {
     }
 }
 
-/// An answer on its way.
+/// A handle to the response of an in-flight request.
 pub struct Pending<R> {
     address: String,
     api: &'static str,
@@ -209,10 +179,7 @@ pub struct Pending<R> {
 }
 
 impl<R: Request> Pending<R> {
-    /// Waits for the answer, at most for `limit`.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Waits up to `limit` for the response, and decodes it.
     pub async fn within(self, limit: Duration) -> Result<R::Response, ConnectionError> {
         let address = self.address;
         let frame = match tokio::time::timeout(limit, self.answer).await {
@@ -226,25 +193,23 @@ impl<R: Request> Pending<R> {
     }
 }
 
-/// Waits for the delay that an answer names. The broker reads nothing meanwhile: a request would time out here, and still use up the
-/// quota when it is read.
-pub async fn obey_quota(throttle_time_ms: i32) {
+/// Sleeps for a response's throttle time. The broker does not read the connection while throttling, so a request sent
+/// sooner could time out on the client and still count against the quota later.
+pub async fn wait_for_throttle(throttle_time_ms: i32) {
     if throttle_time_ms > 0 {
         tokio::time::sleep(Duration::from_millis(throttle_time_ms.unsigned_abs().into())).await;
     }
 }
 
-/// Name, lowest and highest version of an API.
+/// Returns an API's name and the minimum and maximum versions that this client supports.
 ///
-/// # Panics
-/// Where [`SPOKEN`] lacks an API that this client uses.
-fn spoken(key: i16) -> (&'static str, i16, i16) {
-    let row = SPOKEN.iter().find(|(known, ..)| *known == key);
-    let Some((_, name, lowest, highest)) = row else { panic!("this client does not speak API {key}") };
+/// Panics if `key` is not in `CLIENT_APIS`.
+fn client_api(key: i16) -> (&'static str, i16, i16) {
+    let row = CLIENT_APIS.iter().find(|(known, ..)| *known == key);
+    let Some((_, name, lowest, highest)) = row else { panic!("this client does not support API {key}") };
     (name, *lowest, *highest)
 }
 
-/// Asks for APIs, versions and features.
 pub fn versions_request() -> ApiVersionsRequest {
     ApiVersionsRequest {
         client_software_name: Str::from_static("alluvium"),
@@ -253,19 +218,16 @@ pub fn versions_request() -> ApiVersionsRequest {
 }
 
 impl Connection {
-    /// Connects, and asks the broker for its APIs and versions.
-    ///
-    /// # Errors
-    /// Nothing listens there, or it is not a broker.
+    /// Connects, negotiates API versions, and authenticates if credentials are configured.
     pub async fn open(address: &str, options: &Options, timeout: Duration) -> Result<Self, ConnectionError> {
         let unreachable =
             |reason: String| ConnectionError::Unreachable { address: address.to_owned(), reason };
         let stream = match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(unreachable(error.to_string())),
-            Err(_) => return Err(unreachable(format!("no answer within {} ms", timeout.as_millis()))),
+            Err(_) => return Err(unreachable(format!("no response within {} ms", timeout.as_millis()))),
         };
-        // without it small requests wait for the acknowledgement of the one before
+        // Disable Nagle's algorithm, which delays a small request until the previous one is ACKed.
         stream.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
         let (outgoing, queue) = mpsc::unbounded_channel();
         let waiting = Waiting::default();
@@ -282,7 +244,7 @@ impl Connection {
                     .map_err(|why| ConnectionError::Refused(Box::new(Failure::usage("-X", why))))?;
                 let stream = match tokio::time::timeout(timeout, tls::call(tls, stream, address)).await {
                     Ok(stream) => stream.map_err(unreachable)?,
-                    Err(_) => return Err(unreachable("it does not answer in TLS".to_owned())),
+                    Err(_) => return Err(unreachable("the TLS handshake timed out".to_owned())),
                 };
                 let (read, write) = tokio::io::split(stream);
                 serve(read, write, queue, ends)
@@ -300,16 +262,17 @@ impl Connection {
             closed,
             tasks: tasks.into(),
         };
-        connection.ask_versions().await?;
+        connection.negotiate_versions().await?;
         let Some(credentials) = &options.credentials else { return Ok(connection) };
         Ok(match credentials.sign_in(&connection).await? {
-            Some(due) => connection.renewing(credentials.clone(), due),
+            Some(due) => connection.with_reauthentication(credentials.clone(), due),
             None => connection,
         })
     }
 
-    /// The same connection behind a task that signs in again when that is due, before it lets the next request through (KIP-368).
-    fn renewing(mut self, credentials: Credentials, due: Instant) -> Self {
+    /// Wraps the connection in a task that, once `due` has passed, re-authenticates before forwarding the next request
+    /// (KIP-368).
+    fn with_reauthentication(mut self, credentials: Credentials, due: Instant) -> Self {
         let (outgoing, mut queue) = mpsc::unbounded_channel();
         let mut outer = Self {
             address: self.address.clone(),
@@ -323,7 +286,8 @@ impl Connection {
             closed: Arc::clone(&self.closed),
             tasks: Vec::new(),
         };
-        // The sign-in waits behind requests that the broker may delay; the callers have time limits of their own.
+        // Use a long timeout, because re-authentication queues behind requests that the broker may delay. Callers have
+        // their own timeouts.
         self.timeout = Duration::from_secs(600);
         outer.tasks.push(tokio::spawn(async move {
             let mut due = Some(due);
@@ -341,10 +305,10 @@ impl Connection {
         outer
     }
 
-    async fn ask_versions(&mut self) -> Result<(), ConnectionError> {
+    async fn negotiate_versions(&mut self) -> Result<(), ConnectionError> {
         let request = versions_request();
         let mut answer = self.submit_at(&request, 3).within(self.timeout).await;
-        // a broker that does not know version 3 answers in version 0, which may not parse as version 3
+        // A broker without ApiVersions v3 responds in v0, which may fail to decode as v3.
         let is_of_version_0 = match &answer {
             Ok(response) => response.error_code != 0,
             Err(error) => matches!(error, ConnectionError::Malformed { .. }),
@@ -358,39 +322,30 @@ impl Connection {
         Ok(())
     }
 
-    /// How long answers may take from now on.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// The broker's address.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// The APIs and versions that the broker has.
+    /// The APIs and versions that the broker supports.
     pub fn offered(&self) -> &[ApiVersion] {
         &self.offered
     }
 
-    /// Whether it can still be used.
     pub fn is_open(&self) -> bool {
         !self.closed.load(Ordering::Acquire)
     }
 
-    /// Sends a request and waits for its answer, as long as the settings allow.
-    ///
-    /// # Errors
-    /// There is no answer.
+    /// Sends a request and waits for the response, up to the connection's timeout.
     pub async fn ask<R: Request>(&self, request: &R) -> Result<R::Response, ConnectionError> {
         self.submit(request)?.within(self.timeout).await
     }
 
-    /// The same for a request whose answer the broker may delay for `hold`.
-    ///
-    /// # Errors
-    /// There is no answer.
-    pub async fn ask_held<R: Request>(
+    /// Sends a request whose response the broker may delay for up to `hold`, and extends the timeout by that much.
+    pub async fn request_with_wait<R: Request>(
         &self,
         request: &R,
         hold: Duration,
@@ -398,35 +353,31 @@ impl Connection {
         self.submit(request)?.within(hold + self.timeout).await
     }
 
-    /// Sends a request; many may be on their way, and leave in this order.
+    /// Queues a request without waiting for the response. Requests are pipelined in submission order.
     ///
-    /// # Errors
-    /// The broker does not speak the API.
+    /// Fails if the broker does not support the API.
     pub fn submit<R: Request>(&self, request: &R) -> Result<Pending<R>, ConnectionError> {
         let version = self.version_of::<R>()?;
         Ok(self.submit_at(request, version))
     }
 
-    /// Sends a request to which no answer comes (`acks=0`), and waits until it is written.
-    ///
-    /// # Errors
-    /// The broker does not speak the API, or the connection ended.
-    pub async fn tell<R: Request>(&self, request: &R) -> Result<(), ConnectionError> {
+    /// Sends a request that gets no response (`acks=0`), and waits until it is written to the socket.
+    pub async fn send_without_response<R: Request>(&self, request: &R) -> Result<(), ConnectionError> {
         let version = self.version_of::<R>()?;
         let correlation = self.next.fetch_add(1, Ordering::Relaxed);
         let frame = encode_request(request, version, correlation, &self.client_id);
-        let (written, told) = oneshot::channel();
+        let (written, written_signal) = oneshot::channel();
         let closed = || ConnectionError::Closed { address: self.address.clone() };
         if !self.is_open() {
             return Err(closed());
         }
         self.outgoing.send(Outgoing { frame, written: Some(written) }).map_err(|_| closed())?;
-        told.await.map_err(|_| closed())
+        written_signal.await.map_err(|_| closed())
     }
 
-    /// The highest version that both sides speak.
+    /// The highest version of `R` that both sides support.
     fn version_of<R: Request>(&self) -> Result<i16, ConnectionError> {
-        let (api, lowest, highest) = spoken(R::KEY);
+        let (api, lowest, highest) = client_api(R::KEY);
         let unsupported = || ConnectionError::Unsupported { address: self.address.clone(), api };
         let (min, max) = self.versions.get(&R::KEY).copied().ok_or_else(unsupported)?;
         let version = highest.min(max);
@@ -447,7 +398,7 @@ impl Connection {
         }
         Pending {
             address: self.address.clone(),
-            api: spoken(R::KEY).0,
+            api: client_api(R::KEY).0,
             version,
             answer,
             request: PhantomData,
@@ -455,7 +406,7 @@ impl Connection {
     }
 }
 
-/// Fails with an error code of a broker, unless it is 0.
+/// Converts a nonzero Kafka error code to a `Failure`.
 pub fn succeeded(code: i16, item: &str, message: Option<&str>) -> Result<(), Failure> {
     if code == 0 { Ok(()) } else { Err(answered(code, item, item, message)) }
 }
@@ -469,7 +420,7 @@ fn close(waiting: &Waiting, closed: &AtomicBool) {
     lock(waiting).clear();
 }
 
-/// Starts the two tasks of a connection.
+/// Spawns the connection's reader and writer tasks.
 fn serve(
     read: impl AsyncRead + Unpin + Send + 'static,
     write: impl AsyncWrite + Unpin + Send + 'static,
@@ -499,16 +450,16 @@ async fn write_requests(
         if written.is_err() || stream.flush().await.is_err() {
             break;
         }
-        for told in requests.drain(..).filter_map(|request| request.written) {
-            // the waiting caller may have given up
-            let _ = told.send(());
+        for written_signal in requests.drain(..).filter_map(|request| request.written) {
+            // The caller may have stopped waiting.
+            let _ = written_signal.send(());
         }
     }
     close(&waiting, &closed);
 }
 
 async fn read_answers(mut stream: impl AsyncRead + Unpin, waiting: Waiting, closed: Arc<AtomicBool>) {
-    // to the waiting callers an error and an orderly end mean the same
+    // Pending requests fail the same way on a read error as on EOF.
     let _ = read_frames(&mut stream, &waiting).await;
     close(&waiting, &closed);
 }
@@ -521,7 +472,7 @@ async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -
                 return Err(io::ErrorKind::InvalidData.into());
             };
             if let Some(waiter) = lock(waiting).remove(&correlation) {
-                // the waiting caller may have given up
+                // The caller may have stopped waiting.
                 let _ = waiter.send(frame);
             }
         }
@@ -531,7 +482,7 @@ async fn read_frames(stream: &mut (impl AsyncRead + Unpin), waiting: &Waiting) -
     }
 }
 
-/// The next whole frame of the buffer, without its length.
+/// Removes the next complete frame from the buffer and strips its length prefix.
 fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     let Some(prefix) = buffer.first_chunk::<4>() else {
         buffer.reserve(64 << 10);
@@ -542,7 +493,7 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
         return Err(io::ErrorKind::InvalidData.into());
     }
     if buffer.len() < 4 + length {
-        // grows with what arrives, not with what is announced
+        // Grow the buffer as data arrives instead of trusting the length prefix.
         buffer.reserve((4 + length - buffer.len()).min(1 << 20));
         return Ok(None);
     }
@@ -550,14 +501,14 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
     Ok(Some(frame.split_off(4)))
 }
 
-/// A failure for an error code that a broker answered.
+/// Builds a `Failure`, with a message and a hint, from a Kafka error code.
 pub fn answered(code: i16, item: &str, what: &str, message: Option<&str>) -> Failure {
     let name = ErrorCode::from_number(code).map_or("UNKNOWN_ERROR_CODE", ErrorCode::name);
     let why = match (message, code) {
         (Some(message), _) if !message.is_empty() => message.to_owned(),
         (_, 3 | 100) => "no such topic or partition".to_owned(),
-        (_, 17) => "the topic's name is not legal".to_owned(),
-        (_, 36) => "a topic of that name exists".to_owned(),
+        (_, 17) => "invalid topic name".to_owned(),
+        (_, 36) => "the topic already exists".to_owned(),
         (_, 68) => "the group still has members".to_owned(),
         (_, 69) => "no such group".to_owned(),
         _ => name.to_lowercase().replace('_', " "),
@@ -568,16 +519,15 @@ pub fn answered(code: i16, item: &str, what: &str, message: Option<&str>) -> Fai
         17 => failure.hint("letters, digits, '.', '_' and '-', at most 249"),
         25 | 68 => failure.hint(format!("stop its members: alluvium group describe {item}")),
         29 | 30 | 31 | 53 => {
-            failure.hint("alluvium acl check USER OPERATION RESOURCE says which rule decides")
+            failure.hint("alluvium acl check USER OPERATION RESOURCE shows the deciding rule")
         }
         54 => failure.hint("start the brokers with authorizer.class.name=StandardAuthorizer"),
         69 => failure.hint("alluvium group list"),
-        40 => failure.hint("alluvium topic describe --configs TOPIC shows the settings there are"),
+        40 => failure.hint("alluvium topic describe --configs TOPIC lists the available settings"),
         _ => failure,
     }
 }
 
-/// Whether a client should try again after this code.
 pub fn is_retriable(code: i16) -> bool {
     ErrorCode::from_number(code).is_some_and(ErrorCode::is_retriable)
 }

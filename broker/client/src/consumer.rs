@@ -1,4 +1,4 @@
-//! The reading side: records of partitions from given offsets, by incremental fetch sessions, one per leader.
+//! The client's fetcher: reads partitions from given offsets, using one incremental fetch session per leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -19,20 +19,19 @@ use super::{
 };
 use crate::{BACKOFF, Client, TopicPartition, lock, millis};
 
-/// How records are fetched.
 #[derive(Clone, Copy, Debug)]
 pub struct FetchOptions {
     /// How long a broker may wait for records.
     pub max_wait: Duration,
-    /// Bytes of one partition in one answer.
+    /// Maximum bytes per partition in one fetch response.
     pub partition_bytes: i32,
-    /// Whether transactions that were not committed stay hidden.
+    /// Use the `read_committed` isolation level.
     pub read_committed: bool,
     /// Whether records are decoded, or only counted from the batches' headers.
     pub decode: bool,
-    /// Whether to read on in other partitions while one cannot be read, which [`Fetched::offline`] reports, and whether to tell the
-    /// user at the terminal what is waited for.
-    pub others_go_on: bool,
+    /// Keep reading the other partitions when one is offline (reported in `Fetched::offline`), and print warnings about
+    /// outages.
+    pub skip_unavailable: bool,
 }
 
 impl Default for FetchOptions {
@@ -42,38 +41,36 @@ impl Default for FetchOptions {
             partition_bytes: 1 << 20,
             read_committed: false,
             decode: true,
-            others_go_on: false,
+            skip_unavailable: false,
         }
     }
 }
 
-/// Records of one partition, or how far it was read without any.
+/// The result of fetching one partition. It may advance `next_offset` without containing any records.
 #[derive(Debug)]
 pub struct Fetched {
-    /// The partition that they are from.
     pub partition: TopicPartition,
-    /// The records, in order; none with [`FetchOptions::decode`] off.
+    /// Empty if `FetchOptions::decode` is false.
     pub records: Vec<ConsumedRecord>,
-    /// Records, decoded or not.
+    /// Number of records, even if they were not decoded.
     pub count: u64,
-    /// Bytes of their batches.
+    /// Total size of the fetched batches.
     pub bytes: usize,
-    /// Where the next fetch begins.
     pub next_offset: i64,
-    /// Why the partition cannot be read; comes without records. Reading it is tried again now and then.
+    /// Set if the partition is offline, in which case there are no records. The fetcher retries it periodically.
     pub offline: Option<Failure>,
 }
 
-/// How long fetches are tried again while no broker answers.
+/// How long to retry fetches while no broker responds.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// How long brokers may be silent, or a partition without a leader, before the user is told.
-const QUIET: Duration = Duration::from_secs(3);
-/// How often a partition without a leader is tried again.
+/// How long brokers may be unreachable, or a partition leaderless, before a warning is printed.
+const WARN_AFTER: Duration = Duration::from_secs(3);
+/// Retry interval for a leaderless partition.
 const RETRY: Duration = Duration::from_secs(1);
-/// How often a partition is tried again that was reported as offline.
-const RARE_RETRY: Duration = Duration::from_secs(10);
+/// Retry interval for a partition that has been reported as offline.
+const OFFLINE_RETRY: Duration = Duration::from_secs(10);
 
-/// Why fetching has ended, and because of which partition, if it was only one.
+/// The error that stopped fetching, with its partition if it is a partition-level error.
 struct Stopped {
     partition: Option<TopicPartition>,
     failure: Failure,
@@ -85,13 +82,13 @@ impl From<Failure> for Stopped {
     }
 }
 
-/// A partition that cannot be read for now.
+/// Retry state of a partition that is currently unreadable.
 struct Offline {
     since: Instant,
     next_try: Instant,
-    /// Whether the user was told.
-    told: bool,
-    /// Whether the reader was told, so that it does not wait for the partition.
+    /// Whether a warning has been printed.
+    warned: bool,
+    /// Whether the partition was reported in `Fetched::offline`, so that the caller no longer waits for it.
     given_up: bool,
 }
 
@@ -102,15 +99,15 @@ impl Fetched {
     }
 }
 
-/// What the fetches from all leaders share.
+/// State shared by the per-leader fetch loops.
 struct Shared {
-    /// Where the next fetch of each partition begins.
+    /// Next fetch offset of each partition.
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
-    /// When a fetch was answered last.
+    /// Time of the last fetch response.
     answered: Mutex<Instant>,
 }
 
-/// Fetches until it is dropped.
+/// A background task that fetches records. Dropping the `Fetcher` aborts it.
 pub struct Fetcher {
     results: mpsc::Receiver<Result<Fetched, Failure>>,
     task: JoinHandle<()>,
@@ -123,7 +120,6 @@ impl Drop for Fetcher {
 }
 
 impl Fetcher {
-    /// Begins to fetch from the given offsets.
     pub fn start(
         client: Arc<Client>,
         positions: BTreeMap<TopicPartition, i64>,
@@ -133,25 +129,28 @@ impl Fetcher {
         let shared = Shared { positions: Mutex::new(positions), answered: Mutex::new(Instant::now()) };
         let task = tokio::spawn(async move {
             let mut offline: BTreeMap<TopicPartition, Offline> = BTreeMap::new();
-            let mut silence_told = false;
+            let mut outage_warned = false;
             loop {
                 let now = Instant::now();
                 let waiting = offline.iter().filter(|(_, offline)| offline.next_try > now);
                 let next_try = waiting.clone().map(|(_, offline)| offline.next_try).min();
-                let left_out = waiting.map(|(partition, _)| partition.clone()).collect();
+                let skipped = waiting.map(|(partition, _)| partition.clone()).collect();
                 let stopped = tokio::select! {
-                    ended = fetch_from_leaders(&client, &shared, options, &sender, &left_out) => match ended {
+                    ended = fetch_from_leaders(&client, &shared, options, &sender, &skipped) => match ended {
                         Ok(()) => return,
                         Err(stopped) => stopped,
                     },
                     () = sleep_until(next_try) => continue,
                 };
-                let Stopped { partition, failure } = match mend(&client, &shared, options, stopped).await {
-                    None => continue,
-                    Some(stopped) => stopped,
-                };
-                if let Some(partition) = partition.filter(|_| options.others_go_on && is_offline(&failure)) {
-                    if let Some(failure) = put_aside(&client, &mut offline, &partition, failure)
+                let Stopped { partition, failure } =
+                    match reset_if_out_of_range(&client, &shared, options, stopped).await {
+                        None => continue,
+                        Some(stopped) => stopped,
+                    };
+                if let Some(partition) =
+                    partition.filter(|_| options.skip_unavailable && is_offline(&failure))
+                {
+                    if let Some(failure) = mark_offline(&client, &mut offline, &partition, failure)
                         && sender.send(Ok(Fetched::offline(partition, failure))).await.is_err()
                     {
                         return;
@@ -171,11 +170,14 @@ impl Fetcher {
                     let _ = sender.send(Err(failure)).await;
                     return;
                 }
-                silence_told &= silent >= QUIET;
-                if options.others_go_on && silent >= QUIET && !std::mem::replace(&mut silence_told, true) {
+                outage_warned &= silent >= WARN_AFTER;
+                if options.skip_unavailable
+                    && silent >= WARN_AFTER
+                    && !std::mem::replace(&mut outage_warned, true)
+                {
                     let left = (PATIENCE - silent).as_secs();
                     (client.options.warn)(format!(
-                        "nothing can be read ({}); trying on for {left} s",
+                        "nothing can be read ({}); retrying for {left} s",
                         failure.message
                     ));
                 }
@@ -185,16 +187,16 @@ impl Fetcher {
         Self { results, task }
     }
 
-    /// The next records. Cancel-safe.
+    /// Returns the next fetch result. Cancel-safe.
     ///
-    /// # Errors
-    /// An error that does not end by trying again; nothing comes after it.
+    /// An error is fatal: no results follow it.
     pub async fn next(&mut self) -> Option<Result<Fetched, Failure>> {
         self.results.recv().await
     }
 }
 
-/// Whether all the topics exist: a broker also answers with error 3 when it does not know a new topic yet.
+/// Checks that all the topics exist. A broker also returns UNKNOWN_TOPIC_OR_PARTITION (3) for a new topic that it has
+/// not learned of yet.
 async fn exists(client: &Client, positions: &Mutex<BTreeMap<TopicPartition, i64>>) -> bool {
     let mut names: Vec<Arc<str>> =
         lock(positions).keys().map(|partition| Arc::clone(&partition.topic)).collect();
@@ -212,42 +214,48 @@ async fn sleep_until(time: Option<Instant>) {
     }
 }
 
-/// Whether a partition may fail in this way while others are served.
+/// Whether this error can take one partition offline while others stay readable.
 fn is_offline(failure: &Failure) -> bool {
     failure.code.is_some_and(|code| code != 3 && is_retriable(code))
 }
 
-/// Leaves a partition out for a while. Returns the failure once the reader should no longer wait for the partition.
-fn put_aside(
+/// Suspends fetching a partition until its next retry. Returns the failure once, when the caller should stop waiting
+/// for the partition.
+fn mark_offline(
     client: &Client,
     offline: &mut BTreeMap<TopicPartition, Offline>,
     partition: &TopicPartition,
     failure: Failure,
 ) -> Option<Failure> {
     let now = Instant::now();
-    let fresh = || Offline { since: now, next_try: now, told: false, given_up: false };
+    let fresh = || Offline { since: now, next_try: now, warned: false, given_up: false };
     let entry = offline.entry(partition.clone()).or_insert_with(fresh);
-    // the partition was served for some time since then: count anew
-    if now - entry.next_try > RARE_RETRY {
+    // The partition has been healthy for a while since its last failure, so treat this as a new outage.
+    if now - entry.next_try > OFFLINE_RETRY {
         *entry = fresh();
     }
-    // a failed disk (56) does not come back by itself, as a leader does
+    // Give up at once on KAFKA_STORAGE_ERROR (56): unlike a missing leader, a failed disk does not recover by itself.
     let gives_up = !entry.given_up && (failure.code == Some(56) || now - entry.since >= PATIENCE);
     entry.given_up |= gives_up;
-    if !entry.given_up && now - entry.since >= QUIET && !std::mem::replace(&mut entry.told, true) {
+    if !entry.given_up && now - entry.since >= WARN_AFTER && !std::mem::replace(&mut entry.warned, true) {
         (client.options.warn)(format!(
-            "{partition} cannot be read ({}): waiting for it, the others go on",
+            "{partition} cannot be read ({}): retrying while the other partitions are read",
             failure.message
         ));
     }
-    entry.next_try = now + if entry.given_up { RARE_RETRY } else { RETRY };
+    entry.next_try = now + if entry.given_up { OFFLINE_RETRY } else { RETRY };
     gives_up.then_some(failure)
 }
 
-/// Goes on from the log's start if retention deleted records before they were read; returns any other reason to stop.
-async fn mend(client: &Client, shared: &Shared, options: FetchOptions, stopped: Stopped) -> Option<Stopped> {
+/// Handles OFFSET_OUT_OF_RANGE caused by retention by resetting to the log start offset. Returns any other error.
+async fn reset_if_out_of_range(
+    client: &Client,
+    shared: &Shared,
+    options: FetchOptions,
+    stopped: Stopped,
+) -> Option<Stopped> {
     let Some(partition) =
-        stopped.partition.clone().filter(|_| options.others_go_on && stopped.failure.code == Some(1))
+        stopped.partition.clone().filter(|_| options.skip_unavailable && stopped.failure.code == Some(1))
     else {
         return Some(stopped);
     };
@@ -268,7 +276,7 @@ async fn mend(client: &Client, shared: &Shared, options: FetchOptions, stopped: 
     }
 }
 
-/// The leader of each partition as the cluster has it now.
+/// Groups partitions by their current leader, using fresh metadata.
 async fn leaders(
     client: &Client,
     partitions: &[TopicPartition],
@@ -302,22 +310,22 @@ async fn leaders(
     Ok(by_leader)
 }
 
-/// Ends with the first error of any leader, or when the receiver is dropped.
+/// Fetches from all leaders concurrently, until the first error or until the receiver is dropped.
 async fn fetch_from_leaders(
     client: &Client,
     shared: &Shared,
     options: FetchOptions,
     sender: &mpsc::Sender<Result<Fetched, Failure>>,
-    left_out: &BTreeSet<TopicPartition>,
+    skipped: &BTreeSet<TopicPartition>,
 ) -> Result<(), Stopped> {
     let partitions: Vec<TopicPartition> =
-        lock(&shared.positions).keys().filter(|partition| !left_out.contains(*partition)).cloned().collect();
+        lock(&shared.positions).keys().filter(|partition| !skipped.contains(*partition)).cloned().collect();
     let mut tasks = Vec::new();
     for (leader, partitions) in leaders(client, &partitions).await? {
         client.node(leader).await?;
         let address = client.address_of(leader).unwrap_or_default();
-        // a fetch may wait at the broker: nothing else should wait behind it
-        let connection = client.open_another(&address).await?;
+        // Use a dedicated connection, so that long-polling fetches do not block other requests.
+        let connection = client.open_dedicated(&address).await?;
         let session = Session { id: 0, epoch: 0, sent: HashMap::new() };
         tasks.push(Box::pin(fetch_from_leader(connection, partitions, shared, options, sender, session)));
     }
@@ -329,11 +337,11 @@ async fn fetch_from_leaders(
     result
 }
 
-/// An incremental fetch session as this side knows it.
+/// Client-side state of an incremental fetch session.
 struct Session {
     id: i32,
     epoch: i32,
-    /// The offset of each partition that the broker was sent last.
+    /// The fetch offset last sent to the broker for each partition.
     sent: HashMap<TopicPartition, i64>,
 }
 
@@ -378,12 +386,13 @@ async fn fetch_from_leader(
             ..Default::default()
         };
         let response = connection
-            .ask_held(&request, options.max_wait)
+            .request_with_wait(&request, options.max_wait)
             .await
             .map_err(super::connection::ConnectionError::into_failure)?;
         match response.error_code {
             0 => {}
-            // the broker has no such session (it was evicted, or this is another broker): begin a new one
+            // FETCH_SESSION_ID_NOT_FOUND or INVALID_FETCH_SESSION_EPOCH: the session was evicted or the broker changed,
+            // so start a new one.
             70 | 71 => {
                 session = Session { id: 0, epoch: 0, sent: HashMap::new() };
                 continue;
@@ -408,18 +417,19 @@ async fn fetch_from_leader(
                     if sender.send(Ok(fetched)).await.is_err() {
                         return Ok(());
                     }
-                    // only after the records were delivered: another leader's failure may end this task while it waits for the reader
+                    // Advance the position only after delivery: another leader's failure can cancel this future while
+                    // `send` is blocked.
                     lock(&shared.positions).insert(key, next_offset);
                 }
             }
         }
-        super::connection::obey_quota(response.throttle_time_ms).await;
-        // only now, because the reader may have been slow
+        super::connection::wait_for_throttle(response.throttle_time_ms).await;
+        // Updated last, so that time blocked on a slow receiver does not count as a broker outage.
         *lock(&shared.answered) = Instant::now();
     }
 }
 
-/// Takes the records at and above `position` out of an answer.
+/// Extracts the records at or after `position` from one partition's fetch response.
 fn take(
     partition: TopicPartition,
     position: i64,
@@ -440,7 +450,7 @@ fn take(
             Exit::Failed,
             "DAMAGED_RECORDS",
             &item,
-            format!("records of {item} behind offset {position}: {why}"),
+            format!("records of {item} after offset {position}: {why}"),
         )
     };
     let bytes = answer.records.into_bytes();

@@ -1,42 +1,40 @@
-//! What went wrong with a command or one of its items: what failed, why, what to try, and the exit code.
+//! CLI errors, for a whole command or a single item, and their exit statuses.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// How a command ends; the numbers are the process's exit codes.
+/// The process's exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
-    /// Everything worked.
     Success = 0,
-    /// Something failed, any item of several.
+    /// A general error, including the failure of one item among several.
     Failed = 1,
     /// The command line or an input is malformed; nothing was done.
     Usage = 2,
     /// A topic, partition, group or transactional ID does not exist.
     NotFound = 3,
-    /// No broker answered, or not in time.
+    /// No broker was reachable, or a request timed out.
     Unreachable = 4,
     /// The cluster denied access.
     Denied = 5,
-    /// Over a threshold.
+    /// A health check failed or a threshold was exceeded.
     Unhealthy = 6,
-    /// Ended by an interrupt.
+    /// Stopped by SIGINT or SIGTERM.
     Interrupted = 130,
 }
 
-/// One failed item: a row of `errors` in JSON, a paragraph on stderr otherwise.
+/// An error about one item. It is printed as an element of `errors` in JSON output, and on stderr otherwise.
 #[derive(Clone, Debug, Serialize)]
 pub struct Failure {
-    /// The topic, group, broker, file or argument.
+    /// The topic, group, broker, file or argument that the error concerns.
     pub item: String,
-    /// Kafka's error number, where Kafka has one.
+    /// The Kafka error code, if any.
     pub code: Option<i16>,
-    /// Kafka's name of the error, or one in the same style for an error of this side.
+    /// The Kafka error name, or a name in the same style for a client-side error.
     pub name: String,
-    /// What failed and why.
     pub message: String,
-    /// What to try.
+    /// A suggested fix, shown to the user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     #[serde(skip)]
@@ -44,7 +42,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// An error that Kafka has no number for.
+    /// A client-side error, which has no Kafka error code.
     pub fn local(exit: Exit, name: &str, item: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             item: item.into(),
@@ -61,7 +59,7 @@ impl Failure {
         Self::local(Exit::Usage, "USAGE", item, message)
     }
 
-    /// An error answered by a broker.
+    /// An error returned by a broker. The error code determines the exit status.
     pub fn kafka(code: i16, name: &str, item: impl Into<String>, message: impl Into<String>) -> Self {
         let exit = match code {
             3 | 69 | 100 | 105 => Exit::NotFound,
@@ -79,21 +77,18 @@ impl Failure {
         }
     }
 
-    /// Adds what to try.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Replaces the message.
     #[must_use]
-    pub fn worded(mut self, message: impl Into<String>) -> Self {
+    pub fn with_message(mut self, message: impl Into<String>) -> Self {
         self.message = message.into();
         self
     }
 
-    /// Its exit code.
     pub fn exit(&self) -> Exit {
         self.exit
     }
@@ -111,7 +106,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The exit code of several failed items: their common one, else [`Exit::Failed`].
+/// The exit status shared by all `failures`, or `Exit::Failed` if they differ.
 pub fn exit_of(failures: &[Failure]) -> Exit {
     match failures {
         [] => Exit::Success,

@@ -1,6 +1,6 @@
 //! A member of a consumer group (the classic protocol): join, sync, heartbeats, commits, leave; range assignment.
 //!
-//! The bytes of the consumer protocol, which the group protocol carries without looking into them:
+//! The consumer protocol's payloads, which are opaque to the group protocol:
 //!
 //! ```text
 //! subscription  version, [topic], user data (nullable)        assignment  version, [topic, [partition]], user data
@@ -40,17 +40,15 @@ const ILLEGAL_GENERATION: i16 = 22;
 const UNKNOWN_MEMBER: i16 = 25;
 const MEMBER_ID_REQUIRED: i16 = 79;
 
-/// What heartbeats found out about the group.
+/// The membership status reported by the heartbeat task.
 #[derive(Clone, Debug, Default)]
-enum Pulse {
+enum HeartbeatStatus {
     #[default]
     Steady,
-    /// The member has to join again.
     Rejoin,
     Lost(Failure),
 }
 
-/// A member.
 pub struct GroupMember {
     client: Arc<Client>,
     group: String,
@@ -58,14 +56,14 @@ pub struct GroupMember {
     member: Str,
     instance: Option<Str>,
     generation: i32,
-    pulse: watch::Receiver<Pulse>,
-    heart: Option<JoinHandle<()>>,
+    status: watch::Receiver<HeartbeatStatus>,
+    heartbeat_task: Option<JoinHandle<()>>,
 }
 
 impl Drop for GroupMember {
     fn drop(&mut self) {
-        if let Some(heart) = &self.heart {
-            heart.abort();
+        if let Some(heartbeat_task) = &self.heartbeat_task {
+            heartbeat_task.abort();
         }
     }
 }
@@ -80,35 +78,33 @@ impl GroupMember {
             member: Str::default(),
             instance: None,
             generation: -1,
-            pulse: watch::channel(Pulse::Steady).1,
-            heart: None,
+            status: watch::channel(HeartbeatStatus::Steady).1,
+            heartbeat_task: None,
         }
     }
 
-    /// Makes it a static member (KIP-345): after a restart it takes its earlier place, and the group need not wait for a timeout.
-    pub fn known_as(mut self, instance: &'static str) -> Self {
+    /// Enables static membership (KIP-345): after a restart the member replaces its previous instance without waiting
+    /// for a session timeout.
+    pub fn with_instance_id(mut self, instance: &'static str) -> Self {
         self.instance = Some(Str::from_static(instance));
         self
     }
 
-    /// Joins (again) and returns the partitions that this member now owns.
-    ///
-    /// # Errors
-    /// The group refuses it, or its coordinator cannot be found.
+    /// Joins or rejoins the group and returns the assigned partitions.
     pub async fn join(&mut self) -> Result<Vec<TopicPartition>, Failure> {
-        if let Some(heart) = self.heart.take() {
-            heart.abort();
+        if let Some(heartbeat_task) = self.heartbeat_task.take() {
+            heartbeat_task.abort();
         }
-        let mut patience = Instant::now() + Duration::from_secs(30);
+        let mut deadline = Instant::now() + Duration::from_secs(30);
         loop {
             match self.try_join().await {
                 Ok(assignment) => return Ok(assignment),
                 Err(failure) => match failure.code {
                     Some(UNKNOWN_MEMBER | ILLEGAL_GENERATION) => self.member = Str::default(),
                     Some(MEMBER_ID_REQUIRED) => continue,
-                    Some(REBALANCE_IN_PROGRESS) => patience = Instant::now() + Duration::from_secs(30),
+                    Some(REBALANCE_IN_PROGRESS) => deadline = Instant::now() + Duration::from_secs(30),
                     Some(code) if !is_retriable(code) => return Err(failure),
-                    _ if Instant::now() >= patience => return Err(failure),
+                    _ if Instant::now() >= deadline => return Err(failure),
                     _ => tokio::time::sleep(BACKOFF).await,
                 },
             }
@@ -117,8 +113,8 @@ impl GroupMember {
 
     async fn try_join(&mut self) -> Result<Vec<TopicPartition>, Failure> {
         let coordinator = self.client.coordinator(&self.group).await?;
-        // the broker may delay the answer to a join for a whole rebalance, so it has a connection of its own
-        let connection = self.client.open_another(coordinator.address()).await?;
+        // JoinGroup can block for a whole rebalance, so use a dedicated connection.
+        let connection = self.client.open_dedicated(coordinator.address()).await?;
         let request = JoinGroupRequest {
             group_id: Str::from(self.group.as_str()),
             session_timeout_ms: millis(SESSION_TIMEOUT),
@@ -132,8 +128,10 @@ impl GroupMember {
             }],
             ..Default::default()
         };
-        let joined =
-            connection.ask_held(&request, REBALANCE_TIMEOUT).await.map_err(ConnectionError::into_failure)?;
+        let joined = connection
+            .request_with_wait(&request, REBALANCE_TIMEOUT)
+            .await
+            .map_err(ConnectionError::into_failure)?;
         if joined.error_code == MEMBER_ID_REQUIRED {
             self.member = joined.member_id.clone();
         }
@@ -153,10 +151,12 @@ impl GroupMember {
             assignments,
             ..Default::default()
         };
-        let synced =
-            connection.ask_held(&request, REBALANCE_TIMEOUT).await.map_err(ConnectionError::into_failure)?;
+        let synced = connection
+            .request_with_wait(&request, REBALANCE_TIMEOUT)
+            .await
+            .map_err(ConnectionError::into_failure)?;
         self.check(synced.error_code)?;
-        self.start_heart();
+        self.start_heartbeats();
         Ok(decode_assignment(&synced.assignment))
     }
 
@@ -167,7 +167,7 @@ impl GroupMember {
         }
     }
 
-    /// The partitions that the leader assigns to each member.
+    /// Computes every member's assignment. Called only on the group leader.
     async fn assign(&self, joined: &JoinGroupResponse) -> Result<Vec<SyncGroupRequestAssignment>, Failure> {
         let members: BTreeMap<String, Vec<Arc<str>>> = joined
             .members
@@ -192,9 +192,9 @@ impl GroupMember {
             .collect())
     }
 
-    fn start_heart(&mut self) {
-        let (sender, pulse) = watch::channel(Pulse::Steady);
-        self.pulse = pulse;
+    fn start_heartbeats(&mut self) {
+        let (sender, status) = watch::channel(HeartbeatStatus::Steady);
+        self.status = status;
         let client = Arc::clone(&self.client);
         let group = self.group.clone();
         let request = HeartbeatRequest {
@@ -203,7 +203,7 @@ impl GroupMember {
             member_id: self.member.clone(),
             ..Default::default()
         };
-        self.heart = Some(tokio::spawn(async move {
+        self.heartbeat_task = Some(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 let code = match client.coordinator(&group).await {
@@ -214,14 +214,14 @@ impl GroupMember {
                     },
                     Err(_) => continue,
                 };
-                let pulse = match code {
+                let status = match code {
                     0 => continue,
-                    REBALANCE_IN_PROGRESS | ILLEGAL_GENERATION | UNKNOWN_MEMBER => Pulse::Rejoin,
+                    REBALANCE_IN_PROGRESS | ILLEGAL_GENERATION | UNKNOWN_MEMBER => HeartbeatStatus::Rejoin,
                     code if is_retriable(code) => continue,
-                    code => Pulse::Lost(answered(code, &group, &format!("group '{group}'"), None)),
+                    code => HeartbeatStatus::Lost(answered(code, &group, &format!("group '{group}'"), None)),
                 };
                 // the member may have been dropped
-                let _ = sender.send(pulse);
+                let _ = sender.send(status);
                 return;
             }
         }));
@@ -229,26 +229,23 @@ impl GroupMember {
 
     /// Waits until the member has to join again. Cancel-safe.
     ///
-    /// # Errors
-    /// The group refuses the member for good.
-    pub async fn disturbed(&self) -> Result<(), Failure> {
-        let mut pulse = self.pulse.clone();
+    /// Fails if a heartbeat gets a non-retriable error.
+    pub async fn rejoin_needed(&self) -> Result<(), Failure> {
+        let mut status = self.status.clone();
         loop {
-            match &*pulse.borrow_and_update() {
-                Pulse::Steady => {}
-                Pulse::Rejoin => return Ok(()),
-                Pulse::Lost(failure) => return Err(failure.clone()),
+            match &*status.borrow_and_update() {
+                HeartbeatStatus::Steady => {}
+                HeartbeatStatus::Rejoin => return Ok(()),
+                HeartbeatStatus::Lost(failure) => return Err(failure.clone()),
             }
-            if pulse.changed().await.is_err() {
+            if status.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Commits. `false` if a rebalance has begun, which is no error: the next owner reads again what was not committed.
-    ///
-    /// # Errors
-    /// The coordinator refuses it.
+    /// Commits offsets. Returns `false` if the group is rebalancing; that is not an error, since the next owner rereads
+    /// the uncommitted records.
     pub async fn commit(&self, offsets: &BTreeMap<TopicPartition, i64>) -> Result<bool, Failure> {
         if offsets.is_empty() {
             return Ok(true);
@@ -266,7 +263,7 @@ impl GroupMember {
         };
         let response = self
             .client
-            .ask_coordinator(&self.group, &request, |response| {
+            .request_coordinator(&self.group, &request, |response| {
                 let mut codes = response
                     .topics
                     .iter()
@@ -282,10 +279,10 @@ impl GroupMember {
             .all(|partition| partition.error_code == 0))
     }
 
-    /// Leaves the group if it has joined, so that others take over at once.
+    /// Leaves the group, if joined, so that the partitions are reassigned immediately.
     pub async fn leave(mut self) {
-        if let Some(heart) = self.heart.take() {
-            heart.abort();
+        if let Some(heartbeat_task) = self.heartbeat_task.take() {
+            heartbeat_task.abort();
         }
         if self.member.is_empty() {
             return;
@@ -296,13 +293,13 @@ impl GroupMember {
             ..Default::default()
         };
         if let Ok(connection) = self.client.coordinator(&self.group).await {
-            // without an answer the session times out, to the same effect
+            // If LeaveGroup fails, the session timeout removes the member anyway.
             let _ = connection.ask(&request).await;
         }
     }
 }
 
-/// Offsets as a commit carries them.
+/// Groups offsets by topic for an OffsetCommit request.
 pub fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommitRequestTopic> {
     let mut topics: BTreeMap<&Arc<str>, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
     for (partition, offset) in offsets {
@@ -319,8 +316,8 @@ pub fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommi
         .collect()
 }
 
-/// Gives the partitions of each topic to the members that read it: consecutive ones to each, in the order of member ids; the
-/// first members get one more if they do not divide evenly.
+/// The range assignor: gives each of a topic's subscribers a consecutive range of partitions, in member ID order. If
+/// the partitions do not divide evenly, the first members get one extra.
 fn assign_ranges(
     members: &BTreeMap<String, Vec<Arc<str>>>,
     partitions: &BTreeMap<Arc<str>, Vec<i32>>,
@@ -328,14 +325,14 @@ fn assign_ranges(
     let mut owned: BTreeMap<String, Vec<TopicPartition>> =
         members.keys().map(|member| (member.clone(), Vec::new())).collect();
     for (topic, numbers) in partitions {
-        let takers: Vec<&String> =
+        let subscribers: Vec<&String> =
             members.iter().filter(|(_, topics)| topics.contains(topic)).map(|(member, _)| member).collect();
-        if takers.is_empty() {
+        if subscribers.is_empty() {
             continue;
         }
-        let (share, more) = (numbers.len() / takers.len(), numbers.len() % takers.len());
+        let (share, more) = (numbers.len() / subscribers.len(), numbers.len() % subscribers.len());
         let mut rest = numbers.iter();
-        for (index, member) in takers.into_iter().enumerate() {
+        for (index, member) in subscribers.into_iter().enumerate() {
             let count = share + usize::from(index < more);
             let own = rest
                 .by_ref()
@@ -371,7 +368,7 @@ fn take_string(bytes: &mut Bytes) -> Option<Arc<str>> {
     std::str::from_utf8(&bytes.split_to(length)).ok().map(Into::into)
 }
 
-/// The topics of a subscription; none where it cannot be read.
+/// Decodes a subscription's topics; empty if it is malformed.
 pub fn decode_subscription(bytes: &Bytes) -> Vec<Arc<str>> {
     let read = || {
         let mut bytes = bytes.clone();
@@ -399,7 +396,7 @@ pub fn encode_assignment(owned: &[TopicPartition]) -> Bytes {
     bytes.freeze()
 }
 
-/// The partitions of an assignment; none where it cannot be read.
+/// Decodes an assignment's partitions; empty if it is malformed.
 pub fn decode_assignment(bytes: &Bytes) -> Vec<TopicPartition> {
     let read = || {
         let mut bytes = bytes.clone();

@@ -1,4 +1,4 @@
-//! Groups: their coordinators, and what they have committed.
+//! Client requests for groups, coordinators and committed offsets.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,14 +20,14 @@ use super::{
 };
 use crate::failure::Exit;
 
-/// What has a coordinator, with Kafka's number.
+/// The `key_type` of a FindCoordinator request.
 #[derive(Clone, Copy)]
-enum Coordinated {
+enum CoordinatorType {
     Group = 0,
     Transaction = 1,
 }
 
-impl Coordinated {
+impl CoordinatorType {
     fn name(self) -> &'static str {
         match self {
             Self::Group => "group",
@@ -37,24 +37,20 @@ impl Coordinated {
 }
 
 impl Client {
-    /// All groups by their id, each with the broker that coordinates it; the failures are of brokers that did not answer.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Lists all groups by ID, each with its coordinator's node ID. Also returns an error for each broker that did not
+    /// respond.
     pub async fn groups(&self) -> Result<(BTreeMap<String, (i32, ListedGroup)>, Vec<Failure>), Failure> {
         let (responses, failures) =
-            self.ask_each(&ListGroupsRequest::default(), "groups", |it| it.error_code).await?;
+            self.request_all_brokers(&ListGroupsRequest::default(), "groups", |it| it.error_code).await?;
         let groups = responses.into_iter().flat_map(|(node, response)| {
             response.groups.into_iter().map(move |group| (group.group_id.to_string(), (node, group)))
         });
         Ok((groups.collect(), failures))
     }
 
-    /// Asks every broker for `what` it coordinates. Returns the responses by node ID, and the failures of the other brokers.
-    ///
-    /// # Errors
-    /// No broker responds.
-    pub async fn ask_each<R: Request>(
+    /// Sends `request` to every broker. Returns the responses by node ID, and the errors from brokers that failed.
+    /// `what` names the requested items in error messages.
+    pub async fn request_all_brokers<R: Request>(
         &self,
         request: &R,
         what: &str,
@@ -64,14 +60,14 @@ impl Client {
         loop {
             let (mut responses, mut failures) = (Vec::new(), Vec::new());
             for broker in self.metadata(Some(&[])).await?.brokers {
-                match self.ask_when_loaded(broker.node_id, request, what, code).await {
+                match self.request_when_loaded(broker.node_id, request, what, code).await {
                     Ok(response) => responses.push((broker.node_id, response)),
                     Err(failure) => failures.push(failure),
                 }
             }
-            // a broker that just died is no longer named soon, and others coordinate in its place
-            let is_passing = failures.iter().any(|failure| self.is_replaced_soon(failure));
-            if !is_passing || Instant::now() >= deadline {
+            // Retry: a broker that just died soon drops out of the metadata, and its coordinators fail over.
+            let is_transient = failures.iter().any(|failure| self.may_fail_over(failure));
+            if !is_transient || Instant::now() >= deadline {
                 return Ok((responses, failures));
             }
             tokio::time::sleep(BACKOFF).await;
@@ -79,7 +75,7 @@ impl Client {
     }
 
     /// Retries while the broker's coordinators are loading.
-    async fn ask_when_loaded<R: Request>(
+    async fn request_when_loaded<R: Request>(
         &self,
         node: i32,
         request: &R,
@@ -103,15 +99,12 @@ impl Client {
         }
     }
 
-    /// The connection to a group's coordinator; waits while it is being found or loads.
-    ///
-    /// # Errors
-    /// There is none in time.
+    /// Connects to a group's coordinator, retrying until the timeout while it is unavailable or loading.
     pub async fn coordinator(&self, group: &str) -> Result<Arc<Connection>, Failure> {
-        self.coordinator_of(Coordinated::Group, group).await
+        self.coordinator_of(CoordinatorType::Group, group).await
     }
 
-    async fn coordinator_of(&self, kind: Coordinated, id: &str) -> Result<Arc<Connection>, Failure> {
+    async fn coordinator_of(&self, kind: CoordinatorType, id: &str) -> Result<Arc<Connection>, Failure> {
         let deadline = Instant::now() + self.timeout();
         let what = format!("coordinator of {} '{id}'", kind.name());
         let request = FindCoordinatorRequest {
@@ -140,35 +133,30 @@ impl Client {
         }
     }
 
-    /// Asks a group's coordinator. `code` reads the error code of an answer; while that is worth trying again, asks again.
-    ///
-    /// # Errors
-    /// No answer in time, or a code that will not go away.
-    pub async fn ask_coordinator<R: Request>(
+    /// Sends a request to a group's coordinator. `code` extracts the response's error code; retriable errors are
+    /// retried until the timeout.
+    pub async fn request_coordinator<R: Request>(
         &self,
         group: &str,
         request: &R,
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Failure> {
-        self.ask_coordinator_of(Coordinated::Group, group, request, code).await
+        self.request_coordinator_of(CoordinatorType::Group, group, request, code).await
     }
 
-    /// The same for a transactional id.
-    ///
-    /// # Errors
-    /// As [`Client::ask_coordinator`].
-    pub async fn ask_transactions<R: Request>(
+    /// Like `request_coordinator`, for the coordinator of a transactional ID.
+    pub async fn request_txn_coordinator<R: Request>(
         &self,
         id: &str,
         request: &R,
         code: impl Fn(&R::Response) -> i16,
     ) -> Result<R::Response, Failure> {
-        self.ask_coordinator_of(Coordinated::Transaction, id, request, code).await
+        self.request_coordinator_of(CoordinatorType::Transaction, id, request, code).await
     }
 
-    async fn ask_coordinator_of<R: Request>(
+    async fn request_coordinator_of<R: Request>(
         &self,
-        kind: Coordinated,
+        kind: CoordinatorType,
         id: &str,
         request: &R,
         code: impl Fn(&R::Response) -> i16,
@@ -181,7 +169,7 @@ impl Client {
             };
             let response = match response {
                 Ok(response) => response,
-                Err(failure) if self.is_replaced_soon(&failure) && Instant::now() < deadline => {
+                Err(failure) if self.may_fail_over(&failure) && Instant::now() < deadline => {
                     tokio::time::sleep(BACKOFF).await;
                     continue;
                 }
@@ -195,10 +183,7 @@ impl Client {
         }
     }
 
-    /// Where the queues of a share group stand: the first unfinished offset, and how many records are unfinished.
-    ///
-    /// # Errors
-    /// As [`Client::ask_coordinator`].
+    /// Fetches a share group's start offset and backlog for each partition.
     pub async fn queues_of(
         &self,
         group: &str,
@@ -209,7 +194,7 @@ impl Client {
             with_counts,
         };
         let answer = self
-            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
+            .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |group| group.error_code))
             .await?;
         let all = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| {
             topic.partitions.iter().map(|it| {
@@ -222,14 +207,11 @@ impl Client {
         Ok(all.collect())
     }
 
-    /// The state and the members of a share group, if there is one of this name.
-    ///
-    /// # Errors
-    /// As [`Client::ask_coordinator`].
+    /// Fetches a share group's state and members; `None` if there is no such share group.
     pub async fn share_group(&self, group: &str) -> Result<Option<DescribedGroup>, Failure> {
         let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
         match self
-            .ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
+            .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
             .await
         {
             Ok(mut answer) => Ok(answer.groups.pop()),
@@ -238,10 +220,7 @@ impl Client {
         }
     }
 
-    /// What a group has committed.
-    ///
-    /// # Errors
-    /// As [`Client::ask_coordinator`].
+    /// Fetches a group's committed offsets.
     pub async fn committed(&self, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
         Ok(self
             .commits(group)
@@ -251,10 +230,7 @@ impl Client {
             .collect())
     }
 
-    /// The same with each commit's metadata.
-    ///
-    /// # Errors
-    /// As [`Client::ask_coordinator`].
+    /// Fetches a group's committed offsets with their metadata strings.
     pub async fn commits(&self, group: &str) -> Result<BTreeMap<TopicPartition, (i64, Str)>, Failure> {
         let request = OffsetFetchRequest {
             groups: vec![OffsetFetchRequestGroup {
@@ -265,7 +241,7 @@ impl Client {
             ..Default::default()
         };
         let response = self
-            .ask_coordinator(group, &request, |response| {
+            .request_coordinator(group, &request, |response| {
                 response.groups.first().map_or(0, |group| group.error_code)
             })
             .await?;

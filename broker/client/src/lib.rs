@@ -1,5 +1,5 @@
-//! A client of a cluster: opens connections as needed, and knows brokers, metadata and leaders. Its requests are in `brokers`, `offsets`,
-//! `groups` and `topics`.
+//! A Kafka client that opens connections on demand and tracks brokers and partition leaders. The request methods are in
+//! the `brokers`, `offsets`, `groups` and `topics` modules.
 
 mod brokers;
 pub mod connection;
@@ -33,7 +33,6 @@ use crate::{
     sasl::Credentials,
 };
 
-/// A partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicPartition {
     pub topic: Arc<str>,
@@ -46,16 +45,14 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// How long the client waits before it asks again for something that should settle by itself.
+/// Delay before retrying after a retriable error.
 pub const BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a broker may take over a change of the cluster.
+/// Timeout for admin requests that change cluster metadata.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer for each partition.
 pub type PerPartition<T> = BTreeMap<TopicPartition, Result<T, Failure>>;
 
-/// A client.
 #[derive(Debug)]
 pub struct Client {
     options: Options,
@@ -81,10 +78,7 @@ pub struct Options {
 }
 
 impl Client {
-    /// A client that has found a broker.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Connects to the cluster. Fails if no bootstrap broker is reachable.
     pub async fn connect(options: impl Into<Options>) -> Result<Arc<Self>, Failure> {
         let client = Self {
             options: options.into(),
@@ -100,10 +94,7 @@ impl Client {
         Duration::from_millis(self.options.timeout_ms)
     }
 
-    /// A connection to any broker: those of the settings first, then those that the cluster has named.
-    ///
-    /// # Errors
-    /// None of them answers.
+    /// Returns a connection to any broker. Tries the bootstrap brokers first, then those discovered from metadata.
     pub async fn any(&self) -> Result<Arc<Connection>, Failure> {
         if let Some(open) = lock(&self.connections).values().find(|connection| connection.is_open()) {
             return Ok(Arc::clone(open));
@@ -111,7 +102,7 @@ impl Client {
         let learnt: Vec<String> = lock(&self.brokers).values().cloned().collect();
         let mut candidates = self.options.brokers.clone();
         candidates.extend(learnt.into_iter().filter(|address| !self.options.brokers.contains(address)));
-        // all of them together get the time that one broker may take
+        // Split the timeout evenly among the candidates.
         let share = self.timeout() / u32::try_from(candidates.len()).unwrap_or(1).max(1);
         let mut last = None;
         for address in &candidates {
@@ -123,11 +114,12 @@ impl Client {
         }
         let failure = match last {
             Some(error) => error.into_failure(),
-            None => Failure::usage("--brokers", "no broker is named"),
+            None => Failure::usage("--brokers", "no broker was specified"),
         };
         if candidates.len() > 1 {
-            let message = format!("none of {} answers; the last: {}", candidates.join(", "), failure.message);
-            return Err(failure.worded(message));
+            let message =
+                format!("none of {} is reachable; last error: {}", candidates.join(", "), failure.message);
+            return Err(failure.with_message(message));
         }
         Err(failure)
     }
@@ -143,16 +135,14 @@ impl Client {
         Ok(connection)
     }
 
-    /// A separate connection to the same broker, for requests that would delay others.
-    ///
-    /// # Errors
-    /// It does not answer.
-    pub async fn open_another(&self, address: &str) -> Result<Arc<Connection>, Failure> {
+    /// Opens a dedicated connection, for slow requests that would block others on the shared one.
+    pub async fn open_dedicated(&self, address: &str) -> Result<Arc<Connection>, Failure> {
         let connection = Connection::open(address, &self.options, self.timeout()).await;
         connection.map(Arc::new).map_err(|error| self.unreachable(address, error))
     }
 
-    /// The failure for a broker that does not answer. If others answer, it names the address that the cluster advertised.
+    /// Builds the error for an unreachable broker. If other brokers are reachable, the error points to the advertised
+    /// address as the likely cause.
     fn unreachable(&self, address: &str, error: ConnectionError) -> Failure {
         let others_answer = lock(&self.connections)
             .iter()
@@ -166,7 +156,7 @@ impl Client {
                     "ADVERTISED_LISTENER_UNREACHABLE",
                     address,
                     format!(
-                        "the cluster advertises {address}, which is unreachable from here ({reason}), although {} answers",
+                        "the cluster advertises {address}, which is unreachable from here ({reason}), although {} responds",
                         self.options.brokers.join(", ")
                     ),
                 )
@@ -176,15 +166,13 @@ impl Client {
         }
     }
 
-    /// The address of a broker.
     pub fn address_of(&self, node: i32) -> Option<String> {
         lock(&self.brokers).get(&node).cloned()
     }
 
-    /// The connection to a broker by its number.
+    /// Returns a connection to the broker with this node ID.
     ///
-    /// # Errors
-    /// It is not known or does not answer.
+    /// Fails if the broker is unknown or unreachable.
     pub async fn node(&self, node: i32) -> Result<Arc<Connection>, Failure> {
         let address = self.address_of(node).ok_or_else(|| {
             Failure::local(
@@ -197,14 +185,11 @@ impl Client {
         self.open(&address, self.timeout()).await.map_err(|error| self.unreachable(&address, error))
     }
 
-    /// Asks any broker.
-    ///
-    /// # Errors
-    /// None answers.
+    /// Sends a request to any broker.
     pub async fn ask<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         for _ in 1..self.known() {
             match self.any().await?.ask(request).await {
-                // it was killed or stopped: another one answers
+                // The broker was killed or stopped; try another.
                 Err(ConnectionError::Closed { .. }) => {}
                 answer => return answer.map_err(ConnectionError::into_failure),
             }
@@ -212,48 +197,46 @@ impl Client {
         self.any().await?.ask(request).await.map_err(ConnectionError::into_failure)
     }
 
-    /// How many brokers the settings and the cluster have named.
+    /// Number of distinct broker addresses, configured or discovered from metadata.
     fn known(&self) -> usize {
         let brokers = lock(&self.brokers);
         self.options.brokers.iter().chain(brokers.values()).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether a leader or coordinator does not answer whose place another broker may take.
-    fn is_replaced_soon(&self, failure: &Failure) -> bool {
+    /// Whether `failure` is an unreachable leader or coordinator that may fail over to another broker.
+    fn may_fail_over(&self, failure: &Failure) -> bool {
         failure.exit() == Exit::Unreachable && self.known() > 1
     }
 
-    /// Asks any broker for a change of the cluster, which may take it [`ADMIN_TIMEOUT`]. Without a controller, `--timeout` counts.
-    pub async fn ask_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
+    /// Sends an admin request to any broker and waits up to `ADMIN_TIMEOUT`. Fails after `--timeout` if the cluster has
+    /// no controller.
+    pub async fn request_admin<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         let connection = self.any().await?;
         tokio::select! {
             biased;
-            response = connection.ask_held(request, ADMIN_TIMEOUT) => response.map_err(ConnectionError::into_failure),
+            response = connection.request_with_wait(request, ADMIN_TIMEOUT) => response.map_err(ConnectionError::into_failure),
             failure = self.missing_controller(connection.address()) => Err(failure),
         }
     }
 
-    /// Waits until a broker, asked after each timeout, knows no controller.
+    /// Polls the broker once per timeout period, and returns an error once it reports no controller.
     async fn missing_controller(&self, address: &str) -> Failure {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
         loop {
             tokio::time::sleep(self.timeout()).await;
-            // the first connection waits for its response
-            if let Ok(connection) = self.open_another(address).await
+            // Use a new connection: the shared one is blocked on the admin request.
+            if let Ok(connection) = self.open_dedicated(address).await
                 && connection.ask(&request).await.is_ok_and(|it| it.controller_id < 0)
             {
                 let message = "the cluster has no active controller; a change may still take effect if one is elected soon";
                 return Failure::local(Exit::Unreachable, "NO_CONTROLLER", address, message).hint(
-                    "alluvium cluster health; if most nodes are lost for good, alluvium recover --help",
+                    "alluvium cluster health; if a majority of nodes is permanently lost, alluvium recover --help",
                 );
             }
         }
     }
 
-    /// Metadata of the named topics (of all without names), as it is answered now. Nothing is created.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Fetches current metadata for `topics`, or for all topics if `None`. Never auto-creates topics.
     pub async fn metadata(&self, topics: Option<&[Arc<str>]>) -> Result<MetadataResponse, Failure> {
         let request = MetadataRequest {
             topics: topics.map(|names| {
@@ -277,8 +260,7 @@ impl Client {
 
     /// Metadata of topics that must exist.
     ///
-    /// # Errors
-    /// A topic does not exist, or the cluster does not know it in time.
+    /// Fails if a topic does not exist or its metadata is still unavailable at the timeout.
     async fn topics(&self, names: &[Arc<str>]) -> Result<Vec<MetadataTopic>, Failure> {
         let deadline = Instant::now() + self.timeout();
         loop {
@@ -288,17 +270,16 @@ impl Client {
             };
             let name = unknown.name.as_deref().unwrap_or_default();
             let failure = answered(unknown.error_code, name, &format!("topic '{name}'"), None);
-            if !is_worth_waiting(&failure) || Instant::now() >= deadline {
+            if !is_transient_failure(&failure) || Instant::now() >= deadline {
                 return Err(failure);
             }
             tokio::time::sleep(BACKOFF).await;
         }
     }
 
-    /// The leader of each of these partitions; waits for elections.
+    /// Looks up the leader of each partition, waiting for elections in progress.
     ///
-    /// # Errors
-    /// A partition does not exist, or has no leader in time.
+    /// Fails if a partition does not exist or still has no leader at the timeout.
     pub async fn leaders(
         &self,
         partitions: &[TopicPartition],
@@ -313,7 +294,7 @@ impl Client {
                     lock(&self.leaders).extend(found.clone());
                     return Ok(found);
                 }
-                Err(failure) if !is_worth_waiting(&failure) || Instant::now() >= deadline => {
+                Err(failure) if !is_transient_failure(&failure) || Instant::now() >= deadline => {
                     return Err(failure);
                 }
                 Err(_) => tokio::time::sleep(BACKOFF).await,
@@ -321,20 +302,16 @@ impl Client {
         }
     }
 
-    /// The leader of a partition as last learnt.
+    /// The cached leader of a partition.
     pub fn known_leader(&self, partition: &TopicPartition) -> Option<i32> {
         lock(&self.leaders).get(partition).copied()
     }
 
-    /// Forgets a leader that did not answer as one.
+    /// Invalidates a partition's cached leader after a request to it failed.
     pub fn forget_leader(&self, partition: &TopicPartition) {
         lock(&self.leaders).remove(partition);
     }
 
-    /// All partitions of the topics.
-    ///
-    /// # Errors
-    /// As [`Client::topics`].
     pub async fn partitions(&self, names: &[Arc<str>]) -> Result<Vec<TopicPartition>, Failure> {
         let mut partitions = Vec::new();
         for topic in self.topics(names).await? {
@@ -349,8 +326,8 @@ impl Client {
     }
 }
 
-/// Whether an error of metadata or offsets goes away by itself. A topic that is not known is not waited for.
-fn is_worth_waiting(failure: &Failure) -> bool {
+/// Whether a Metadata or ListOffsets error is retriable. UNKNOWN_TOPIC_OR_PARTITION (3) is treated as permanent.
+fn is_transient_failure(failure: &Failure) -> bool {
     failure.code.is_some_and(|code| code != 3 && is_retriable(code))
 }
 
@@ -360,10 +337,10 @@ fn names_of<'a>(partitions: impl IntoIterator<Item = &'a TopicPartition>) -> Vec
     names.into_iter().collect()
 }
 
-/// The error and the leader of each partition of a topic.
+/// Maps a partition index to (error code, leader ID).
 type TopicLeaders = HashMap<i32, (i16, i32)>;
 
-/// What metadata says of topics: the error of each, and its partitions.
+/// A Metadata response indexed by topic name: (topic error code, partition leaders).
 struct Leaders(HashMap<Arc<str>, (i16, TopicLeaders)>);
 
 impl Leaders {
@@ -376,7 +353,7 @@ impl Leaders {
         Self(topics.iter().map(|topic| (name(topic), (topic.error_code, of(topic)))).collect())
     }
 
-    /// The leader of a partition, or why there is none.
+    /// Returns the partition's leader, or the error that the metadata reports for it.
     fn of(&self, partition: &TopicPartition) -> Result<i32, Failure> {
         let (code, leader) = match self.0.get(&partition.topic) {
             Some((0, partitions)) => partitions.get(&partition.partition).copied().unwrap_or((3, -1)),
@@ -392,12 +369,12 @@ impl Leaders {
     }
 }
 
-/// Milliseconds as requests carry them.
+/// Converts to the protocol's `i32` milliseconds, saturating.
 pub fn millis(duration: Duration) -> i32 {
     i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }
 
-/// A host as it stands before a port.
+/// Wraps an IPv6 address in brackets, for use in `HOST:PORT`.
 pub fn bracketed(host: &str) -> String {
     match host.contains(':') && !host.starts_with('[') {
         true => format!("[{host}]"),

@@ -1,4 +1,4 @@
-//! Where partitions start and end, and which offset a time has.
+//! Client requests for log start offsets, high watermarks and offsets by timestamp.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,20 +11,19 @@ use tokio::time::Instant;
 
 use super::{
     BACKOFF, Client, ConnectionError, Failure, Leaders, PerPartition, TopicPartition, answered,
-    is_worth_waiting, names_of,
+    is_transient_failure, names_of,
 };
 
-/// Timestamps that ListOffsets understands as places.
+/// ListOffsets sentinel timestamp for the log start offset.
 const EARLIEST: i64 = -2;
-/// The high watermark.
+/// ListOffsets sentinel timestamp for the high watermark.
 const LATEST: i64 = -1;
 
 impl Client {
-    /// ListOffsets of each pair of partition and timestamp ([`EARLIEST`], [`LATEST`] or milliseconds): the offset, -1
-    /// where no record is that late.
+    /// Looks up the offset for each partition and timestamp (`EARLIEST`, `LATEST` or epoch milliseconds). The offset is
+    /// -1 if no record is at or after the timestamp.
     ///
-    /// # Errors
-    /// A partition could not be asked for.
+    /// Fails if the lookup fails for any partition.
     pub async fn list_offsets(
         &self,
         wanted: &[(TopicPartition, i64)],
@@ -36,10 +35,7 @@ impl Client {
             .collect()
     }
 
-    /// The same, with an answer for each partition. Asks a leader again as long as its error is worth that.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Like `list_offsets`, with a separate result per partition. Retries retriable errors until the timeout.
     async fn list_each_offset(&self, wanted: &[(TopicPartition, i64)]) -> Result<PerPartition<i64>, Failure> {
         let deadline = Instant::now() + self.timeout();
         let mut answers = PerPartition::new();
@@ -49,7 +45,7 @@ impl Client {
                 .filter(|(partition, _)| match answers.get(partition) {
                     None => true,
                     Some(Ok(_)) => false,
-                    Some(Err(failure)) => is_worth_waiting(failure) || self.is_replaced_soon(failure),
+                    Some(Err(failure)) => is_transient_failure(failure) || self.may_fail_over(failure),
                 })
                 .collect();
             if open.is_empty() || (!answers.is_empty() && Instant::now() >= deadline) {
@@ -126,10 +122,9 @@ impl Client {
         Ok(())
     }
 
-    /// Start and end (high watermark) of each partition.
+    /// Fetches the log start offset and high watermark of each partition.
     ///
-    /// # Errors
-    /// A partition could not be asked for.
+    /// Fails if the lookup fails for any partition.
     pub async fn watermarks(
         &self,
         partitions: &[TopicPartition],
@@ -141,10 +136,7 @@ impl Client {
             .collect()
     }
 
-    /// The same, each partition with an answer of its own.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Like `watermarks`, with a separate result per partition.
     pub async fn each_watermarks(
         &self,
         partitions: &[TopicPartition],
@@ -170,10 +162,8 @@ impl Client {
             .collect())
     }
 
-    /// The offset of a bound in each partition. An exact offset is taken as it is, the others lie inside the log.
-    ///
-    /// # Errors
-    /// As [`Client::list_offsets`].
+    /// Resolves `bound` to an offset in each partition. An explicit offset is returned unchanged; other bounds are
+    /// clamped to the log's range.
     pub async fn resolve(
         &self,
         bound: Bound,

@@ -1,19 +1,20 @@
-//! The producer: records gathered into batches by partition, several batches on their way, each in order and once.
+//! The client's idempotent producer: batches records per partition and pipelines the batches, preserving order without
+//! duplicates.
 //!
 //! ```text
-//! send -> partition (by key: murmur2, as Java; without: one for some time) -> lane -> batches -> leader
+//! send -> partition (keyed: murmur2, as in Java; unkeyed: sticky) -> PartitionSender -> batches -> leader
 //! ```
-//! A lane is a task that serves one partition. It has a producer id of its own, so that a batch that was refused for good does
-//! not hold up the sequences of other partitions. If a leader is lost, everything in flight is sent again, in order; the
-//! sequences let the broker drop what it already has.
+//! Each partition has its own `PartitionSender` task with its own producer ID, so that a permanently rejected
+//! batch does not disturb the sequence numbers of other partitions. If the leader is lost, all in-flight
+//! batches are resent in order, and the broker drops duplicates by sequence number.
 //!
-//! No record is written twice, and no record is reported as lost that may be written:
-//! - A broker accepts any first sequence of an id that it does not know. So the first batch of an id is sent alone: if it was
-//!   refused with others behind it, the broker would accept those.
-//! - A batch is in doubt once an attempt ended without an answer that says whether it was written. From then on it keeps its id
-//!   and sequence; if those cannot be used any more, it fails as [`NOT_CONFIRMED`].
-//! - A batch that is too large is cut in two, which keep its sequences.
-//! - If a batch is refused because of some records, the others are sent again without them.
+//! No record is written twice, and a record that may have been written is never reported as not written:
+//! - A broker accepts any initial sequence number from an unknown producer ID. So an ID's first batch is sent alone;
+//!   otherwise the broker could reject it and accept the batches after it.
+//! - A batch is "in doubt" once an attempt ends without showing whether it was written. It must then keep its producer
+//!   ID and sequence number; if they become unusable, it fails with `NOT_CONFIRMED`.
+//! - A batch that is too large is split in two, keeping the records' sequence numbers.
+//! - If a batch is rejected because of individual records, the remaining records are resent.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -47,18 +48,16 @@ use super::{
 };
 use crate::{BACKOFF, Client, TopicPartition};
 
-/// How records are sent.
 #[derive(Clone, Debug)]
 pub struct ProducerOptions {
     /// -1 (all), 1 or 0.
     pub acks: i16,
-    /// Compression of batches.
     pub codec: Codec,
-    /// Largest batch, before compression.
+    /// Maximum batch size, before compression.
     pub batch_bytes: usize,
     /// How long a batch waits for more records.
     pub linger: Duration,
-    /// How long a record may take, with all attempts.
+    /// Time limit for delivering a record, including retries.
     pub delivery_timeout: Duration,
     /// The transaction that all records belong to.
     pub transaction: Option<Transaction>,
@@ -77,7 +76,7 @@ impl Default for ProducerOptions {
     }
 }
 
-/// Reads `--acks`, spelt as Kafka does.
+/// Parses `--acks`, with the same values as Kafka's `acks` config.
 pub fn acks_parser() -> impl TypedValueParser<Value = i16> {
     PossibleValuesParser::new(["all", "-1", "1", "0"]).map(|acks| match acks.as_str() {
         "1" => 1,
@@ -86,24 +85,23 @@ pub fn acks_parser() -> impl TypedValueParser<Value = i16> {
     })
 }
 
-/// Reads `--compression`.
+/// Parses `--compression`.
 pub fn codec_parser() -> impl TypedValueParser<Value = Codec> {
     PossibleValuesParser::new(["none", "gzip", "snappy", "lz4", "zstd"])
         .map(|codec| codec.parse().unwrap_or_default())
 }
 
-/// The outcome of a record.
+/// The delivery result of one record.
 #[derive(Debug)]
 pub struct Delivery {
-    /// As given to [`Producer::send`].
+    /// The token that the caller passed to `Producer::send`.
     pub token: u64,
-    /// Its partition.
     pub partition: i32,
-    /// Its offset (-1 with `acks=0`), or why it was not written; [`NOT_CONFIRMED`] if it may be written.
+    /// The record's offset (-1 with `acks=0`) or the error. `NOT_CONFIRMED` means that it may have been written.
     pub result: Result<i64, Failure>,
 }
 
-/// Name of the failure of a record that may or may not be written.
+/// The `Failure::name` for a record that may or may not have been written.
 pub const NOT_CONFIRMED: &str = "NOT_CONFIRMED";
 
 struct Queued {
@@ -112,11 +110,11 @@ struct Queued {
     token: u64,
 }
 
-/// Bytes of records that may wait for their answer.
+/// Maximum total size of unacknowledged records, like Kafka's `buffer.memory`.
 const BUFFER_BYTES: usize = 32 << 20;
-/// Most batches of one partition in flight.
-const IN_FLIGHT: usize = 5;
-/// Records without a key change partition after so many bytes, as sticky partitioners do.
+/// Maximum in-flight batches per partition.
+const MAX_IN_FLIGHT: usize = 5;
+/// Sticky partitioning: unkeyed records switch partition after this many bytes.
 const STICKY_BYTES: usize = 16 << 10;
 
 /// A producer for one topic.
@@ -125,18 +123,15 @@ pub struct Producer {
     topic: Arc<str>,
     options: ProducerOptions,
     now_ms: Box<dyn Fn() -> i64 + Send + Sync>,
-    lanes: HashMap<i32, mpsc::UnboundedSender<Queued>>,
+    partition_senders: HashMap<i32, mpsc::UnboundedSender<Queued>>,
     partitions: Vec<i32>,
     deliveries: mpsc::UnboundedSender<Delivery>,
-    room: Arc<Semaphore>,
+    buffer_space: Arc<Semaphore>,
     sticky: (usize, usize),
 }
 
 impl Producer {
-    /// A producer for a topic that exists; results come out of the receiver.
-    ///
-    /// # Errors
-    /// The topic does not exist, or no broker answers.
+    /// Creates a producer for an existing topic, and the channel on which it reports deliveries.
     pub async fn new(
         client: Arc<Client>,
         topic: &str,
@@ -154,46 +149,45 @@ impl Producer {
             topic,
             options,
             now_ms: Box::new(now_ms),
-            lanes: HashMap::new(),
+            partition_senders: HashMap::new(),
             partitions,
             deliveries,
-            room: Arc::new(Semaphore::new(BUFFER_BYTES)),
+            buffer_space: Arc::new(Semaphore::new(BUFFER_BYTES)),
             sticky: (first, 0),
         };
         Ok((producer, results))
     }
 
-    /// Queues a record; waits only if too much is in flight already.
+    /// Queues a record. Waits only if the buffer (`BUFFER_BYTES`) is full.
     ///
-    /// # Errors
-    /// The record names a partition that the topic does not have.
+    /// Fails if the record specifies a partition that does not exist.
     pub async fn send(&mut self, record: ProducedRecord, token: u64) -> Result<(), Failure> {
         let partition = self.partition_for(&record, size_of(&record))?;
-        let room = u32::try_from(room_for(&record)).unwrap_or(u32::MAX);
-        if let Ok(permit) = self.room.acquire_many(room).await {
+        let buffer_space = u32::try_from(buffer_space_for(&record)).unwrap_or(u32::MAX);
+        if let Ok(permit) = self.buffer_space.acquire_many(buffer_space).await {
             permit.forget();
         }
         let timestamp = record.timestamp.unwrap_or_else(|| (self.now_ms)());
-        let lane = self.lanes.entry(partition).or_insert_with(|| {
+        let partition_sender = self.partition_senders.entry(partition).or_insert_with(|| {
             let (sender, queue) = mpsc::unbounded_channel();
-            let lane = Lane {
+            let partition_sender = PartitionSender {
                 client: Arc::clone(&self.client),
                 partition: TopicPartition { topic: Arc::clone(&self.topic), partition },
                 options: self.options.clone(),
                 queue,
                 deliveries: self.deliveries.clone(),
-                room: Arc::clone(&self.room),
+                buffer_space: Arc::clone(&self.buffer_space),
                 identity: self.options.transaction.as_ref().map(|transaction| transaction.producer),
                 sequence: 0,
                 is_known: false,
                 no_leader: None,
-                out_of_time: None,
+                last_timeout: None,
             };
-            tokio::spawn(lane.run());
+            tokio::spawn(partition_sender.run());
             sender
         });
-        // a lane lives as long as its sender
-        let _ = lane.send(Queued { record, timestamp, token });
+        // Cannot fail: the partition's task runs until this channel is closed.
+        let _ = partition_sender.send(Queued { record, timestamp, token });
         Ok(())
     }
 
@@ -229,7 +223,7 @@ impl Producer {
     }
 }
 
-/// Bytes of a record, about as many as it takes in a batch.
+/// Estimates a record's encoded size in a batch.
 fn size_of(record: &ProducedRecord) -> usize {
     let headers: usize = record
         .headers
@@ -239,8 +233,9 @@ fn size_of(record: &ProducedRecord) -> usize {
     record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len) + headers + 16
 }
 
-/// How much of the buffer a record takes. A larger one takes all of it: the broker decides whether a record is too large.
-fn room_for(record: &ProducedRecord) -> usize {
+/// The buffer space to reserve for a record. Capped at the buffer size, so that it is the broker that decides whether a
+/// record is too large.
+fn buffer_space_for(record: &ProducedRecord) -> usize {
     size_of(record).min(BUFFER_BYTES)
 }
 
@@ -250,59 +245,59 @@ struct Batch {
     records: Vec<Queued>,
     deadline: Instant,
     answer: Option<Pending<ProduceRequest>>,
-    /// Whether an earlier attempt may have written it without an answer that says so.
+    /// Whether an earlier attempt may have written the batch without acknowledging it.
     in_doubt: bool,
 }
 
 /// The outcome of an attempt to write a batch.
 enum Attempt {
-    /// Written, at this offset (-1 where the broker does not remember it).
+    /// Written at this base offset; -1 for a duplicate whose offset the broker no longer knows.
     Written(i64),
-    /// Refused for good.
+    /// Rejected with a non-retriable error.
     Refused(Failure),
-    /// Refused because of these records, by their places in the batch.
+    /// Rejected because of these records, keyed by index in the batch.
     Invalid(BTreeMap<usize, Failure>),
-    /// Larger than the topic takes.
+    /// Rejected with MESSAGE_TOO_LARGE.
     TooLarge(Failure),
-    /// To be tried again.
+    /// Failed with a retriable error.
     Failed {
         failure: Failure,
-        /// Whether the batch may be written nevertheless.
+        /// Whether the batch may have been written despite the error.
         in_doubt: bool,
     },
 }
 
-/// The task that serves one partition.
-struct Lane {
+/// The task that batches and sends one partition's records.
+struct PartitionSender {
     client: Arc<Client>,
     partition: TopicPartition,
     options: ProducerOptions,
     queue: mpsc::UnboundedReceiver<Queued>,
     deliveries: mpsc::UnboundedSender<Delivery>,
-    room: Arc<Semaphore>,
-    /// Producer id and epoch, where sequences are used.
+    buffer_space: Arc<Semaphore>,
+    /// Producer ID and epoch. Used only with `acks=all`, which enables idempotence.
     identity: Option<(i64, i16)>,
     /// Sequence of the next record.
     sequence: i32,
-    /// Whether the broker has written a batch of this identity.
+    /// Whether the broker has accepted a batch with the current producer ID.
     is_known: bool,
-    /// Why the leader could not be reached the last time.
+    /// The error from the last attempt to connect to the leader, if it failed.
     no_leader: Option<Failure>,
-    /// The failure of the last record that ran out of time, as long as nothing was written since.
-    out_of_time: Option<Failure>,
+    /// The error of the last delivery that timed out. Cleared by a successful write.
+    last_timeout: Option<Failure>,
 }
 
-impl Lane {
+impl PartitionSender {
     async fn run(mut self) {
-        let mut flying: VecDeque<Batch> = VecDeque::new();
+        let mut in_flight: VecDeque<Batch> = VecDeque::new();
         let mut held: Option<Queued> = None;
         let mut open = true;
         loop {
-            while open && flying.len() < IN_FLIGHT {
-                // with batches in flight, take only what is queued; without, wait for the next record
+            while open && in_flight.len() < MAX_IN_FLIGHT {
+                // Block for the next record only if no batch is in flight.
                 let first = match held.take() {
                     Some(queued) => queued,
-                    None if flying.is_empty() => match self.queue.recv().await {
+                    None if in_flight.is_empty() => match self.queue.recv().await {
                         Some(queued) => queued,
                         None => {
                             open = false;
@@ -323,20 +318,21 @@ impl Lane {
                     Some(batch) => batch,
                     None => continue,
                 };
-                flying.push_back(batch);
-                self.submit(&mut flying).await;
+                in_flight.push_back(batch);
+                self.submit(&mut in_flight).await;
             }
-            if flying.is_empty() {
+            if in_flight.is_empty() {
                 if !open {
                     return;
                 }
                 continue;
             }
-            self.settle_first(&mut flying).await;
+            self.settle_first(&mut in_flight).await;
         }
     }
 
-    /// Adds what is queued, or comes within the linger, up to the size of a batch.
+    /// Collects records for one batch until it is full or the linger time ends. A record that does not fit is left in
+    /// `held`.
     async fn gather(&mut self, first: Queued, held: &mut Option<Queued>) -> Vec<Queued> {
         let mut bytes = size_of(&first.record);
         let mut gathered = vec![first];
@@ -361,14 +357,14 @@ impl Lane {
         gathered
     }
 
-    /// Whether to stop waiting: a record ran out of time, and the caller sends no more.
+    /// Whether to fail the remaining records immediately: a delivery has timed out and the `Producer` has been dropped.
     fn gives_up(&self) -> bool {
-        self.out_of_time.is_some() && self.queue.is_closed()
+        self.last_timeout.is_some() && self.queue.is_closed()
     }
 
-    /// Builds a batch with the next sequences. If there is no producer id, its records fail.
+    /// Builds a batch with the next sequence numbers. Fails the records if no producer ID can be obtained.
     async fn build(&mut self, records: Vec<Queued>) -> Option<Batch> {
-        if let Some(failure) = self.out_of_time.clone().filter(|_| self.gives_up()) {
+        if let Some(failure) = self.last_timeout.clone().filter(|_| self.gives_up()) {
             self.fail(records, &failure);
             return None;
         }
@@ -422,8 +418,12 @@ impl Lane {
                     return Ok(identity);
                 }
                 Ok(response) => {
-                    let failure =
-                        answered(response.error_code, &self.partition.to_string(), "no producer id", None);
+                    let failure = answered(
+                        response.error_code,
+                        &self.partition.to_string(),
+                        "cannot obtain a producer ID",
+                        None,
+                    );
                     if !is_retriable(response.error_code) {
                         return Err(failure);
                     }
@@ -432,7 +432,7 @@ impl Lane {
                 Err(failure) => failure,
             };
             if Instant::now() >= deadline || self.gives_up() {
-                self.out_of_time = Some(failure.clone());
+                self.last_timeout = Some(failure.clone());
                 return Err(failure);
             }
             tokio::time::sleep(BACKOFF).await;
@@ -440,12 +440,12 @@ impl Lane {
     }
 
     /// How many batches may be in flight.
-    fn at_once(&self) -> usize {
-        if self.options.acks == -1 && !self.is_known { 1 } else { IN_FLIGHT }
+    fn in_flight_limit(&self) -> usize {
+        if self.options.acks == -1 && !self.is_known { 1 } else { MAX_IN_FLIGHT }
     }
 
-    /// Sends the batches that are not in flight. If that fails they stay, for [`Lane::settle_first`].
-    async fn submit(&mut self, flying: &mut VecDeque<Batch>) {
+    /// Sends the unsent batches. Any that cannot be sent stay queued for `settle_first` to retry.
+    async fn submit(&mut self, in_flight: &mut VecDeque<Batch>) {
         let connection = match self.leader().await {
             Ok(connection) => {
                 self.no_leader = None;
@@ -454,20 +454,23 @@ impl Lane {
             Err(failure) => return self.no_leader = Some(failure),
         };
         if self.options.acks == 0 {
-            while let Some(batch) = flying.front() {
-                // no answer comes: the batch is done once it was sent
-                let told =
-                    tokio::time::timeout_at(batch.deadline, connection.tell(&self.request(batch))).await;
-                if !matches!(told, Ok(Ok(()))) {
+            while let Some(batch) = in_flight.front() {
+                // With `acks=0` there is no response, so a batch is complete once it is sent.
+                let send_result = tokio::time::timeout_at(
+                    batch.deadline,
+                    connection.send_without_response(&self.request(batch)),
+                )
+                .await;
+                if !matches!(send_result, Ok(Ok(()))) {
                     return;
                 }
-                let Some(batch) = flying.pop_front() else { return };
+                let Some(batch) = in_flight.pop_front() else { return };
                 self.written(batch.records, -1);
             }
             return;
         }
-        let at_once = self.at_once();
-        for batch in flying.iter_mut().take(at_once).filter(|batch| batch.answer.is_none()) {
+        let in_flight_limit = self.in_flight_limit();
+        for batch in in_flight.iter_mut().take(in_flight_limit).filter(|batch| batch.answer.is_none()) {
             match connection.submit(&self.request(batch)) {
                 Ok(pending) => batch.answer = Some(pending),
                 Err(_) => return,
@@ -506,7 +509,7 @@ impl Lane {
         connection
     }
 
-    /// The outcome of an attempt, by the answer or the lack of one.
+    /// Classifies a Produce response or connection error.
     fn attempt(&self, answer: Result<ProduceResponse, ConnectionError>) -> Attempt {
         let answer = match answer {
             Ok(response) => {
@@ -516,36 +519,38 @@ impl Lane {
         };
         let reason = answer.record_errors.iter().find_map(|error| error.message.as_deref());
         let failure = || {
-            let what = format!("{} refused the records", self.partition);
+            let what = format!("{} rejected the records", self.partition);
             let reason = reason.or(answer.error_message.as_deref());
             answered(answer.error_code, &self.partition.to_string(), &what, reason)
         };
         match answer.error_code {
             0 => Attempt::Written(answer.base_offset),
-            // a duplicate older than Kafka remembers; this broker answers 45 to it
+            // DUPLICATE_SEQUENCE_NUMBER: a duplicate too old for Kafka to know its offset. Alluvium returns
+            // OUT_OF_ORDER_SEQUENCE_NUMBER (45) instead.
             46 => Attempt::Written(-1),
             10 => Attempt::TooLarge(failure()),
-            // a leader that steps down, not in time, not on all replicas, a disk that fails: it may be in the log
+            // NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, NOT_ENOUGH_REPLICAS_AFTER_APPEND, KAFKA_STORAGE_ERROR: the
+            // batch may still have been appended.
             6 | 7 | 20 | 56 => Attempt::Failed { failure: failure(), in_doubt: true },
             code if is_retriable(code) => Attempt::Failed { failure: failure(), in_doubt: false },
             _ if !answer.record_errors.is_empty() => {
-                let what = format!("{} refused the record", self.partition);
+                let what = format!("{} rejected the record", self.partition);
                 let refusal = |error: &RecordError| {
                     let reason = error.message.as_deref();
                     answered(answer.error_code, &self.partition.to_string(), &what, reason)
                 };
-                let place = |error: &RecordError| usize::try_from(error.batch_index).unwrap_or(0);
+                let record_index = |error: &RecordError| usize::try_from(error.batch_index).unwrap_or(0);
                 Attempt::Invalid(
-                    answer.record_errors.iter().map(|error| (place(error), refusal(error))).collect(),
+                    answer.record_errors.iter().map(|error| (record_index(error), refusal(error))).collect(),
                 )
             }
             _ => Attempt::Refused(failure()),
         }
     }
 
-    /// Waits for the answer to the oldest batch and acts on it.
-    async fn settle_first(&mut self, flying: &mut VecDeque<Batch>) {
-        let Some(mut first) = flying.pop_front() else { return };
+    /// Waits for the oldest batch's response, then completes, retries or fails the batch.
+    async fn settle_first(&mut self, in_flight: &mut VecDeque<Batch>) {
+        let Some(mut first) = in_flight.pop_front() else { return };
         let attempt = match first.answer.take() {
             None => self.without_leader(),
             Some(answer) => {
@@ -556,65 +561,66 @@ impl Lane {
         if let Attempt::Written(offset) = attempt {
             self.written(first.records, offset);
             self.is_known = true;
-            self.out_of_time = None;
-            // more batches may be in flight now: after a cut, or behind the first of an identity
-            let waits = flying.iter().take(self.at_once()).any(|batch| batch.answer.is_none());
+            self.last_timeout = None;
+            // Send any batches that were held back, either after a split or until the producer ID's first batch
+            // succeeded.
+            let waits = in_flight.iter().take(self.in_flight_limit()).any(|batch| batch.answer.is_none());
             if waits {
-                self.submit(flying).await;
+                self.submit(in_flight).await;
             }
             return;
         }
-        // the batches behind must not overtake this one: wait for their answers before anything is sent again
-        for mut batch in std::mem::take(flying) {
+        // Later batches must not overtake the failed one, so collect their responses before resending anything.
+        for mut batch in std::mem::take(in_flight) {
             match batch.answer.take() {
-                None => flying.push_back(batch),
+                None => in_flight.push_back(batch),
                 Some(answer) => match self.attempt(answer.within(Duration::from_secs(5)).await) {
                     Attempt::Written(offset) => self.written(batch.records, offset),
                     Attempt::Failed { in_doubt: true, .. } => {
                         batch.in_doubt = true;
-                        flying.push_back(batch);
+                        in_flight.push_back(batch);
                     }
-                    _ => flying.push_back(batch),
+                    _ => in_flight.push_back(batch),
                 },
             }
         }
         match attempt {
             Attempt::TooLarge(_) if first.records.len() > 1 => {
-                for half in self.halves(first).into_iter().rev() {
-                    flying.push_front(half);
+                for half in self.split_batch(first).into_iter().rev() {
+                    in_flight.push_front(half);
                 }
             }
             Attempt::Failed { failure, in_doubt } => {
                 first.in_doubt |= in_doubt;
                 if Instant::now() >= first.deadline || self.gives_up() {
-                    self.out_of_time = Some(failure.clone());
+                    self.last_timeout = Some(failure.clone());
                     self.give_up(first, &failure);
-                    self.renew_identity(flying).await;
+                    self.renew_identity(in_flight).await;
                 } else {
-                    flying.push_front(first);
+                    in_flight.push_front(first);
                     self.client.forget_leader(&self.partition);
                     tokio::time::sleep(BACKOFF).await;
                 }
             }
             Attempt::Refused(failure) | Attempt::TooLarge(failure) => {
                 self.give_up(first, &failure);
-                self.renew_identity(flying).await;
+                self.renew_identity(in_flight).await;
             }
             Attempt::Invalid(refused) => {
-                if let Some(others) = self.without(first, refused) {
-                    flying.push_front(others);
+                if let Some(others) = self.remove_invalid_records(first, refused) {
+                    in_flight.push_front(others);
                 }
-                self.renew_identity(flying).await;
+                self.renew_identity(in_flight).await;
             }
             Attempt::Written(_) => {}
         }
-        self.submit(flying).await;
+        self.submit(in_flight).await;
     }
 
-    /// Why a batch was not sent.
+    /// The outcome for a batch that could not be sent to the leader.
     fn without_leader(&mut self) -> Attempt {
         match self.no_leader.take() {
-            // the topic existed when the first record came, so it was deleted since
+            // The topic existed when the producer started, so it has been deleted: do not retry.
             Some(failure) if failure.exit() == Exit::NotFound => Attempt::Refused(failure),
             Some(failure) => Attempt::Failed { failure, in_doubt: false },
             None => {
@@ -626,16 +632,16 @@ impl Lane {
         }
     }
 
-    /// Fails the refused records of a batch; returns a batch of the others, if there are any.
-    fn without(&self, whole: Batch, mut refused: BTreeMap<usize, Failure>) -> Option<Batch> {
+    /// Fails a batch's rejected records, and returns a new batch with the remaining ones, if any.
+    fn remove_invalid_records(&self, whole: Batch, mut refused: BTreeMap<usize, Failure>) -> Option<Batch> {
         let first = refused.first_entry().map(|first| first.get().clone())?;
-        if whole.in_doubt || refused.keys().all(|place| *place >= whole.records.len()) {
+        if whole.in_doubt || refused.keys().all(|record_index| *record_index >= whole.records.len()) {
             self.give_up(whole, &first);
             return None;
         }
         let mut others = Vec::new();
-        for (place, queued) in whole.records.into_iter().enumerate() {
-            match refused.remove(&place) {
+        for (record_index, queued) in whole.records.into_iter().enumerate() {
+            match refused.remove(&record_index) {
                 Some(failure) => self.deliver(&queued, Err(failure)),
                 None => others.push(queued),
             }
@@ -649,8 +655,8 @@ impl Lane {
         (!others.is_empty()).then(|| self.encode(others, producer, whole.deadline))
     }
 
-    /// Cuts a batch into halves, which keep its sequences; later batches are not larger than them.
-    fn halves(&mut self, whole: Batch) -> [Batch; 2] {
+    /// Splits a batch in half, preserving sequence numbers, and limits later batches to the size of the larger half.
+    fn split_batch(&mut self, whole: Batch) -> [Batch; 2] {
         let header = whole.batch.header();
         let mut head = whole.records;
         let tail = head.split_off(head.len() / 2);
@@ -667,16 +673,16 @@ impl Lane {
         })
     }
 
-    /// Gives the batches another identity, because a sequence before theirs will not come. The broker has written none of those
-    /// that are not in doubt.
-    async fn renew_identity(&mut self, flying: &mut VecDeque<Batch>) {
+    /// Moves the pending batches to a new producer ID, because a failed batch left a gap in the sequence. This is safe
+    /// only for batches known to be unwritten; those that may have been written are failed.
+    async fn renew_identity(&mut self, in_flight: &mut VecDeque<Batch>) {
         if self.options.acks != -1 {
             return;
         }
         self.identity = None;
-        for mut batch in std::mem::take(flying) {
+        for mut batch in std::mem::take(in_flight) {
             if batch.in_doubt {
-                self.leave_in_doubt(batch, "a batch before them failed");
+                self.leave_in_doubt(batch, "an earlier batch failed");
                 continue;
             }
             match self.identity(batch.deadline).await {
@@ -688,14 +694,14 @@ impl Lane {
                     batch.batch.head = header.encode();
                     header.crc = batch.batch.computed_crc();
                     batch.batch.head = header.encode();
-                    flying.push_back(batch);
+                    in_flight.push_back(batch);
                 }
                 Err(failure) => self.fail(batch.records, &failure),
             }
         }
     }
 
-    /// Fails a batch for good.
+    /// Fails a batch permanently.
     fn give_up(&self, batch: Batch, failure: &Failure) {
         match batch.in_doubt {
             true => self.leave_in_doubt(batch, &failure.to_string()),
@@ -705,7 +711,7 @@ impl Lane {
 
     fn leave_in_doubt(&self, batch: Batch, why: &str) {
         let item = self.partition.to_string();
-        let message = format!("{item}: whether the records are written is not known: {why}");
+        let message = format!("{item}: the records may or may not have been written: {why}");
         self.fail(batch.records, &Failure::local(Exit::Unreachable, NOT_CONFIRMED, item, message));
     }
 
@@ -723,7 +729,7 @@ impl Lane {
     }
 
     fn deliver(&self, queued: &Queued, result: Result<i64, Failure>) {
-        self.room.add_permits(room_for(&queued.record));
+        self.buffer_space.add_permits(buffer_space_for(&queued.record));
         // the receiver may have been dropped
         let _ = self.deliveries.send(Delivery {
             token: queued.token,
@@ -733,7 +739,7 @@ impl Lane {
     }
 }
 
-/// The sequence so many records later; it wraps from the largest to 0.
+/// Advances a sequence number by `records`, wrapping from `i32::MAX` to 0.
 fn advance(sequence: i32, records: usize) -> i32 {
     let next = (i64::from(sequence) + i64::try_from(records).unwrap_or(0)) % (i64::from(i32::MAX) + 1);
     i32::try_from(next).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! The client's side of a sign-in.
+//! Client-side SASL authentication.
 
 use std::time::Duration;
 
@@ -16,26 +16,26 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, ConnectionError, answered};
 
-/// What a command signs in with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
     pub mechanism: Mechanism,
-    /// Empty with a token.
+    /// Empty for OAUTHBEARER.
     pub user: String,
     /// The password or the token.
     pub secret: Secret,
 }
 
 impl Credentials {
-    /// Signs in. Returns when to do it again, if the session ends: after half of it.
+    /// Authenticates the connection. If the session expires, returns the time to re-authenticate: halfway through its
+    /// lifetime.
     pub async fn sign_in(&self, connection: &Connection) -> Result<Option<Instant>, ConnectionError> {
         let Self { mechanism, user, secret: Secret(secret) } = self;
         let handshake =
             connection.ask(&SaslHandshakeRequest { mechanism: Str::from_static(mechanism.name()) }).await?;
         if handshake.error_code != 0 {
             let why = match handshake.mechanisms.iter().map(Str::as_str).collect::<Vec<_>>().join(", ") {
-                none if none.is_empty() => "this listener has no sign-in".to_owned(),
-                enabled => format!("its mechanisms are {enabled}; -X mechanism=NAME chooses one"),
+                none if none.is_empty() => "this listener does not use SASL authentication".to_owned(),
+                enabled => format!("the enabled mechanisms are {enabled}; choose one with -X mechanism=NAME"),
             };
             return Err(refused(connection, handshake.error_code, Some(&why)));
         }
@@ -47,28 +47,28 @@ impl Credentials {
             }
             Mechanism::Scram(hash) => {
                 let first = scram::first_message(user, &scram::random_text());
-                let challenge = say(connection, first.clone().into()).await?.auth_bytes;
+                let challenge = send_auth_bytes(connection, first.clone().into()).await?.auth_bytes;
                 let last = scram::last_message(hash, secret, &first, &String::from_utf8_lossy(&challenge));
                 last.map(|(last, signature)| (last.into_bytes(), signature)).map_err(|why| failed(&why))?
             }
         };
-        let answer = say(connection, last.into()).await?;
+        let answer = send_auth_bytes(connection, last.into()).await?;
         if answer.auth_bytes == expected {
             let half = Duration::from_millis(answer.session_lifetime_ms.unsigned_abs() / 2);
-            // Brokers take one sign-in a second.
+            // Brokers allow at most one re-authentication per second.
             return Ok(Instant::now()
                 .checked_add(half.max(Duration::from_secs(1)))
                 .filter(|_| !half.is_zero()));
         }
         if *mechanism == Mechanism::OauthBearer {
-            // The broker waits for this before it sends its error.
-            say(connection, Bytes::from_static(b"\x01")).await?;
+            // OAUTHBEARER requires the client to acknowledge an error challenge before the broker fails the exchange.
+            send_auth_bytes(connection, Bytes::from_static(b"\x01")).await?;
         }
         Err(failed("the broker cannot prove that it knows the password"))
     }
 }
 
-async fn say(
+async fn send_auth_bytes(
     connection: &Connection,
     auth_bytes: Bytes,
 ) -> Result<SaslAuthenticateResponse, ConnectionError> {
@@ -81,6 +81,6 @@ async fn say(
 
 fn refused(connection: &Connection, code: i16, why: Option<&str>) -> ConnectionError {
     let address = connection.address();
-    let failure = answered(code, address, &format!("cannot sign in at {address}"), why);
+    let failure = answered(code, address, &format!("cannot authenticate to {address}"), why);
     ConnectionError::Refused(Box::new(failure))
 }

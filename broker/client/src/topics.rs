@@ -1,4 +1,4 @@
-//! Topics made, changed and deleted.
+//! Client requests that create, alter and delete topics.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,26 +22,27 @@ use super::{
     ADMIN_TIMEOUT, Client, ConnectionError, Failure, PerPartition, TopicPartition, answered, lock, millis,
 };
 
-/// Types of resources in requests about settings.
+/// Resource types in config requests.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
-/// What IncrementalAlterConfigs does with a setting.
+/// IncrementalAlterConfigs operation codes.
 const SET: i8 = 0;
 const UNSET: i8 = 1;
 
-/// What the replicas of a partition take on disk.
+/// Disk usage of a partition's replicas.
 #[derive(Clone, Copy, Default)]
 pub struct Used {
-    /// Bytes of all replicas together.
+    /// Total size of all replicas.
     pub bytes: i64,
-    /// Bytes that the slowest replica lacks.
+    /// Lag of the slowest replica, in bytes.
     pub behind: i64,
-    /// Bytes that are still to be compacted and those that were left out, of all replicas together; `None` if nothing is compacted.
+    /// (Bytes awaiting compaction, bytes removed by compaction), summed over replicas; `None` if the topic is not
+    /// compacted.
     pub compacted: Option<(i64, i64)>,
 }
 
-/// What each partition takes.
+/// Disk usage per partition.
 pub struct DiskUse(BTreeMap<TopicPartition, Used>);
 
 impl DiskUse {
@@ -52,23 +53,17 @@ impl DiskUse {
 }
 
 impl Client {
-    /// Creates topics, or only checks whether it could; each has its own answer.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Sends CreateTopics. Returns one result per topic.
     pub async fn create_topics(
         &self,
         topics: Vec<CreatableTopic>,
         validate_only: bool,
     ) -> Result<Vec<CreatableTopicResult>, Failure> {
         let request = CreateTopicsRequest { topics, timeout_ms: millis(ADMIN_TIMEOUT), validate_only };
-        Ok(self.ask_admin(&request).await?.topics)
+        Ok(self.request_admin(&request).await?.topics)
     }
 
-    /// Creates one topic with the broker's defaults for all but these.
-    ///
-    /// # Errors
-    /// It was not created.
+    /// Creates a topic with the broker's default replication factor and configs.
     pub async fn create_topic(&self, name: &str, partitions: i32) -> Result<(), Failure> {
         let topic = CreatableTopic {
             name: name.into(),
@@ -85,10 +80,7 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes topics; each has its own answer.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Sends DeleteTopics. Returns one result per topic.
     pub async fn delete_topics<'a>(
         &self,
         names: impl IntoIterator<Item = &'a str>,
@@ -98,13 +90,10 @@ impl Client {
             timeout_ms: millis(ADMIN_TIMEOUT),
             ..Default::default()
         };
-        Ok(self.ask_admin(&request).await?.responses)
+        Ok(self.request_admin(&request).await?.responses)
     }
 
-    /// The settings of each topic, with where each value comes from.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Fetches each topic's configs, including the source of each value.
     pub async fn settings_of(&self, topics: &[Arc<str>]) -> Result<Vec<DescribeConfigsResult>, Failure> {
         let request = DescribeConfigsRequest {
             resources: topics
@@ -121,10 +110,7 @@ impl Client {
         Ok(self.ask(&request).await?.results)
     }
 
-    /// Whether topics may be deleted, by `delete.topic.enable` of a broker. If it does not say, the deletion may be tried.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Reads `delete.topic.enable` from one broker. Assumes true if the broker does not report it.
     pub async fn may_delete_topics(&self) -> Result<bool, Failure> {
         const ENABLE: &str = "delete.topic.enable";
         let Some(broker) = self.metadata(Some(&[])).await?.brokers.into_iter().next() else {
@@ -145,11 +131,7 @@ impl Client {
         Ok(enable.next().and_then(|setting| setting.value).as_deref() != Some("false"))
     }
 
-    /// Changes settings of topics, or only checks whether it could; `None` removes a topic's own value. Each topic has its own
-    /// answer.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Alters topic configs; a `None` value removes the topic's override. Returns one result per topic.
     pub async fn change_settings(
         &self,
         topics: &[Arc<str>],
@@ -170,13 +152,10 @@ impl Client {
             resources: topics.iter().map(of_topic).collect(),
             validate_only,
         };
-        Ok(self.ask_admin(&request).await?.responses)
+        Ok(self.request_admin(&request).await?.responses)
     }
 
-    /// Gives topics so many partitions, or only checks whether it could; each topic has its own answer.
-    ///
-    /// # Errors
-    /// No broker answers.
+    /// Increases each topic's partition count to the given total. Returns one result per topic.
     pub async fn add_partitions(
         &self,
         topics: &[(Arc<str>, i32)],
@@ -192,13 +171,10 @@ impl Client {
             timeout_ms: millis(ADMIN_TIMEOUT),
             validate_only,
         };
-        Ok(self.ask_admin(&request).await?.results)
+        Ok(self.request_admin(&request).await?.results)
     }
 
-    /// Deletes the records before these offsets; returns where each partition starts then.
-    ///
-    /// # Errors
-    /// A partition has no leader, or no broker answers.
+    /// Deletes the records before the given offsets. Returns each partition's new log start offset.
     pub async fn delete_records(
         &self,
         before: &BTreeMap<TopicPartition, i64>,
@@ -222,8 +198,10 @@ impl Client {
             let request =
                 DeleteRecordsRequest { topics: topics.collect(), timeout_ms: millis(ADMIN_TIMEOUT) };
             let node = self.node(leader).await?;
-            let response =
-                node.ask_held(&request, ADMIN_TIMEOUT).await.map_err(ConnectionError::into_failure)?;
+            let response = node
+                .request_with_wait(&request, ADMIN_TIMEOUT)
+                .await
+                .map_err(ConnectionError::into_failure)?;
             for topic in response.topics {
                 for partition in topic.partitions {
                     let key =
@@ -242,8 +220,8 @@ impl Client {
         Ok(answers)
     }
 
-    /// What partitions take on the disks of all brokers. A broker that does not answer is left out, because this is only shown beside
-    /// other things.
+    /// Collects per-partition disk usage from all brokers. Skips brokers that do not respond, because sizes are only
+    /// supplementary output.
     pub async fn disk_use(&self) -> DiskUse {
         let mut used: BTreeMap<_, Used> = BTreeMap::new();
         let brokers: Vec<i32> = lock(&self.brokers).keys().copied().collect();

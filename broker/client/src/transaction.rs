@@ -1,4 +1,4 @@
-//! The transaction of `alluvium produce --tx`: readers of committed records see all of its records, or none.
+//! The transaction behind `alluvium produce --tx`. `read_committed` consumers see all of its records or none.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use alluvium_protocol::{
 use super::failure::Failure;
 use crate::Client;
 
-/// How long it may take: the longest that brokers allow unless they are told otherwise.
-const LONGEST: Duration = Duration::from_secs(900);
+/// The maximum that brokers allow by default (`transaction.max.timeout.ms`).
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// An open transaction.
 #[derive(Clone, Debug)]
@@ -23,10 +23,9 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Takes a transactional id; an empty one stands for one that nobody else has.
+    /// Initializes a producer for transactional ID `id`, or for a random one if `id` is empty.
     ///
-    /// # Errors
-    /// There can be no transactions, or no broker answers.
+    /// Fails if transactions are unavailable or no broker responds.
     pub async fn begin(client: &Client, id: &str) -> Result<Self, Failure> {
         let id = match id {
             "" => Str::from(format!("alluvium-{:016x}", uuid::Uuid::new_v4().as_u64_pair().1)),
@@ -34,17 +33,16 @@ impl Transaction {
         };
         let request = InitProducerIdRequest {
             transactional_id: Some(id.clone()),
-            transaction_timeout_ms: i32::try_from(LONGEST.as_millis()).unwrap_or(i32::MAX),
+            transaction_timeout_ms: i32::try_from(TRANSACTION_TIMEOUT.as_millis()).unwrap_or(i32::MAX),
             ..InitProducerIdRequest::default()
         };
-        let begun = client.ask_transactions(&id, &request, |answer| answer.error_code).await?;
+        let begun = client.request_txn_coordinator(&id, &request, |answer| answer.error_code).await?;
         Ok(Self { id, producer: (begun.producer_id, begun.producer_epoch) })
     }
 
-    /// Commits or aborts it.
+    /// Commits or aborts the transaction.
     ///
-    /// # Errors
-    /// It cannot be committed any more, or nobody knows whether it is.
+    /// An error means that the transaction can no longer be committed, or that its outcome is unknown.
     pub async fn end(self, client: &Client, committed: bool) -> Result<(), Failure> {
         let request = EndTxnRequest {
             transactional_id: self.id.clone(),
@@ -52,6 +50,6 @@ impl Transaction {
             producer_epoch: self.producer.1,
             committed,
         };
-        client.ask_transactions(&self.id, &request, |answer| answer.error_code).await.map(drop)
+        client.request_txn_coordinator(&self.id, &request, |answer| answer.error_code).await.map(drop)
     }
 }

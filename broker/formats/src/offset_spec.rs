@@ -1,15 +1,15 @@
 //! The offset grammar of `-o` and `--to`: where to start reading and where to stop.
 //!
 //! ```text
-//! start | end            the first record kept | the end as it is when the command starts
+//! start | end            the log start offset | the end offset when the command starts
 //!                        (also earliest, beginning, oldest | latest, newest)
 //! 10                     from offset 10             10:20   up to 20, exclusive      :20   from the start up to 20
-//! +10 | -5               10 behind the start | the last 5 of each partition
-//! :end                   from the start to the end as it is when the command starts
+//! +10 | -5               10 after the start | the last 5 of each partition
+//! :end                   from the start to the end offset when the command starts
 //! @TIME                  from the first record at or after TIME
-//! @TIME:TIME  @:TIME     the records of that time: from the first TIME on and before the second one
+//! @TIME:TIME  @:TIME     records with timestamps from the first TIME up to the second, exclusive
 //! TIME                   2026-02-14 | 2026-02-14T09:00[:SS[.mmm]]Z | ms (13 digits) | s (10 digits)
-//!                        | -48h (before now) | 1h (as the second TIME: behind the first) | end
+//!                        | -48h (before now) | 1h (as the second TIME: after the first) | end
 //! ```
 //! All bounds are per partition; the grammar is rpk's. The `@` may be left out where what follows can only be a time, and may
 //! be repeated before the second one.
@@ -19,44 +19,42 @@ use super::time::{Instant, Rfc3339, TIME_FORMS, from_epoch, parse_duration};
 /// One end of a range, resolved against each partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// The log's start.
+    /// The log start offset.
     Start,
     /// The high watermark when the command starts.
     End,
     /// An exact offset.
     Offset(i64),
-    /// So many records behind the log's start.
+    /// This many records after the log start offset.
     AfterStart(i64),
-    /// So many records before the end.
+    /// This many records before the high watermark.
     BeforeEnd(i64),
-    /// The first record at or after a time, milliseconds since the epoch; the end where there is none.
+    /// The first record at or after this time (epoch milliseconds), or the end of the log if there is none.
     Time(i64),
 }
 
-/// A range of each partition.
+/// A range to read, applied to each partition separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetSpec {
-    /// First record.
+    /// Inclusive start.
     pub from: Bound,
-    /// Behind the last record, or `None` for a read without an end.
+    /// Exclusive end, or `None` for an unbounded read.
     pub to: Option<Bound>,
 }
 
 impl OffsetSpec {
-    /// Parses the grammar above, in which relative times count from `now_ms`; also returns whether a time has no zone and is taken as UTC.
-    ///
-    /// # Errors
-    /// What is wrong with the text.
+    /// Parses the grammar in the module documentation. Relative times are based on `now_ms`. The returned flag is true
+    /// if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
         if let Some(times) = text.strip_prefix('@') {
             return parse_times(times, now_ms)
-                .unwrap_or_else(|| Err(format!("'{times}' is no time; write {TIME_FORMS}")));
+                .unwrap_or_else(|| Err(format!("'{times}' is not a valid time; use {TIME_FORMS}")));
         }
         let (from, to) = match text.split_once(':') {
             None => (text, None),
             Some((from, to)) => (from, Some(to)),
         };
-        let bound = |text: &str| parse_bound(text).ok_or_else(|| format!("'{text}' is no offset"));
+        let bound = |text: &str| parse_bound(text).ok_or_else(|| format!("'{text}' is not a valid offset"));
         let bounds = || -> Result<(Bound, Option<Bound>), String> {
             let from = match from {
                 "" if to.is_some_and(|to| !to.is_empty()) => Bound::Start,
@@ -66,7 +64,7 @@ impl OffsetSpec {
         };
         let (from, to) = match bounds() {
             Ok(bounds) => bounds,
-            // no offset has the form of a time
+            // Try it as a time without `@`. This is unambiguous, since the text is not a valid offset.
             Err(why) => return parse_times(text, now_ms).unwrap_or(Err(why)),
         };
         if let (Bound::Offset(from), Some(Bound::Offset(to))) = (from, to)
@@ -77,7 +75,7 @@ impl OffsetSpec {
         Ok((Self { from, to }, false))
     }
 
-    /// The first time and the end (exclusive) of a range that ends at a time; both are `None` for any other range.
+    /// The start and exclusive end timestamps, if the range ends at a time; otherwise `(None, None)`.
     pub fn times(&self) -> (Option<i64>, Option<i64>) {
         match (self.from, self.to) {
             (Bound::Time(from), Some(Bound::Time(to))) => (Some(from), Some(to)),
@@ -87,7 +85,7 @@ impl OffsetSpec {
     }
 }
 
-/// What to write instead, if a number that is no offset of any partition looks like a time.
+/// Suggests the `@TIME` form for an out-of-range offset that looks like an epoch timestamp.
 pub fn meant_as_time(offset: i64) -> Option<String> {
     from_epoch(offset).map(|ms| format!("@{offset}, which is the time {}", Rfc3339(ms)))
 }
@@ -109,7 +107,7 @@ fn parse_bound(text: &str) -> Option<Bound> {
     }
 }
 
-/// Parses a time or a range of times; `None` where it is neither. A time may hold colons itself, so every colon is tried as
+/// Parses a time or a time range; `None` if the text is neither. Times can contain colons, so every colon is tried as
 /// the separator.
 fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), String>> {
     if let Some(from) = parse_time(text, now_ms) {
@@ -149,7 +147,7 @@ fn parse_times(text: &str, now_ms: i64) -> Option<Result<(OffsetSpec, bool), Str
     None
 }
 
-/// A point in time, or `-48h`: before now.
+/// Parses an absolute time, or a relative one such as `-48h` (48 hours ago).
 fn parse_time(text: &str, now_ms: i64) -> Option<Instant> {
     match text.strip_prefix('-') {
         Some(ago) => {
@@ -160,21 +158,18 @@ fn parse_time(text: &str, now_ms: i64) -> Option<Instant> {
     }
 }
 
-/// What `--to` of `group seek` takes: where every partition of the group goes.
+/// The argument of `group seek --to`, applied to each of the group's partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeekTarget {
-    /// A place in the log.
+    /// A position in the log, independent of the committed offset.
     Bound(Bound),
-    /// So many records forward (or, negative, back) from what is committed.
+    /// A signed number of records relative to the committed offset.
     Shift(i64),
 }
 
 impl SeekTarget {
-    /// `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to what is committed; and whether a time had
-    /// no zone and is taken as UTC.
-    ///
-    /// # Errors
-    /// What is wrong with the text.
+    /// Parses `start`, `end`, `@TIME` (or a bare time), an offset, or `+N` and `-N` relative to the committed offset.
+    /// The returned flag is true if a time had no zone and UTC was assumed.
     pub fn parse(text: &str, now_ms: i64) -> Result<(Self, bool), String> {
         let place = match text.starts_with('@') {
             true => None,
@@ -189,7 +184,7 @@ impl SeekTarget {
         }
         match parse_time(text.strip_prefix('@').unwrap_or(text), now_ms) {
             Some(time) => Ok((Self::Bound(Bound::Time(time.ms)), time.utc_assumed())),
-            None => Err(format!("'{text}' is no place in a log")),
+            None => Err(format!("'{text}' is not a valid offset or time")),
         }
     }
 }
@@ -264,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_without_a_zone_is_told() {
+    fn time_without_a_zone_reports_assumed_utc() {
         for (text, assumed) in [
             ("@2026-02-14", true),
             ("@2026-02-14T10:00Z:2026-02-14T11:00", true),

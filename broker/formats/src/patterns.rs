@@ -1,17 +1,18 @@
-//! Regular expressions as Kafka's users write them: in the syntax of RE2/J or Java, for whole names.
+//! Kafka-compatible regular expressions: RE2/J or Java syntax, matched against whole names.
 
 use regex::{Regex, RegexBuilder};
 
-/// Most bytes of a pattern, and of its compiled form.
+/// Size limits for a pattern's source and its compiled form.
 const PATTERN_BYTES: usize = 256 << 10;
 const COMPILED_BYTES: usize = 1 << 20;
-/// Most classes that may span much of Unicode. The crate `regex` expands and case-folds them before it applies its size limit.
+/// Maximum number of character classes that may span much of Unicode. The `regex` crate expands and case-folds them
+/// before it applies its size limit.
 const WIDE_CLASSES: usize = 64;
 
-/// Compiles a pattern that has to match a whole text.
+/// Compiles a pattern, anchored at both ends.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a one-line reason if the pattern is invalid or too large.
 pub fn whole(pattern: &str) -> Result<Regex, String> {
     if pattern.len() > PATTERN_BYTES {
         return Err(format!("it has more than {PATTERN_BYTES} bytes"));
@@ -22,7 +23,7 @@ pub fn whole(pattern: &str) -> Result<Regex, String> {
             .size_limit(COMPILED_BYTES)
             .dfa_size_limit(COMPILED_BYTES)
             .build();
-        // the other lines draw the translated pattern
+        // Keep only the error's last line. The others quote the translated pattern, not the user's.
         built.map_err(|error| {
             error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
         })
@@ -31,10 +32,10 @@ pub fn whole(pattern: &str) -> Result<Regex, String> {
     compile(&translated).and_then(|_| compile(&format!("^(?:{translated})$")))
 }
 
-/// Rewrites what the crate `regex` lacks or reads differently.
+/// Translates the syntax that the `regex` crate does not support or interprets differently.
 fn translate(pattern: &str) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), pattern);
-    // inside brackets: whether a `-` here makes a range
+    // `Some` inside a character class; true if a `-` at this position would form a range.
     let mut class: Option<bool> = None;
     let mut wide_classes = 0;
     let literal = |letter: char| format!(r"\x{{{:x}}}", u32::from(letter));
@@ -73,7 +74,7 @@ fn translate(pattern: &str) -> Result<String, String> {
             }
             ('-', Some(true)) if !rest.starts_with(']') => {
                 out.push('-');
-                // the end of a range begins none
+                // Consume the end of the range, which cannot start another range.
                 match rest.chars().next() {
                     Some('\\') => {
                         rest = &rest[1..];
@@ -96,7 +97,7 @@ fn translate(pattern: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// Whether a text begins with a class, or the end of a range, that may reach beyond ASCII.
+/// Whether `text` starts with a character class or range end that may extend beyond ASCII.
 fn begins_wide_class(text: &str, is_in_brackets: bool) -> bool {
     match text.as_bytes() {
         [b'\\', b'p' | b'P', ..] => true,
@@ -107,11 +108,11 @@ fn begins_wide_class(text: &str, is_in_brackets: bool) -> bool {
     }
 }
 
-/// Translates what follows a backslash. Returns whether it is a single character.
+/// Translates the escape sequence after a backslash. Returns whether it denotes a single character rather than a class.
 fn escape(rest: &mut &str, out: &mut String) -> Result<bool, String> {
     let letter = rest.chars().next().ok_or("it ends with a backslash")?;
     *rest = &rest[letter.len_utf8()..];
-    // these classes have only ASCII
+    // In RE2 and Java, these classes match only ASCII.
     let ascii = match letter.to_ascii_lowercase() {
         'd' => Some("0-9"),
         'w' => Some("0-9A-Za-z_"),
@@ -147,7 +148,7 @@ fn escape(rest: &mut &str, out: &mut String) -> Result<bool, String> {
     Ok(ascii.is_none() && !matches!(letter, 'p' | 'P'))
 }
 
-/// Whether a text begins with the rest of `{2}`, `{2,}` or `{2,5}`.
+/// Whether the text after a `{` completes a repetition such as `{2}`, `{2,}` or `{2,5}`.
 fn is_repetition(rest: &str) -> bool {
     let counts = rest
         .find(|it: char| !it.is_ascii_digit() && it != ',')

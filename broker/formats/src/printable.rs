@@ -1,8 +1,8 @@
-//! Keeps the names and values of users from steering a terminal, or from forging a line.
+//! Escapes user-supplied text, so that it cannot inject terminal control sequences or forge output lines.
 
 use std::{borrow::Cow, fmt::Write as _};
 
-/// Whether a character is a control, ends a line, or changes the direction of text.
+/// Whether this is a control character, a line separator or a bidirectional text control.
 fn is_unprintable(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -19,22 +19,23 @@ fn escaped<'a>(text: &'a str, kept: &[char], escape: fn(char, &mut String)) -> C
     out.into()
 }
 
-/// A text for one line, with escapes such as `\n` and `\u{1b}`.
+/// Escapes text for display on one line, using escapes such as `\n` and `\u{1b}`.
 pub fn line(text: &str) -> Cow<'_, str> {
     escaped(text, &[], |letter, out| out.extend(letter.escape_default()))
 }
 
-/// The same for a text of several lines.
+/// Like `line`, but preserves newlines and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n', '\t'], |letter, out| out.extend(letter.escape_default()))
 }
 
-/// A message of several lines. The later ones are indented, so that none passes for another message.
+/// Escapes a multi-line message. Continuation lines are indented, so that they cannot be mistaken for separate
+/// messages.
 pub fn message(text: &str) -> String {
     lines(text).replace('\n', "\n  ")
 }
 
-/// Lines of JSON with the same meaning, in which all such characters are escaped.
+/// Replaces unprintable characters in JSON lines with equivalent `\uXXXX` escapes.
 pub fn json(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n'], |letter, out| _ = write!(out, "\\u{:04x}", u32::from(letter)))
 }

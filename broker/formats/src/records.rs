@@ -1,4 +1,4 @@
-//! Single records, for those parts that look into batches: queues, HTTP and the command line.
+//! Record-level helpers for the code that looks inside batches: queues, HTTP and the CLI.
 
 pub mod bounded;
 pub mod json;
@@ -18,7 +18,7 @@ use log_store::{
 
 use self::json::{ConsumedRecord, ProducedRecord};
 
-/// Copies the bytes of all slices into one buffer. May wait for the disk.
+/// Copies the bytes of all slices into one buffer. May block on disk I/O.
 pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
     let mut all = Vec::new();
     for slice in slices {
@@ -34,14 +34,14 @@ pub fn joined(slices: &[LogSlice]) -> io::Result<Bytes> {
     Ok(all.into())
 }
 
-/// The batches in what a fetch gave, each with whether readers see it: they see no markers and nothing of the `aborted` transactions,
-/// which are (producer id, first offset).
+/// Splits fetched bytes into batches, each with a flag for whether consumers should see it. Control batches and aborted
+/// transactions are hidden. `aborted` lists (producer ID, first offset).
 pub fn batches(mut bytes: Bytes, mut aborted: Vec<(i64, i64)>) -> Result<Vec<(RecordBatch, bool)>, String> {
     aborted.sort_by_key(|(_, first)| -first);
     let (mut batches, mut open) = (Vec::new(), Vec::new());
     while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(|error| error.to_string())? {
         if !batch.crc_holds() {
-            return Err("the checksum does not hold".to_owned());
+            return Err("checksum mismatch".to_owned());
         }
         let header = batch.header();
         while let Some((producer, _)) = aborted.pop_if(|(_, first)| *first <= header.last_offset()) {
@@ -59,7 +59,7 @@ pub fn batches(mut bytes: Bytes, mut aborted: Vec<(i64, i64)>) -> Result<Vec<(Re
 
 /// Calls `visit` with each record of a batch.
 pub fn for_each(batch: &RecordBatch, mut visit: impl FnMut(Record<'_>)) -> Result<(), String> {
-    // A compressed batch may be too large for memory.
+    // Stream compressed batches, which may be too large to decompress into memory.
     if batch.header().codec().is_ok_and(|codec| codec != Codec::None) {
         let mut records = batch.stream().map_err(|error| error.to_string())?;
         while let Some(record) = records.next_record() {
@@ -73,7 +73,7 @@ pub fn for_each(batch: &RecordBatch, mut visit: impl FnMut(Record<'_>)) -> Resul
     })
 }
 
-/// The records in these batches whose offsets are wanted.
+/// Decodes the records whose offsets satisfy `is_wanted`.
 pub fn pick(
     bytes: Bytes,
     topic: &Arc<str>,
@@ -107,7 +107,7 @@ impl ConsumedRecord {
     }
 }
 
-/// Whether a key, value or header has a text, also where JSON writes it with escapes such as `\u00fc`.
+/// Whether `bytes` contains `text`, either literally or inside a JSON string with escapes such as `\u00fc`.
 pub fn has_text(bytes: &[u8], text: &str) -> bool {
     let whole = String::from_utf8_lossy(bytes);
     if whole.contains(text) || !whole.contains('\\') {
@@ -125,21 +125,22 @@ pub fn has_text(bytes: &[u8], text: &str) -> bool {
     false
 }
 
-/// Most bytes that a batch adds to its records, and that a record adds to its key and value, or a header to its own.
-const AROUND_RECORDS: usize = 61;
-const AROUND_FIELDS: usize = 24;
+/// Upper bounds on the encoding overhead: per batch, and per record or header.
+const BATCH_OVERHEAD: usize = 61;
+const FIELD_OVERHEAD: usize = 24;
 
 impl ProducedRecord {
-    /// Most bytes of a batch with only this record.
+    /// An upper bound on the size of a batch that contains only this record.
     pub fn batch_bytes(&self) -> usize {
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         let headers: usize =
-            self.headers.iter().map(|(name, value)| AROUND_FIELDS + name.len() + len(value)).sum();
-        AROUND_RECORDS + AROUND_FIELDS + len(&self.key) + len(&self.value) + headers
+            self.headers.iter().map(|(name, value)| FIELD_OVERHEAD + name.len() + len(value)).sum();
+        BATCH_OVERHEAD + FIELD_OVERHEAD + len(&self.key) + len(&self.value) + headers
     }
 }
 
-/// Packs records into batches of at most `max_bytes`; with a producer id, as the first ones of that producer.
+/// Packs records into batches of at most `max_bytes`. With a producer ID, they get epoch 0 and sequence numbers
+/// starting at 0.
 pub fn pack<'a>(
     records: impl Iterator<Item = &'a ProducedRecord>,
     max_bytes: usize,
@@ -148,7 +149,7 @@ pub fn pack<'a>(
 ) -> Vec<RecordBatch> {
     let (mut builders, mut bytes) = (Vec::new(), max_bytes);
     for (sequence, record) in (0..).zip(records) {
-        bytes += record.batch_bytes() - AROUND_RECORDS;
+        bytes += record.batch_bytes() - BATCH_OVERHEAD;
         if bytes > max_bytes {
             builders.push(
                 producer.map_or_else(BatchBuilder::default, |id| {
@@ -207,9 +208,9 @@ fn murmur2(data: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    /// The values of `Utils.murmur2` in Kafka's own tests.
+    /// Test vectors from Kafka's tests of `Utils.murmur2`.
     #[test]
-    fn murmur2_is_kafkas() {
+    fn murmur2_matches_kafka() {
         for (text, hash) in [
             ("21", -973_932_308),
             ("foobar", -790_332_482),

@@ -1,10 +1,11 @@
-//! Text as people save it: the one place through which this program reads lines of a file or of standard input.
+//! Line-oriented text input with encoding detection. All lines from files or standard input are read through this
+//! module.
 //!
 //! ```text
-//! bytes -> byte-order mark -> UTF-8 (UTF-16 is converted as it comes) -> lines without their end, each with its number
+//! bytes -> strip byte-order mark -> UTF-8 (UTF-16 is converted on the fly) -> numbered lines
 //! ```
-//! A line ends in `\n` or `\r\n`; the last one may lack its end. Nothing but one line is in memory. What cannot be text
-//! (compressed files, UTF-32) is named in words that say how to make text of it.
+//! Lines end in `\n` or `\r\n`; the last terminator is optional. Only one line is held in memory. Unsupported
+//! input (compressed files, UTF-32) gives an error that says how to convert it.
 
 use std::{
     fs::File,
@@ -12,10 +13,10 @@ use std::{
     path::Path,
 };
 
-/// The longest line that is read: longer than any record a broker takes.
+/// Maximum line length, which exceeds any record size that a broker accepts.
 const MAX_LINE_BYTES: u64 = 100 << 20;
 
-/// First bytes of files that are no text, and what makes text of them.
+/// Magic numbers of unsupported file types, each with a description and a command that converts it.
 const NOT_TEXT: [(&[u8], &str); 7] = [
     (&[0x1f, 0x8b], "it is compressed by gzip; zcat FILE"),
     (&[0x28, 0xb5, 0x2f, 0xfd], "it is compressed by zstd; zstdcat FILE"),
@@ -26,36 +27,34 @@ const NOT_TEXT: [(&[u8], &str); 7] = [
     (&[0, 0, 0xfe, 0xff], "it is UTF-32; iconv -f UTF-32 -t UTF-8 FILE"),
 ];
 
-/// An input as it comes.
+/// A raw input stream.
 type Input = Box<dyn BufRead + Send>;
 
-/// A text, read line by line.
+/// A text input that is read line by line.
 pub struct TextInput {
-    /// The file, or standard input.
+    /// The file name or `standard input`, for messages.
     name: String,
     input: Input,
-    /// Whether the encoding is settled.
+    /// Whether the encoding has been detected.
     begun: bool,
     /// Lines read so far.
     number: u64,
 }
 
-/// What is wrong with an input, and where.
+/// An error in the input, with its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrong {
-    /// The line, or the record of an input that has no lines; the first is 1.
+pub struct InputError {
+    /// The 1-based line number, or the record number for formats without lines.
     pub number: u64,
-    /// The message, which follows the number.
+    /// The error message, without the position.
     pub why: String,
-    /// Whether reading has to end here.
+    /// Whether the error is fatal, so that reading cannot continue.
     pub last: bool,
 }
 
 impl TextInput {
-    /// Opens a file.
-    ///
     /// # Errors
-    /// It cannot be opened, or is a folder.
+    /// The file cannot be opened, or is a directory.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         if file.metadata()?.is_dir() {
@@ -64,7 +63,6 @@ impl TextInput {
         Ok(Self::new(path.display().to_string(), Box::new(BufReader::with_capacity(1 << 16, file))))
     }
 
-    /// Standard input.
     pub fn stdin() -> Self {
         Self::new("standard input".to_owned(), Box::new(BufReader::with_capacity(1 << 16, io::stdin())))
     }
@@ -78,22 +76,22 @@ impl TextInput {
         &self.name
     }
 
-    /// The number of the line read last; the first is 1.
+    /// The 1-based number of the last line read.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The bytes as they are, for formats that are no text.
+    /// The raw bytes, for binary formats.
     pub fn bytes(&mut self) -> &mut dyn BufRead {
         &mut self.input
     }
 
-    /// The text byte by byte, in UTF-8.
+    /// Iterates over the bytes of the text, converted to UTF-8.
     pub fn bytes_of_text(&mut self) -> io::Bytes<&mut Self> {
         Read::bytes(self)
     }
 
-    /// The next piece of the text, as [`BufRead::fill_buf`] gives it; empty at the end.
+    /// Returns the buffered text, like `BufRead::fill_buf`. Empty at the end of the input.
     ///
     /// # Errors
     /// As [`TextInput::next_line`].
@@ -102,15 +100,15 @@ impl TextInput {
         self.input.fill_buf().map_err(broken)
     }
 
-    /// The error after which this text cannot be read on.
-    pub fn broken(&self, why: String) -> Wrong {
-        Wrong { number: self.number, why, last: true }
+    /// Builds a fatal error at the current line.
+    pub fn broken(&self, why: String) -> InputError {
+        InputError { number: self.number, why, last: true }
     }
 
-    /// Reads the next line into `line`, without its end; `false` at the end of the text.
+    /// Reads the next line into `line`, without its terminator. Returns false at the end of the input.
     ///
     /// # Errors
-    /// Why it cannot be read, in words that follow its name and line; reading has to end there.
+    /// All errors are fatal. The caller prefixes the message with the input's name and line number.
     pub fn next_line(&mut self, line: &mut Vec<u8>) -> Result<bool, String> {
         line.clear();
         self.number += 1;
@@ -129,14 +127,13 @@ impl TextInput {
             line.pop();
         }
         if self.number == 1 && !ended && line.contains(&b'\r') {
-            return Err("lines end in a carriage return alone, as on an old Mac; tr '\\r' '\\n' < FILE \
-                        makes lines of them"
+            return Err("lines end in a carriage return alone, as on classic Mac OS; convert them with tr '\\r' '\\n' < FILE"
                 .to_owned());
         }
         Ok(true)
     }
 
-    /// Looks at the first bytes, once: leaves out a byte-order mark and converts UTF-16.
+    /// Detects the encoding on first use: skips any byte-order mark and sets up UTF-16 conversion.
     fn begin(&mut self) -> Result<(), String> {
         if std::mem::replace(&mut self.begun, true) {
             return Ok(());
@@ -148,14 +145,14 @@ impl TextInput {
             head.push(byte);
         }
         if let Some((_, what)) = NOT_TEXT.iter().find(|(magic, _)| head.starts_with(magic)) {
-            return Err(format!("{what} makes text of it"));
+            return Err(format!("{what} converts it to text"));
         }
         let is_text = |byte: u8| byte.is_ascii_graphic() || matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
         let (mark, utf16) = match head[..] {
             [0xef, 0xbb, 0xbf, ..] => (3, None),
             [0xff, 0xfe, ..] => (2, Some(Endian::Little)),
             [0xfe, 0xff, ..] => (2, Some(Endian::Big)),
-            // without a mark: Latin text has every other byte 0
+            // UTF-16 without a byte-order mark: in ASCII text, every other byte is zero.
             [first, 0, second, 0] if is_text(first) && is_text(second) => (0, Some(Endian::Little)),
             [0, first, 0, second] if is_text(first) && is_text(second) => (0, Some(Endian::Big)),
             _ => (0, None),
@@ -183,16 +180,16 @@ impl Read for TextInput {
     }
 }
 
-/// The text as UTF-8, with its ends of lines.
+/// Yields the text as UTF-8, including line terminators.
 impl BufRead for TextInput {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         self.begin().map_err(io::Error::other)?;
         self.input.fill_buf()
     }
 
-    /// Consumes `bytes` and counts the lines in them; a byte after a line's end is on line `number() + 1`.
+    /// Consumes `bytes` bytes and counts their newlines, so the next byte is on line `number() + 1`.
     fn consume(&mut self, bytes: usize) {
-        // this reads nothing: what is consumed is in the buffer
+        // This does no I/O: the bytes being consumed are already buffered.
         let taken = self.input.fill_buf().unwrap_or_default().iter().take(bytes);
         self.number += taken.filter(|byte| **byte == b'\n').count() as u64;
         self.input.consume(bytes);
@@ -205,14 +202,14 @@ enum Endian {
     Big,
 }
 
-/// UTF-16, read as UTF-8.
+/// A reader that converts UTF-16 to UTF-8.
 struct Utf16 {
     input: Chain<Cursor<Vec<u8>>, Input>,
     endian: Endian,
 }
 
 impl Utf16 {
-    /// The next unit of 16 bits; `None` at the end.
+    /// Reads the next 16-bit code unit, or `None` at the end of the input.
     fn unit(&mut self) -> io::Result<Option<u16>> {
         let mut bytes = [0; 2];
         match self.input.read(&mut bytes[..1])? {
@@ -228,7 +225,7 @@ impl Utf16 {
 }
 
 impl Read for Utf16 {
-    /// Gives whole characters up to the end of a line, so that a user who types does not have to type the next line first.
+    /// Reads whole characters and stops at a newline, so that interactive input does not block on the next line.
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut length = 0;
         while length + 4 <= into.len() {
@@ -241,7 +238,7 @@ impl Read for Utf16 {
                     let mut characters = char::decode_utf16(pair);
                     match (characters.next(), characters.next()) {
                         (Some(Ok(character)), None) => character,
-                        _ => return Err(invalid("half a character")),
+                        _ => return Err(invalid("contains an unpaired surrogate")),
                     }
                 }
             };
@@ -258,12 +255,12 @@ fn invalid(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("it begins as UTF-16, but {why}"))
 }
 
-/// The text of a file in UTF-8 or UTF-16. Editors on Windows write both, with a byte-order mark in front.
+/// Decodes UTF-8 or UTF-16 file contents. Windows editors write both, with a leading byte-order mark.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let mut text = Vec::new();
     let mut input = TextInput::new(String::new(), Box::new(io::Cursor::new(bytes.to_vec())));
     input.read_to_end(&mut text).map_err(|error| error.to_string())?;
-    String::from_utf8(text).map_err(|_| "it is not text in UTF-8".to_owned())
+    String::from_utf8(text).map_err(|_| "not valid UTF-8".to_owned())
 }
 
 #[cfg(test)]
@@ -272,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    /// All lines with their numbers, or why not.
+    /// Reads all lines with their line numbers.
     fn lines(bytes: &[u8]) -> Result<Vec<(u64, String)>, String> {
         let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(bytes.to_vec())));
         let (mut line, mut lines) = (Vec::new(), Vec::new());
@@ -292,25 +289,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named() {
+    fn unsupported_file_types_are_identified() {
         for (bytes, named) in [
             (&b"\x1f\x8b\x08\x00"[..], "gzip"),
             (b"PK\x03\x04xl", "zip"),
             (&[0xff, 0xfe, 0, 0, b'a', 0, 0, 0], "UTF-32"),
             (b"one\rtwo\rthree", "carriage return"),
             (&[0xff, 0xfe, b'a', 0, b'b'], "inside a character"),
-            (&[0xff, 0xfe, 0, 0xdc, b'b', 0], "half a character"),
+            (&[0xff, 0xfe, 0, 0xdc, b'b', 0], "unpaired surrogate"),
         ] {
             let error = lines(bytes).expect_err(named);
             assert!(error.contains(named), "{error}");
         }
-        // a value that ends in a carriage return, and bytes that are no UTF-8, are lines like others
+        // A line may contain a carriage return or invalid UTF-8.
         assert_eq!(lines(b"one\rtwo\n").expect("a line").len(), 1);
         assert_eq!(lines(b"Z\xfcrich").expect("a line").len(), 1);
     }
 
     #[test]
-    fn a_line_that_was_typed_waits_for_nothing() {
+    fn an_interactive_line_is_returned_immediately() {
         struct Typed(&'static [u8]);
         impl Read for Typed {
             fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
@@ -328,13 +325,13 @@ mod tests {
     }
 
     proptest! {
-        /// However a text is saved, its lines and their numbers are the same.
+        /// Every encoding and line ending yields the same lines and line numbers.
         #[test]
         fn every_way_to_save_gives_the_same_lines(
             text in vec("[a-zäß€😀 ,;\t]{0,12}", 1..12),
             last_end in any::<bool>(),
         ) {
-            // a line end after the last line begins no other line
+            // A trailing newline does not start another line.
             let mut expected: Vec<(u64, String)> = (1..).zip(text.clone()).collect();
             if !last_end && text.last().is_some_and(String::is_empty) {
                 expected.pop();

@@ -1,11 +1,11 @@
-//! Points in time and durations as people write them, and timestamps as this program writes them (UTC throughout).
+//! Parses user-supplied times and durations, and formats timestamps in UTC.
 
 use std::fmt;
 
 const SECOND: i64 = 1_000;
 const DAY: i64 = 86_400 * SECOND;
 
-/// A duration in milliseconds: `90s`, `1h30m`, `7d`, `250ms`. At least one unit is needed.
+/// Parses a duration such as `90s`, `1h30m`, `7d` or `250ms` into milliseconds. Units are required.
 pub fn parse_duration(text: &str) -> Option<i64> {
     let mut rest = text;
     let mut total: i64 = 0;
@@ -32,42 +32,43 @@ pub fn parse_duration(text: &str) -> Option<i64> {
     Some(total)
 }
 
-/// What to write instead of a time that is not understood.
+/// Accepted time formats, for parse error messages.
 pub const TIME_FORMS: &str = "2013-01-15T10:00:00Z, or milliseconds since 1970";
 
-/// A point in time as a user wrote it.
+/// A timestamp parsed from user input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Instant {
     /// Milliseconds since the epoch.
     pub ms: i64,
-    /// How it was understood, if it is ambiguous.
+    /// A note for the user on how ambiguous input was interpreted.
     pub remark: Option<&'static str>,
 }
 
-/// The remark about a time without a zone.
 pub const UTC_ASSUMED: &str = "a time without a zone is taken as UTC";
 
 impl Instant {
-    /// A time in milliseconds, of which there is no doubt.
+    /// An unambiguous time in epoch milliseconds.
     pub fn exact(ms: i64) -> Self {
         Self { ms, remark: None }
     }
 
-    /// A timestamp whose unit follows [`from_epoch`]; one that is too small for that has milliseconds.
+    /// Converts a numeric timestamp, inferring its unit with `from_epoch`. Numbers with fewer than 9 digits are
+    /// milliseconds.
     pub fn from_number(number: i64) -> Self {
         let Some(ms) = from_epoch(number) else {
             let is_date = (19_000_101..=21_001_231).contains(&number)
                 && (1..=12).contains(&(number / 100 % 100))
                 && (1..=31).contains(&(number % 100));
             let remark = is_date.then_some(
-                "a timestamp of 8 digits is taken as milliseconds, hours after 1970 began; a date is a text: \"2013-01-15\"",
+                "a timestamp of 8 digits is taken as milliseconds, which falls on 1970-01-01; write a date as a string: \"2013-01-15\"",
             );
             return Self { ms: number, remark };
         };
         let remark = match number.unsigned_abs() {
             ..10_000_000_000 => Some("a timestamp of 9 or 10 digits is taken as seconds"),
             190_001_010_000..=210_012_312_359 | 19_000_101_000_000..=21_001_231_235_959 => Some(
-                "a timestamp of 12 or 14 digits is taken as milliseconds since 1970; a date and time is a text: \"2013-01-15T10:00Z\"",
+                "a timestamp of 12 or 14 digits is taken as milliseconds since 1970; write a date and time as a \
+                 string: \"2013-01-15T10:00Z\"",
             ),
             10_000_000_000..100_000_000_000_000 => None,
             100_000_000_000_000..100_000_000_000_000_000 => {
@@ -83,8 +84,8 @@ impl Instant {
         self.remark == Some(UTC_ASSUMED)
     }
 
-    /// Reads `YYYY-MM-DD`, alone or with `HH:MM[:SS[.fraction]]` behind a `T` or a blank, and then `Z`, `UTC`, `+02`, `+0200`
-    /// or `+02:00`; or a number of [`from_epoch`], perhaps with a fraction.
+    /// Parses `YYYY-MM-DD`, optionally followed by `T` or a space, `HH:MM[:SS[.fraction]]`, and a zone (`Z`, `UTC`,
+    /// `+02`, `+0200` or `+02:00`). Also accepts an epoch number (see `from_epoch`) with an optional fraction.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
@@ -115,8 +116,9 @@ impl Instant {
     }
 }
 
-/// Milliseconds since the epoch from a number whose digits imply its unit: 9 or 10 are seconds, 11 to 14 milliseconds, 15 to 17
-/// microseconds, 18 or 19 nanoseconds. Each of them covers the years from 1973 to 2262; smaller numbers are no time.
+/// Converts an epoch number to milliseconds, inferring the unit from the digit count: 9 or 10 is seconds, 11 to 14
+/// milliseconds, 15 to 17 microseconds, 18 or 19 nanoseconds. Each range covers the years 1973 to 2262. Returns `None`
+/// for fewer digits.
 pub fn from_epoch(number: i64) -> Option<i64> {
     match number.unsigned_abs().checked_ilog10()? + 1 {
         ..9 => None,
@@ -127,7 +129,8 @@ pub fn from_epoch(number: i64) -> Option<i64> {
     }
 }
 
-/// [`from_epoch`] of text, where seconds may have a fraction (`1358244000.25`); a fraction of anything smaller is dropped.
+/// Parses an epoch number as in `from_epoch`. A fraction is kept for seconds (`1358244000.25`) and dropped for smaller
+/// units.
 fn epoch_text(text: &str) -> Option<Instant> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let (number, part) = (digits(whole)?, millis_of(fraction)?);
@@ -136,13 +139,13 @@ fn epoch_text(text: &str) -> Option<Instant> {
     Some(Instant { ms: instant.ms + if whole.len() <= 10 { part } else { 0 }, ..instant })
 }
 
-/// Milliseconds of the digits behind a decimal point.
+/// Converts the fractional digits of a second to milliseconds.
 fn millis_of(fraction: &str) -> Option<i64> {
     let all_digits = !fraction.is_empty() && fraction.bytes().all(|byte| byte.is_ascii_digit());
     all_digits.then(|| format!("{fraction:0<3}")[..3].parse().ok()).flatten()
 }
 
-/// Milliseconds since midnight of `HH:MM[:SS[.fraction]]`.
+/// Parses `HH:MM[:SS[.fraction]]` into milliseconds since midnight.
 fn parse_clock(clock: &str) -> Option<i64> {
     let mut parts = clock.split(':');
     let (hours, minutes) = (digits(parts.next()?)?, digits(parts.next()?)?);
@@ -251,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn instants_as_others_write_them() {
+    fn parses_timestamps_from_other_tools() {
         let ten = 1_358_244_000_000;
         for (text, ms) in [
             ("2013-01-15 10:00:00+00", ten), // Postgres
@@ -268,7 +271,7 @@ mod tests {
             ("1358244000000.0", ten),     // pandas
             ("1358244000000000", ten),
             ("1358244000000000000", ten),
-            ("999999999999", 999_999_999_999), // 2001
+            ("999999999999", 999_999_999_999), // a time in 2001, in milliseconds
         ] {
             assert_eq!(parse_instant(text), Some(ms), "{text}");
         }
@@ -322,9 +325,9 @@ mod tests {
             prop_assert_eq!(parse_instant(&shown), Some(millis), "{}", shown);
         }
 
-        /// Whatever the unit of a number, the same second comes out, from 1973-03-03 on.
+        /// From 1973-03-03 on, a time parses to the same instant in every unit.
         #[test]
-        fn units_are_told_by_their_digits(seconds in 100_000_000_i64..9_223_372_036) {
+        fn units_are_inferred_from_digit_count(seconds in 100_000_000_i64..9_223_372_036) {
             for unit in [1, 1_000, 1_000_000, 1_000_000_000] {
                 prop_assert_eq!(from_epoch(seconds * unit), Some(seconds * 1_000), "{}", seconds * unit);
                 prop_assert_eq!(parse_instant(&(seconds * unit).to_string()), Some(seconds * 1_000));

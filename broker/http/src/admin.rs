@@ -1,12 +1,14 @@
 //! The admin port: metrics and health.
 //!
-//! | path | says |
+//! | path | reports |
 //! | --- | --- |
-//! | `/metrics` | everything counted, in Prometheus' text format |
-//! | `/livez` | neither the runtime that serves clients nor the disk is stuck; ignores recovery, so that no probe kills a recovering broker |
-//! | `/readyz` | 200 once clients are served; with `?strict=1` only while all copies of what is here are in sync; with `?caught-up=1` from the moment on when its own were |
-//! | `/healthz` | this node's checks and the cluster's (`health`) as JSON, with reasons |
-//! | `/events` | the last moves of leaders and replicas that this broker made, and the last rebalances of its groups, with causes |
+//! | `/metrics` | all metrics, in Prometheus text format |
+//! | `/livez` | 200 unless the client runtime or the disk is stuck; also during recovery, so that probes do not kill it |
+//! | `/readyz` | 200 once the broker serves clients |
+//! | `/readyz?strict=1` | also requires all replicas of this broker's partitions to be in sync |
+//! | `/readyz?caught-up=1` | also requires this broker's replicas to have caught up once since startup |
+//! | `/healthz` | node and cluster health checks as JSON, with reasons |
+//! | `/events` | this broker's recent leader changes, replica moves and group rebalances, with causes |
 
 pub mod connection;
 pub mod pages;
@@ -37,27 +39,28 @@ use replication::{Assessment, Progress, metadata::TopicInfo};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// How often the clients' runtime reports that it runs.
+/// Interval between liveness ticks of the runtime that serves clients.
 const TICK: Duration = Duration::from_secs(1);
-/// A runtime that reported nothing for so long is stuck: no handler keeps it that long, on any disk or machine.
+/// The runtime is considered stuck after this long without a tick. No handler blocks it this long, even on slow
+/// hardware.
 const STUCK: Duration = Duration::from_secs(30);
 
-/// A disk that completed no write for so long fails `/livez`.
+/// `/livez` fails if the disk has completed no write for this long.
 const DISK_STUCK: Duration = Duration::from_secs(10);
 
-/// What the admin port knows: the broker, once it has started.
+/// Shared state of the admin endpoints. `broker` is unset until startup completes.
 #[derive(Clone)]
 pub struct Admin {
     clock: Clock,
     broker: Arc<OnceLock<Arc<Broker>>>,
     recovery: Arc<Mutex<Option<Progress>>>,
     ticked: Arc<Mutex<Option<Instant>>>,
-    /// Whether all replicas here were in sync at some time since the start.
+    /// Whether all of this broker's replicas have been in sync at some point since startup.
     has_caught_up: Arc<AtomicBool>,
 }
 
 impl Admin {
-    /// The admin port of a broker that is starting.
+    /// Creates the state for a broker that is still starting.
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,
@@ -70,11 +73,11 @@ impl Admin {
 
     /// Called once the broker serves clients.
     pub fn started(&self, broker: Arc<Broker>) {
-        // It is not set yet: a server starts one broker.
+        // This cannot fail, because a server starts only one broker.
         let _ = self.broker.set(broker);
     }
 
-    /// Reports, again and again, that the runtime on which it is called still runs.
+    /// Records a timestamp every `TICK`, to show that the calling runtime is responsive. Never returns.
     pub async fn tick(self) {
         loop {
             *self.ticked.lock().unwrap_or_else(PoisonError::into_inner) = Some(self.clock.instant());
@@ -82,19 +85,20 @@ impl Admin {
         }
     }
 
-    /// Whether the runtime that calls [`Admin::tick`] still runs; true before the first tick, when nothing is known.
-    fn turns(&self) -> bool {
+    /// Whether the runtime that runs `Admin::tick` has ticked recently. True before the first tick.
+    fn is_responsive(&self) -> bool {
         let ticked = *self.ticked.lock().unwrap_or_else(PoisonError::into_inner);
         ticked.is_none_or(|ticked| self.clock.instant().saturating_duration_since(ticked) < STUCK)
     }
 
-    /// Returns what stores how far recovery is. The node keeps it, so it must not hold the broker: neither would ever be dropped.
+    /// Returns a callback that records recovery progress. The node owns the callback, so capturing the broker would
+    /// create a reference cycle.
     pub fn recovery_observer(&self) -> impl Fn(Progress) + Send + Sync + use<> {
         let recovery = Arc::clone(&self.recovery);
         move |progress| *recovery.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
     }
 
-    /// Recovery in words.
+    /// Describes the progress of recovery.
     fn recovery(&self) -> String {
         match *self.recovery.lock().unwrap_or_else(PoisonError::into_inner) {
             None => "not begun".to_owned(),
@@ -115,7 +119,6 @@ impl Admin {
     }
 }
 
-/// The routes.
 pub fn router(admin: Admin) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
@@ -143,7 +146,7 @@ async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
 
 async fn live(State(admin): State<Admin>) -> impl IntoResponse {
     let stall = admin.broker.get().and_then(|broker| broker.node.disk_stall());
-    match admin.turns() {
+    match admin.is_responsive() {
         true if stall.is_some_and(|stall| stall >= DISK_STUCK) => {
             (StatusCode::SERVICE_UNAVAILABLE, "the disk is stalled\n")
         }
@@ -157,16 +160,18 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     if state != "ready" {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{state}\n"));
     }
-    let asks = |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
+    let has_param =
+        |what: &str| query.as_deref().is_some_and(|query| query.split('&').any(|part| part == what));
     let behind = match admin.broker.get() {
-        Some(broker) if asks("strict=1") => {
+        Some(broker) if has_param("strict=1") => {
             not_in_sync(broker, |topic, index, in_sync| match broker.node.metadata().moves_are_paused() {
                 true => in_sync.len() + topic.moving(index).0.len() >= topics::replicas(topic, index),
                 false => in_sync.len() >= topics::replicas(topic, index) && !topic.is_moving(index),
             })
         }
-        // Once is enough: a probe that failed with every other broker would take all of them out of service.
-        Some(broker) if asks("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
+        // Latch after the first success. Otherwise one broker's failure could fail this probe on all the others and
+        // take them out of service.
+        Some(broker) if has_param("caught-up=1") && !admin.has_caught_up.load(Ordering::Relaxed) => {
             let own = broker.config.node_id;
             let behind = not_in_sync(broker, |topic, index, in_sync| {
                 in_sync.contains(&own) || topic.moving(index).0.contains(&own)
@@ -185,8 +190,8 @@ async fn ready(State(admin): State<Admin>, RawQuery(query): RawQuery) -> impl In
     }
 }
 
-/// The number of partitions with a replica here whose nodes in sync are not enough: another broker must not be stopped now. A
-/// partition with a single replica never counts, because waiting would not help it.
+/// Counts this broker's partitions whose ISR fails `is_enough`. While there are any, it is unsafe to stop another
+/// broker. Single-replica partitions are ignored, because waiting would not help them.
 fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> bool) -> usize {
     let partitions = broker.node.partitions();
     let behind = partitions.iter().filter(|(topic, index, _)| {
@@ -199,10 +204,10 @@ fn not_in_sync(broker: &Broker, is_enough: impl Fn(&TopicInfo, i32, &[i32]) -> b
 
 async fn health(State(admin): State<Admin>) -> impl IntoResponse {
     let state = admin.state();
-    let turns = admin.turns();
+    let is_responsive = admin.is_responsive();
     let mut checks = vec![
         check("broker", state == "ready", state),
-        check("runtime", turns, if turns { "it turns" } else { "it is stuck" }),
+        check("runtime", is_responsive, if is_responsive { "it turns" } else { "it is stuck" }),
     ];
     if let Some(broker) = admin.broker.get() {
         let assessment = health::assess(broker).await;
@@ -216,20 +221,20 @@ async fn health(State(admin): State<Admin>) -> impl IntoResponse {
         checks.extend((!failed.is_empty()).then(|| check("cluster", false, &failed.join("; "))));
         checks
             .extend(broker.node.metadata_failure().map(|error| check("metadata", false, &error.to_string())));
-        // asking a stalled disk for its free space might never return
+        // Check for a stall first, because querying a stalled disk for free space could block forever.
         checks.push(match broker.node.disk_stall().map_or_else(|| Ok(broker.node.disk_space()), Err) {
             Err(stall) => {
                 check("disk", false, &format!("it is stalled: no write has completed for {stall:?}"))
             }
             Ok(Ok(space)) => {
-                let refused = if space.full { "; produce is refused" } else { "" };
+                let refused = if space.full { "; produce requests are rejected" } else { "" };
                 let reason = format!(
                     "{} bytes are free, {} of them reserved{refused}",
                     space.free_bytes, space.reserve_bytes
                 );
                 check("disk", !space.full, &reason)
             }
-            Ok(Err(error)) => check("disk", false, &format!("its free space is not known: {error}")),
+            Ok(Err(error)) => check("disk", false, &format!("failed to read the free space: {error}")),
         });
     } else {
         checks.push(check("recovery", false, &admin.recovery()));
@@ -267,7 +272,7 @@ async fn events(State(admin): State<Admin>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/x-ndjson")], out)
 }
 
-/// Lists the partitions that are offline, and those in which a reader found damage.
+/// The health check that lists offline partitions and those in which a read found corruption.
 fn partitions(broker: &Broker, assessment: &Assessment) -> Value {
     let offline: Vec<String> = broker
         .node
@@ -295,19 +300,20 @@ fn partitions(broker: &Broker, assessment: &Assessment) -> Value {
     let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
     let remedy = match broker.node.metadata().brokers.len() {
         0 | 1 => recovery::doctor(&broker.config.data_dir),
-        _ => "The cluster replaces a corrupt replica by itself if a majority of the others is in sync; `alluvium doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
+        _ => "The cluster replaces a corrupt replica automatically if a majority of the others is in sync; `alluvium \
+         doctor` repairs a sole replica, and `alluvium cluster recover` continues without a majority".to_owned(),
     };
     check("partitions", false, &format!("{}{more}. {remedy}", named.join("; ")))
 }
 
-/// Lists the files that recovery set aside because no metadata names their partition.
+/// The health check that lists files that recovery set aside because their partition is not in the metadata.
 fn unclaimed(broker: &Broker) -> Option<Value> {
     let names = recovery::unclaimed(&RealDisk, &broker.config.data_dir);
     (!names.is_empty()).then(|| {
         let dir = broker.config.data_dir.join(UNCLAIMED);
         let reason = format!(
-            "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data directory, or \
-             restore what told of them",
+            "{} holds {}, which no replica serves and which may hold acknowledged records: move them out of the data \
+             directory, or restore the metadata that referred to them",
             dir.display(),
             names.join(", ")
         );
@@ -323,11 +329,11 @@ fn check(name: &str, ok: bool, reason: &str) -> Value {
 mod tests {
     use super::*;
 
-    /// The progress of a recovery can be read, and no probe kills the broker for it.
+    /// The admin port reports recovery progress, and the liveness probe passes during recovery.
     #[tokio::test]
-    async fn a_start_is_told_in_words() {
+    async fn startup_progress_is_reported() {
         let admin = Admin::new(Clock::starting_at(0));
-        let told = async |answer: axum::response::Response| {
+        let status_and_body = async |answer: axum::response::Response| {
             let code = answer.status().as_u16();
             let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
             (code, String::from_utf8(body.to_vec()).unwrap())
@@ -343,7 +349,7 @@ mod tests {
             if let Some(progress) = progress {
                 admin.recovery_observer()(progress);
             }
-            let (code, body) = told(health(State(admin.clone())).await.into_response()).await;
+            let (code, body) = status_and_body(health(State(admin.clone())).await.into_response()).await;
             let body: Value = serde_json::from_str(&body).unwrap();
             let checks = [
                 check("broker", false, "starting"),
@@ -352,22 +358,22 @@ mod tests {
             ];
             assert_eq!((code, body), (503, json!({ "healthy": false, "checks": checks })));
         }
-        let ready = told(ready(State(admin.clone()), RawQuery(None)).await.into_response()).await;
+        let ready = status_and_body(ready(State(admin.clone()), RawQuery(None)).await.into_response()).await;
         assert_eq!(ready, (503, "starting\n".to_owned()));
-        assert_eq!(told(live(State(admin)).await.into_response()).await, (200, "ok\n".to_owned()));
+        assert_eq!(status_and_body(live(State(admin)).await.into_response()).await, (200, "ok\n".to_owned()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_runtime_that_does_not_turn_is_seen() {
+    async fn stuck_runtime_is_detected() {
         let admin = Admin::new(Clock::starting_at(0));
-        assert!(admin.turns(), "it starts");
+        assert!(admin.is_responsive(), "it starts");
         let ticking = tokio::spawn(admin.clone().tick());
         tokio::time::sleep(STUCK * 2).await;
-        assert!(admin.turns());
+        assert!(admin.is_responsive());
         ticking.abort();
         tokio::time::advance(STUCK / 2).await;
-        assert!(admin.turns());
+        assert!(admin.is_responsive());
         tokio::time::advance(STUCK).await;
-        assert!(!admin.turns());
+        assert!(!admin.is_responsive());
     }
 }

@@ -1,4 +1,4 @@
-//! Who has sent a request, by its header `Authorization`.
+//! Authenticates HTTP requests by their `Authorization` header.
 
 use std::sync::Arc;
 
@@ -8,9 +8,9 @@ use alluvium_security::{
     sasl::{Expected, Mechanism},
 };
 use alluvium_service::{
-    access::{audit, connections::UserPlace, listener::Entrance},
+    access::{audit, connections::UserConnectionSlot, listener::Entrance},
     caller::Caller,
-    error::Refused,
+    error::ServiceError,
     queues::lock,
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -19,14 +19,15 @@ use tokio::time::{Instant, sleep_until};
 use super::guard::{Guard, User};
 
 impl User {
-    /// Counts the connection for its user. Returns whether the request before it had another one, or there was none.
-    fn take_place(&self) -> Result<bool, Refused> {
+    /// Counts the connection against the user's connection limit. Returns true on the connection's first request, or if
+    /// the user has changed since the previous one.
+    fn acquire_user_slot(&self) -> Result<bool, ServiceError> {
         let mut place = lock(&self.connection.of_user);
         if place.as_ref().is_some_and(|it| it.user == self.context.principal.as_str()) {
             return Ok(false);
         }
-        *place = UserPlace::take(&self.broker, &self.context.principal)
-            .map_err(|limit| Refused::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
+        *place = UserConnectionSlot::take(&self.broker, &self.context.principal)
+            .map_err(|limit| ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, limit))?;
         Ok(true)
     }
 }
@@ -44,12 +45,16 @@ impl Guard {
         basic.into_iter().chain(bearer)
     }
 
-    /// Checks a password as PLAIN does, and a token as OAUTHBEARER does.
-    pub(super) async fn authenticate(&self, user: &mut User, authorization: &str) -> Result<(), Refused> {
+    /// Verifies Basic credentials through SASL PLAIN, and Bearer tokens through SASL OAUTHBEARER.
+    pub(super) async fn authenticate(
+        &self,
+        user: &mut User,
+        authorization: &str,
+    ) -> Result<(), ServiceError> {
         let Some(entrance @ Entrance { sasl: Some(sasl), .. }) = self.entrance.as_deref() else {
-            return user.take_place().map(drop);
+            return user.acquire_user_slot().map(drop);
         };
-        let refused = |reason| Refused::new(ErrorCode::SaslAuthenticationFailed, reason);
+        let refused = |reason| ServiceError::new(ErrorCode::SaslAuthenticationFailed, reason);
         let has = |is_meant: fn(&Mechanism) -> bool| sasl.settings.mechanisms.iter().any(is_meant);
         let (mechanism, message) = match authorization.split_once(' ') {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
@@ -80,15 +85,15 @@ impl Guard {
             &entrance.runtime,
         );
         match check.join_next().await.and_then(Result::ok).flatten().ok_or(ErrorCode::BrokerNotAvailable)? {
-            // The users of `sasl.jaas.config` count only where PLAIN is enabled.
+            // Users defined in `sasl.jaas.config` are accepted only if PLAIN is enabled.
             Ok((_, sasl::Next::Done(known)))
                 if known.is_stored || sasl.settings.mechanisms.contains(&mechanism) =>
             {
                 context.principal = Principal::user(&known.user);
                 context.stored_user = StoredUser::find(&access, &known.user).filter(|_| known.is_stored);
                 user.expires_ms = known.expires_ms;
-                if user.take_place()? {
-                    audit::signed_in(&user.broker, &user.context, mechanism.name());
+                if user.acquire_user_slot()? {
+                    audit::authenticated(&user.broker, &user.context, mechanism.name());
                 }
                 Ok(())
             }
@@ -100,7 +105,7 @@ impl Guard {
                     failed.err().as_deref().unwrap_or("PLAIN is not enabled"),
                 );
                 sleep_until(arrived + sasl.settings.failure_delay).await;
-                Err(refused("the credentials are wrong"))
+                Err(refused("invalid credentials"))
             }
         }
     }

@@ -6,7 +6,7 @@ use alluvium_formats::{records::json_errors::explain, text_input::decode_text};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     budget::{Budget, Share},
-    error::Refused,
+    error::ServiceError,
 };
 use axum::{
     body::{Body, BodyDataStream, HttpBody},
@@ -23,63 +23,69 @@ use crate::{
     failure::HttpError,
 };
 
-/// Most bytes of a body with records or receipts, and about most of the records in a response.
+/// Maximum size of a request body that holds records or receipts. Also the approximate limit for the records in a
+/// response.
 pub(super) const BODY_BYTES: usize = 16 << 20;
-/// Most bytes of any other body.
+/// Maximum size of any other request body.
 pub(super) const SMALL_BODY_BYTES: usize = 2 << 20;
-/// How long a body may take to come, and how long one of a rejected request is still read.
-const BODY_TIME: Duration = Duration::from_secs(30);
-const DISCARD_TIME: Duration = Duration::from_secs(5);
+/// Timeouts for receiving a body, and for draining the body of a rejected request.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body that has not been read. If it is dropped so, its rest is discarded: some clients read no response until they have sent all of it.
-pub(super) struct Unread {
+/// A request body that has not been read yet. Dropping it drains the remaining bytes, because some clients do not read
+/// the response until they have sent the whole body.
+pub(super) struct UnreadBody {
     pieces: Option<BodyDataStream>,
     length: Option<u64>,
-    /// Whether the client is sending it, and does not wait for `100 Continue`.
-    is_coming: bool,
+    /// Whether the client is sending the body, rather than waiting for `100 Continue`.
+    is_sending: bool,
     buffered: Arc<Buffered>,
 }
 
-impl Unread {
+impl UnreadBody {
     pub(super) fn new(body: Body, headers: &HeaderMap, buffered: Arc<Buffered>) -> Self {
         let length = body.size_hint().exact();
         let pieces = (length != Some(0)).then(|| body.into_data_stream());
-        Self { pieces, length, is_coming: !headers.contains_key(header::EXPECT), buffered }
+        Self { pieces, length, is_sending: !headers.contains_key(header::EXPECT), buffered }
     }
 
-    /// Takes memory as the bytes come, and then for parsing and handling them. The shares have to be held until the request is handled.
+    /// Reads the body, reserving memory as the bytes arrive and then more for processing them. The caller must hold the
+    /// returned shares until the request has been handled.
     pub(super) async fn read(
         mut self,
         headers: &HeaderMap,
-        most: usize,
+        max_bytes: usize,
         budget: &Budget,
-    ) -> Result<(Bytes, Vec<Share>), Refused> {
+    ) -> Result<(Bytes, Vec<Share>), ServiceError> {
         let Some(pieces) = &mut self.pieces else { return Ok(Default::default()) };
         let encoding = text(headers, header::CONTENT_ENCODING);
         if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("identity") {
             let reason = format!("the body has Content-Encoding: {encoding:.40}; send it uncompressed");
-            return Err(Refused::new(ErrorCode::UnsupportedCompressionType, reason));
+            return Err(ServiceError::new(ErrorCode::UnsupportedCompressionType, reason));
         }
         let too_large = || {
-            Refused::new(ErrorCode::MessageTooLarge, format!("a body has at most {} MiB here", most >> 20))
+            ServiceError::new(
+                ErrorCode::MessageTooLarge,
+                format!("the body must be at most {} MiB for this endpoint", max_bytes >> 20),
+            )
         };
-        if self.length > Some(most as u64) {
+        if self.length > Some(max_bytes as u64) {
             return Err(too_large());
         }
-        self.is_coming = true;
+        self.is_sending = true;
         let (mut bytes, mut memory) = (Vec::<u8>::new(), budget.charge(0));
-        let (buffered, most_needed) = (&self.buffered, self.length.map_or(most, |it| it as usize));
+        let (buffered, max_capacity) = (&self.buffered, self.length.map_or(max_bytes, |it| it as usize));
         let reading = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece
-                    .map_err(|_| Refused::invalid("the body ends early, or its chunks are malformed"))?;
+                    .map_err(|_| ServiceError::invalid("the body is truncated or has malformed chunks"))?;
                 buffered.consumed();
                 let needed = bytes.len() + piece.len();
-                if needed > most {
+                if needed > max_bytes {
                     return Err(too_large());
                 }
                 if needed > bytes.capacity() {
-                    let capacity = (needed + needed / 2).min(most_needed).max(needed);
+                    let capacity = (needed + needed / 2).min(max_capacity).max(needed);
                     memory.grow(capacity - bytes.capacity()).await?;
                     bytes.reserve_exact(capacity - bytes.len());
                 }
@@ -87,28 +93,29 @@ impl Unread {
             }
             Ok(())
         };
-        timeout(BODY_TIME, reading)
+        timeout(BODY_TIMEOUT, reading)
             .await
-            .map_err(|_| Refused::from(ErrorCode::RequestTimedOut).of("the body"))??;
+            .map_err(|_| ServiceError::from(ErrorCode::RequestTimedOut).of("the body"))??;
         self.pieces = None;
-        let work = budget.reserve(work_for(&bytes)).await?;
+        let work = budget.reserve(estimate_working_memory(&bytes)).await?;
         Ok((bytes.into(), vec![memory, work]))
     }
 }
 
-/// About how much memory a body takes once it is parsed and packed: copies of its bytes, and a structure for each item.
-pub(super) fn work_for(body: &[u8]) -> usize {
+/// Estimates the memory needed to parse a body and encode it into batches: three copies of its bytes, plus overhead per
+/// item.
+pub(super) fn estimate_working_memory(body: &[u8]) -> usize {
     let items = body.iter().filter(|byte| matches!(byte, b',' | b'\n')).count();
     3 * body.len() + 200 * items
 }
 
-impl Drop for Unread {
+impl Drop for UnreadBody {
     fn drop(&mut self) {
-        if let Some(mut pieces) = self.pieces.take().filter(|_| self.is_coming)
+        if let Some(mut pieces) = self.pieces.take().filter(|_| self.is_sending)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let buffered = Arc::clone(&self.buffered);
-            runtime.spawn(timeout(DISCARD_TIME, async move {
+            runtime.spawn(timeout(DISCARD_TIMEOUT, async move {
                 while let Some(Ok(_)) = pieces.next().await {
                     buffered.consumed();
                 }
@@ -117,11 +124,11 @@ impl Drop for Unread {
     }
 }
 
-/// A body of JSON, whatever its type is said to be: `curl -d` calls everything a form.
+/// Extracts a JSON body regardless of Content-Type, because `curl -d` labels everything as form data.
 pub(super) struct Sent<T>(pub(super) T);
 
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
-    let text = decode_text(body).map_err(|why| Refused::invalid(why).of("the body"))?;
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ServiceError> {
+    let text = decode_text(body).map_err(|why| ServiceError::invalid(why).of("the body"))?;
     serde_json::from_str(if text.trim().is_empty() { "{}" } else { &text }).map_err(|error| {
         let is_a_name = !text.contains(['{', '[', '\n']) && text.contains('.');
         let advice = if is_a_name {
@@ -129,14 +136,14 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
         } else {
             ""
         };
-        Refused::invalid(format!("the body: {}{advice}", explain(&error)))
+        ServiceError::invalid(format!("the body: {}{advice}", explain(&error)))
     })
 }
 
-/// Most records or receipts of a request.
+/// Maximum number of records or receipts in a request.
 pub(super) const MOST_ITEMS: usize = 250_000;
 
-/// Reads a list, and gives up as soon as it has too many items.
+/// Deserializes a list, failing as soon as it exceeds `MOST_ITEMS`.
 pub(super) fn bounded<'a, D: Deserializer<'a>, T: DeserializeOwned>(list: D) -> Result<Vec<T>, D::Error> {
     struct Items<T>(Vec<T>);
     impl<'a, T: DeserializeOwned> Visitor<'a> for Items<T> {
@@ -166,7 +173,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Sent<T> {
         parse(
             &Bytes::from_request(request, state)
                 .await
-                .map_err(|error| Refused::invalid(error.body_text()))?,
+                .map_err(|error| ServiceError::invalid(error.body_text()))?,
         )
         .map(Self)
         .map_err(HttpError)

@@ -1,4 +1,5 @@
-//! The console: a page that uses `/v1` as any client does. Its files need no build step, and load nothing from elsewhere.
+//! The web console: a single page that uses the `/v1` API like any other client. It needs no build step and loads no
+//! external resources.
 
 use axum::{Router, http::header::CONTENT_TYPE, routing::get};
 

@@ -1,4 +1,4 @@
-//! A reader's place in a topic: the next offset of each partition, written `0:12,1:40`.
+//! Cursors: a consumer's next offset in each partition of a topic, formatted as `0:12,1:40`.
 
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -17,9 +17,9 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     budget::{Budget, Share},
-    caller::{Caller, END, Patience, START, by_leader, only},
+    caller::{Caller, END, RetryBackoff, START, by_leader, only},
     clock::entropy,
-    error::Refused,
+    error::ServiceError,
     partitions::Topic,
     queues::reading::damaged,
 };
@@ -32,40 +32,40 @@ use tokio::time::Instant;
 
 use super::{
     body::BODY_BYTES,
-    guard::{charge, pay},
+    guard::{charge, charge_and_throttle},
     topics::partition_of,
 };
 
 /// The next offset by partition.
 pub(super) type Positions = BTreeMap<i32, i64>;
 
-/// How long one fetch waits, and how long a read searches for records that fit its filter.
-const TURN: Duration = Duration::from_secs(2);
-/// Most bytes of a fetch from one partition, and from one node.
+/// Maximum wait of a single fetch, and maximum time that a read spends scanning for records that match its filter.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum fetch size per partition and per node.
 const FETCH_BYTES: (i32, i32) = (256 << 10, 2 << 20);
 
-pub(super) fn written(positions: &Positions) -> String {
+pub(super) fn format_cursor(positions: &Positions) -> String {
     positions.iter().map(|(index, offset)| format!("{index}:{offset}")).collect::<Vec<_>>().join(",")
 }
 
-/// The positions that a text names, in one partition or in all: a cursor, or a place as the command line has it.
+/// Resolves a cursor or a CLI-style offset expression to offsets, in one partition or in all.
 pub(super) async fn locate(
     caller: &Caller,
     topic: &Topic,
     partition: Option<i32>,
     place: &str,
-) -> Result<Positions, Refused> {
+) -> Result<Positions, ServiceError> {
     locate_for(caller, topic, partition, place, false).await
 }
 
-/// The same for a reader that may want committed records only: its end is where the first open transaction begins.
+/// Like `locate`, but with `reads_committed` the end of a partition is its last stable offset.
 pub(super) async fn locate_for(
     caller: &Caller,
     topic: &Topic,
     partition: Option<i32>,
     place: &str,
     reads_committed: bool,
-) -> Result<Positions, Refused> {
+) -> Result<Positions, ServiceError> {
     let pair = |pair: &str| {
         pair.split_once(':').and_then(|(index, offset)| {
             Some((index.parse().ok()?, offset.parse().ok().filter(|it| *it >= 0)?))
@@ -78,15 +78,15 @@ pub(super) async fn locate_for(
     }
     let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(place, caller.broker.clock.now_ms())
     else {
-        return Err(Refused::invalid(format!(
-            "'{place:.100}' is no place: write start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+        return Err(ServiceError::invalid(format!(
+            "'{place:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
         )));
     };
     let all: Vec<_> = match partition {
         Some(index) => vec![partition_of(topic, index)?],
         None => (0..topic.info.partitions.len() as i32).collect(),
     };
-    let patience = Patience::new();
+    let patience = RetryBackoff::new();
     loop {
         let offsets = |at| caller.offsets(&topic.info, all.clone(), at, reads_committed);
         let (starts, ends) = (offsets(START).await, offsets(END).await);
@@ -106,25 +106,25 @@ pub(super) async fn locate_for(
         if let Some(positions) = all.iter().map(position).collect() {
             return Ok(positions);
         }
-        patience.bear(ErrorCode::LeaderNotAvailable.into()).await?;
+        patience.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
     }
 }
 
-/// Reads a topic from its positions on.
+/// Reads a topic, tracking the next offset of each partition.
 #[derive(Clone)]
 pub(super) struct Cursor {
     pub(super) topic: Arc<Topic>,
     pub(super) positions: Positions,
-    /// Whether partitions without a position are read from their start, also those that are added later.
+    /// Whether to also read partitions missing from `positions`, including those added later, from their start.
     pub(super) reads_all: bool,
     pub(super) reads_committed: bool,
-    /// Whether a position beyond the end means the start, not the end.
+    /// Whether a position beyond the end of the log resets to the start rather than to the end.
     pub(super) restarts: bool,
-    /// A text that the key, the value or a header has.
+    /// If not empty, only records whose key, value or headers contain this text are returned.
     pub(super) filter: String,
-    /// An answer ends with the record by which it has so many bytes.
+    /// Soft size limit for a response: the record that reaches it is the last one included.
     pub(super) max_bytes: usize,
-    /// Counts the last records against the memory budget, until the next ones are asked for.
+    /// Memory reserved for the most recently returned records. It is held until `next` is called again.
     pub(super) memory: Option<Arc<Share>>,
 }
 
@@ -142,14 +142,15 @@ impl Cursor {
         }
     }
 
-    /// The next records; waits for the first. After an error, or if the caller gives up, the positions are of no use.
+    /// Returns the next records, waiting up to `wait` for the first. After an error or cancellation, the positions are
+    /// no longer valid.
     pub(super) async fn next(
         &mut self,
         caller: &Caller,
         limit: usize,
         wait: Duration,
-    ) -> Result<Vec<ConsumedRecord>, Refused> {
-        let (begun, mut patience) = (Instant::now(), Patience::new());
+    ) -> Result<Vec<ConsumedRecord>, ServiceError> {
+        let (begun, mut patience) = (Instant::now(), RetryBackoff::new());
         let budget = caller.budget();
         let mut found = Found {
             records: Vec::new(),
@@ -165,7 +166,7 @@ impl Cursor {
                 .broker
                 .partitions
                 .topic_by_id(self.topic.info.id)
-                .ok_or(Refused::new(ErrorCode::UnknownTopicOrPartition, "the topic was deleted"))?;
+                .ok_or(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "the topic was deleted"))?;
             for index in (0..self.topic.info.partitions.len() as i32).filter(|_| self.reads_all) {
                 self.positions.entry(index).or_default();
             }
@@ -178,7 +179,8 @@ impl Cursor {
                     .map(|(node, indexes)| fetch(caller, *node, self.request(indexes, wait)).boxed())
                     .collect::<Vec<_>>()
             };
-            let (now, later) = (fetch(Duration::ZERO), fetch(wait.saturating_sub(begun.elapsed()).min(TURN)));
+            let (now, later) =
+                (fetch(Duration::ZERO), fetch(wait.saturating_sub(begun.elapsed()).min(POLL_TIMEOUT)));
             let fetched = |indexes: &Vec<i32>| {
                 (indexes.len() * FETCH_BYTES.0 as usize).min(FETCH_BYTES.1 as usize)
                     + self.topic.config.max_message_bytes as usize
@@ -188,24 +190,26 @@ impl Cursor {
                 Err(refused) if found.records.is_empty() => return Err(refused),
                 Err(refused) => Err(refused),
             };
-            pay(caller, Quota::Fetch, 0).await;
+            charge_and_throttle(caller, Quota::Fetch, 0).await;
             let has_moved = self.positions != before;
             match taken {
                 Err(refused) if found.records.is_empty() && !has_moved => {
                     if found.lacks_memory {
-                        // each retry would decompress the record again
+                        // Do not retry: each attempt would decompress the record again.
                         return Err(refused);
                     }
-                    patience.bear(refused).await?;
+                    patience.back_off(refused).await?;
                     continue;
                 }
-                _ => patience = Patience::new(),
+                _ => patience = RetryBackoff::new(),
             }
             let is_over = !found.records.is_empty()
                 || begun.elapsed() >= wait
                 || nodes.is_empty()
                 || caller.broker.stopping.is_set();
-            if found.is_full() || is_over && (!has_moved || !wait.is_zero() || begun.elapsed() >= TURN) {
+            if found.is_full()
+                || is_over && (!has_moved || !wait.is_zero() || begun.elapsed() >= POLL_TIMEOUT)
+            {
                 self.memory = Some(Arc::new(found.memory));
                 return Ok(found.records);
             }
@@ -215,7 +219,8 @@ impl Cursor {
         }
     }
 
-    /// A fetch that waits only shows that there is something, because those at other nodes are then given up.
+    /// Builds a Fetch request. A waiting fetch asks for just one byte because it only serves as a wake-up: when one
+    /// node responds, the fetches to the others are cancelled.
     fn request(&self, indexes: &[i32], wait: Duration) -> FetchRequest {
         let wanted = |index: &i32| FetchPartition {
             partition: *index,
@@ -230,22 +235,22 @@ impl Cursor {
             isolation_level: self.reads_committed.into(),
             topics: vec![FetchTopic {
                 topic_id: self.topic.info.id,
-                partitions: turned(indexes.iter().map(wanted).collect()),
+                partitions: rotate_randomly(indexes.iter().map(wanted).collect()),
                 ..Default::default()
             }],
             ..Default::default()
         }
     }
 
-    /// Takes what can be taken, and returns one of the errors.
+    /// Collects the records of all successful partitions into `found`. If any failed, returns one of the errors.
     async fn take_all(
         &mut self,
         caller: &Caller,
-        answers: Vec<Result<Vec<PartitionRecords>, Refused>>,
+        answers: Vec<Result<Vec<PartitionRecords>, ServiceError>>,
         found: &mut Found,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ServiceError> {
         let mut result = Ok(());
-        for answer in turned(answers) {
+        for answer in rotate_randomly(answers) {
             for partition in answer.map_err(|refused| result = Err(refused)).unwrap_or_default() {
                 let index = partition.partition_index;
                 result = result.and(
@@ -263,7 +268,7 @@ impl Cursor {
         caller: &Caller,
         answer: PartitionRecords,
         found: &mut Found,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ServiceError> {
         let index = answer.partition_index;
         let Some(position) = self.positions.get_mut(&index).filter(|_| !found.is_full()) else {
             return Ok(());
@@ -274,7 +279,7 @@ impl Cursor {
             *position = if self.restarts && *position > end { start } else { end.min(*position).max(start) };
             return Ok(());
         }
-        Refused::check(answer.error_code, None)?;
+        ServiceError::check(answer.error_code, None)?;
         let aborted = answer
             .aborted_transactions
             .iter()
@@ -324,11 +329,12 @@ impl Cursor {
         }
         too_large.map_or(Ok(()), |offset| {
             let reason = format!(
-                "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, and go on at offset {}",
+                "the record at offset {offset} has more than {} MiB once decompressed: read it with a Kafka client, \
+                 and continue at offset {}",
                 MAX_RECORD_BYTES >> 20,
                 offset + 1
             );
-            Err(Refused::new(ErrorCode::MessageTooLarge, reason))
+            Err(ServiceError::new(ErrorCode::MessageTooLarge, reason))
         })
     }
 }
@@ -339,14 +345,15 @@ struct Found {
     bytes_left: usize,
     budget: Budget,
     memory: Share,
-    /// Whether a record did not fit into the budget.
+    /// Whether a record did not fit in the memory budget.
     lacks_memory: bool,
 }
 
 impl Found {
     fn is_full(&self) -> bool {
-        let is_short_of_memory =
-            || self.memory.bytes() >= BODY_BYTES || !self.records.is_empty() && self.budget.is_tight();
+        let is_short_of_memory = || {
+            self.memory.bytes() >= BODY_BYTES || !self.records.is_empty() && self.budget.is_under_pressure()
+        };
         self.records.len() >= self.limit || self.bytes_left == 0 || is_short_of_memory()
     }
 }
@@ -355,14 +362,14 @@ async fn fetch(
     caller: &Caller,
     node: Option<i32>,
     request: FetchRequest,
-) -> Result<Vec<PartitionRecords>, Refused> {
+) -> Result<Vec<PartitionRecords>, ServiceError> {
     let answer = caller.ask(Some(node.ok_or(ErrorCode::LeaderNotAvailable)?), &request, 13).await?;
-    Refused::check(answer.error_code, None)?;
+    ServiceError::check(answer.error_code, None)?;
     Ok(only(answer.responses)?.partitions)
 }
 
-/// Begins a list at a random item, so that none always comes last.
-pub(super) fn turned<T>(mut items: Vec<T>) -> Vec<T> {
+/// Rotates a list by a random amount, so that no item is always last.
+pub(super) fn rotate_randomly<T>(mut items: Vec<T>) -> Vec<T> {
     let first = entropy() as usize % items.len().max(1);
     items.rotate_left(first);
     items

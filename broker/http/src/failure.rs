@@ -1,8 +1,8 @@
-//! Errors as HTTP has them.
+//! Maps errors to HTTP status codes and JSON bodies.
 
 use alluvium_formats::records::json_errors::in_words;
 use alluvium_protocol::ErrorCode;
-use alluvium_service::error::Refused;
+use alluvium_service::error::ServiceError;
 use axum::{
     Extension, Json,
     body::to_bytes,
@@ -13,38 +13,38 @@ use serde::Serialize;
 use serde_json::json;
 use utoipa::ToSchema;
 
-/// The last two digits of a REST Proxy error code, where the error alone does not tell them.
+/// The last two digits of a REST Proxy error code, for cases where the Kafka error code does not determine them.
 #[derive(Clone, Copy)]
 pub(super) struct Detail(pub(super) u32);
 
-/// Why something failed.
+/// An error response.
 #[derive(Clone, Serialize, ToSchema)]
 pub(super) struct Failure {
-    /// Kafka's name of the error.
+    /// The name of the Kafka error code.
     error: &'static str,
-    /// Cause and place, in words.
+    /// A human-readable description of the error.
     message: String,
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Self {
+impl From<ServiceError> for Failure {
+    fn from(refused: ServiceError) -> Self {
         Self { error: refused.error.name(), message: refused.reason }
     }
 }
 
-/// The fields of a [`Failure`] in an answer that may be a success.
+/// Error details, present only if part of the request failed.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Cause {
-    /// Kafka's name of the error.
+    /// The name of the Kafka error code.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'static str>,
-    /// Cause and place, in words.
+    /// A human-readable description of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<String>,
 }
 
-impl From<Option<Refused>> for Cause {
-    fn from(refused: Option<Refused>) -> Self {
+impl From<Option<ServiceError>> for Cause {
+    fn from(refused: Option<ServiceError>) -> Self {
         let (error, message) = refused.map(|it| (it.error.name(), it.reason)).unzip();
         Self { error, message }
     }
@@ -71,29 +71,30 @@ pub(super) fn status_of(error: ErrorCode) -> StatusCode {
         E::UnsupportedCompressionType | E::UnsupportedForMessageFormat => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         E::ThrottlingQuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
         E::UnknownServerError => StatusCode::INTERNAL_SERVER_ERROR,
-        passing if passing.is_retriable() => StatusCode::SERVICE_UNAVAILABLE,
+        retriable if retriable.is_retriable() => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_REQUEST,
     }
 }
 
 /// The error of a route.
-pub(crate) struct HttpError(pub(crate) Refused);
+pub(crate) struct HttpError(pub(crate) ServiceError);
 
-impl<E: Into<Refused>> From<E> for HttpError {
+impl<E: Into<ServiceError>> From<E> for HttpError {
     fn from(error: E) -> Self {
         Self(error.into())
     }
 }
 
-/// [`worded`] writes the body.
+/// Sets only the status code. `with_error_body` adds the JSON body later.
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         (status_of(self.0.error), Extension(self.0)).into_response()
     }
 }
 
-/// Gives every error a body of JSON, also those that axum finds: ours below `/v1`, else REST Proxy's.
-pub(super) async fn worded(response: Response, path: &str) -> Response {
+/// Adds a JSON body to every error response, including axum's own. Paths under `/v1` use `Failure`; the others use REST
+/// Proxy's format.
+pub(super) async fn with_error_body(response: Response, path: &str) -> Response {
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     if response.status().as_u16() < 400 || is_json {
         return response;
@@ -101,10 +102,11 @@ pub(super) async fn worded(response: Response, path: &str) -> Response {
     let (mut head, body) = response.into_parts();
     let refused = match (head.extensions.remove(), to_bytes(body, 4096).await.unwrap_or_default()) {
         (Some(refused), _) => refused,
-        (None, words) if words.is_empty() => {
-            Refused::invalid(format!("{path}: {}; /v1/openapi.json has what is served", head.status))
-        }
-        (None, words) => Refused::invalid(in_words(&String::from_utf8_lossy(&words))),
+        (None, words) if words.is_empty() => ServiceError::invalid(format!(
+            "{path}: {}; see /v1/openapi.json for the available endpoints",
+            head.status
+        )),
+        (None, words) => ServiceError::invalid(in_words(&String::from_utf8_lossy(&words))),
     };
     head.headers.remove(header::CONTENT_TYPE);
     head.headers.remove(header::CONTENT_LENGTH);

@@ -1,4 +1,4 @@
-//! Groups of all kinds: their members, how far they are behind, and moving them.
+//! Endpoints to list, describe, seek and delete groups of all types.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    caller::{Caller, END, Patience, Site, only},
-    error::Refused,
+    caller::{Caller, END, RetryBackoff, RouteTarget, only},
+    error::ServiceError,
     groups::settings::{DEAD_LETTERS, GroupSettings},
 };
 use axum::{Json, extract::Path, http::StatusCode};
@@ -54,15 +54,15 @@ struct ListedGroup {
     state: String,
 }
 
-/// The records of a queue, by state.
+/// A queue's record counts, by state.
 #[derive(Clone, Copy, Default, Serialize, ToSchema)]
 struct QueueCounts {
     ready: i64,
     in_flight: i64,
     delayed: i64,
-    /// All that have gone to the dead-letter topic.
+    /// Total number of records sent to the dead-letter topic.
     dead_lettered: i64,
-    /// The age of the oldest unfinished one.
+    /// Age of the oldest record in the backlog.
     oldest_age_ms: Option<i64>,
 }
 
@@ -82,16 +82,18 @@ impl QueueCounts {
 #[utoipa::path(get, path = "/v1/groups",
     responses((status = 200, body = Groups), (status = "default", body = Failure)))]
 async fn list_groups(user: User) -> Reply<Groups> {
-    let (mut groups, patience) = (BTreeMap::new(), Patience::new());
+    let (mut groups, patience) = (BTreeMap::new(), RetryBackoff::new());
     for node in user.broker.node.metadata().brokers.keys() {
         while user.broker.node.is_alive(*node) {
             let answer = user.ask(Some(*node), &ListGroupsRequest::default(), 5).await;
-            match answer.and_then(|answer| Refused::check(answer.error_code, None).map(|()| answer.groups)) {
+            match answer
+                .and_then(|answer| ServiceError::check(answer.error_code, None).map(|()| answer.groups))
+            {
                 Ok(listed) => {
                     groups.extend(listed.into_iter().map(|it| (it.group_id.to_string(), it)));
                     break;
                 }
-                Err(refused) => patience.bear(refused).await?,
+                Err(refused) => patience.back_off(refused).await?,
             }
         }
     }
@@ -110,9 +112,9 @@ struct Group {
     state: String,
     members: Vec<Member>,
     partitions: Vec<Standing>,
-    /// The topic of a queue's dead letters.
+    /// The queue's dead-letter topic.
     dead_letters: Option<String>,
-    /// Of a queue, if all its leaders respond.
+    /// Record counts. Present only for queues, and only if all partition leaders respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     counts: Option<QueueCounts>,
 }
@@ -128,33 +130,34 @@ struct Member {
 pub(super) struct Standing {
     pub(super) topic: String,
     partition: i32,
-    /// The first record that is not committed, or not finished.
+    /// The committed offset. For a queue, the offset of the first record in the backlog.
     offset: i64,
-    /// How many are not; null while no leader answers.
+    /// Number of records left to process; null if the partition leader is unavailable.
     lag: Option<i64>,
-    /// Of a queue, if the leader responds.
+    /// Record counts. Present only for queues, and only if the partition leader responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     counts: Option<QueueCounts>,
 }
 
-/// A group without its partitions. Each kind has a request of its own, with alike answers.
-async fn members(caller: &Caller, name: &str) -> Result<Group, Refused> {
+/// Returns a group's type, state and members. Each group type has its own describe API, so this tries them in turn.
+async fn members(caller: &Caller, name: &str) -> Result<Group, ServiceError> {
     macro_rules! try_as {
         ($kind:literal, $request:ident.$ids:ident, $version:literal) => {
             let request = $request { $ids: vec![name.into()], include_authorized_operations: false };
-            let described = caller.insist(Site::Coordinator(name), &request, $version, |answer| {
-                let group = only(answer.groups)?;
-                Refused::check(group.error_code, None)?;
-                let members = group.members.iter().map(|it| Member {
-                    id: it.member_id.to_string(),
-                    client: it.client_id.to_string(),
-                    host: it.client_host.trim_start_matches('/').to_owned(),
+            let described =
+                caller.send_with_retries(RouteTarget::Coordinator(name), &request, $version, |answer| {
+                    let group = only(answer.groups)?;
+                    ServiceError::check(group.error_code, None)?;
+                    let members = group.members.iter().map(|it| Member {
+                        id: it.member_id.to_string(),
+                        client: it.client_id.to_string(),
+                        host: it.client_host.trim_start_matches('/').to_owned(),
+                    });
+                    let state = group.group_state.to_string();
+                    Ok(Group { kind: $kind, state, members: members.collect(), ..Group::default() })
                 });
-                let state = group.group_state.to_string();
-                Ok(Group { kind: $kind, state, members: members.collect(), ..Group::default() })
-            });
             match described.await {
-                Err(Refused { error: ErrorCode::GroupIdNotFound, .. }) => {}
+                Err(ServiceError { error: ErrorCode::GroupIdNotFound, .. }) => {}
                 found => return found,
             }
         };
@@ -162,14 +165,17 @@ async fn members(caller: &Caller, name: &str) -> Result<Group, Refused> {
     try_as!("classic", DescribeGroupsRequest.groups, 6);
     try_as!("consumer", ConsumerGroupDescribeRequest.group_ids, 1);
     try_as!("share", ShareGroupDescribeRequest.group_ids, 1);
-    Err(Refused::new(ErrorCode::GroupIdNotFound, format!("there is no group '{name:.200}'")))
+    Err(ServiceError::new(ErrorCode::GroupIdNotFound, format!("there is no group '{name:.200}'")))
 }
 
 /// Offsets with their metadata, by partition.
 pub(super) type Commits = BTreeMap<i32, (i64, Str)>;
 
-/// What a group has committed, by topic.
-pub(super) async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<String, Positions>, Refused> {
+/// Returns a group's committed offsets, by topic.
+pub(super) async fn committed(
+    caller: &Caller,
+    group: &str,
+) -> Result<BTreeMap<String, Positions>, ServiceError> {
     let offsets =
         |commits: Commits| commits.into_iter().map(|(index, (offset, _))| (index, offset)).collect();
     Ok(commits_of(caller, group)
@@ -179,15 +185,18 @@ pub(super) async fn committed(caller: &Caller, group: &str) -> Result<BTreeMap<S
         .collect())
 }
 
-/// The same with the metadata.
-pub(super) async fn commits_of(caller: &Caller, group: &str) -> Result<BTreeMap<String, Commits>, Refused> {
+/// Returns a group's committed offsets and their metadata, by topic.
+pub(super) async fn commits_of(
+    caller: &Caller,
+    group: &str,
+) -> Result<BTreeMap<String, Commits>, ServiceError> {
     let request = OffsetFetchRequest {
         groups: vec![OffsetFetchRequestGroup { group_id: group.into(), ..Default::default() }],
         ..Default::default()
     };
-    let fetched = caller.insist(Site::Coordinator(group), &request, 9, |answer| {
+    let fetched = caller.send_with_retries(RouteTarget::Coordinator(group), &request, 9, |answer| {
         let group = only(answer.groups)?;
-        Refused::check(group.error_code, None)?;
+        ServiceError::check(group.error_code, None)?;
         let topics = group.topics.iter().map(|topic| {
             let stored = topic.partitions.iter().filter(|it| it.committed_offset >= 0);
             let stored = stored.map(|it| {
@@ -204,14 +213,14 @@ pub(super) fn without_metadata(positions: &Positions) -> Commits {
     positions.iter().map(|(index, offset)| (*index, (*offset, Str::default()))).collect()
 }
 
-/// Commits offsets, as a member with its epoch or for a group without members.
+/// Commits offsets. `member` is the member ID and epoch, or `None` to commit for an empty group.
 pub(super) async fn commit(
     caller: &Caller,
     group: &str,
     member: Option<(Str, i32)>,
     topic: &str,
     commits: Commits,
-) -> Result<(), Refused> {
+) -> Result<(), ServiceError> {
     let partition = |(partition_index, (committed_offset, metadata))| OffsetCommitRequestPartition {
         partition_index,
         committed_offset,
@@ -230,21 +239,21 @@ pub(super) async fn commit(
         topics,
         ..Default::default()
     };
-    let committed = caller.insist(Site::Coordinator(group), &request, 9, |answer| {
-        only(answer.topics)?.partitions.iter().try_for_each(|it| Refused::check(it.error_code, None))
+    let committed = caller.send_with_retries(RouteTarget::Coordinator(group), &request, 9, |answer| {
+        only(answer.topics)?.partitions.iter().try_for_each(|it| ServiceError::check(it.error_code, None))
     });
     committed.await
 }
 
-/// Where the queues of a share group stand.
-pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standing>, Refused> {
+/// Returns the start offset, lag and record counts of each partition of a share group.
+pub(super) async fn queues_of(caller: &Caller, group: &str) -> Result<Vec<Standing>, ServiceError> {
     let request = DescribeShareGroupOffsetsRequest {
         groups: vec![RequestGroup { group_id: group.into(), topics: None }],
         with_counts: true,
     };
-    let described = caller.insist(Site::Coordinator(group), &request, 1, |answer| {
+    let described = caller.send_with_retries(RouteTarget::Coordinator(group), &request, 1, |answer| {
         let group = only(answer.groups)?;
-        Refused::check(group.error_code, group.error_message.as_deref())?;
+        ServiceError::check(group.error_code, group.error_message.as_deref())?;
         let all = group.topics.iter().flat_map(|topic| {
             topic.partitions.iter().map(|it| Standing {
                 topic: topic.topic_name.to_string(),
@@ -271,7 +280,7 @@ pub(super) fn dead_letters_of(caller: &Caller, group: &str) -> Option<String> {
         .filter(|topic| !topic.is_empty())
 }
 
-/// Show the members of a group or a queue, and how far it is behind
+/// Show the members and lag of a group or queue
 #[utoipa::path(get, path = "/v1/groups/{group}",
     responses((status = 200, body = Group), (status = "default", body = Failure)))]
 async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
@@ -304,19 +313,19 @@ async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
 #[serde(deny_unknown_fields)]
 struct Seek {
     topic: String,
-    /// A place, as the `offset` of a read.
+    /// The target position, in the same format as the `offset` parameter for reading records.
     to: String,
-    /// Only this partition.
+    /// Seek only in this partition.
     partition: Option<i32>,
 }
 
-/// Move a group or a queue that has no members
+/// Reset the offsets of a group or queue that has no members
 #[utoipa::path(post, path = "/v1/groups/{group}/seek", request_body = Seek,
     responses((status = 200, body = Group), (status = "default", body = Failure)))]
 async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek>) -> Reply<Group> {
     let Group { kind, members, .. } = members(&user, &group).await?;
     if !members.is_empty() {
-        return Err(Refused::new(
+        return Err(ServiceError::new(
             ErrorCode::NonEmptyGroup,
             format!("group '{group}' has members: stop them first"),
         )
@@ -335,9 +344,12 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
             group_id: group.as_str().into(),
             topics: vec![RequestTopic { topic_name: seek.topic.into(), partitions }],
         };
-        let moved = user.insist(Site::Coordinator(&group), &request, 0, |answer| {
-            Refused::check(answer.error_code, answer.error_message.as_deref())?;
-            only(answer.responses)?.partitions.iter().try_for_each(|it| Refused::check(it.error_code, None))
+        let moved = user.send_with_retries(RouteTarget::Coordinator(&group), &request, 0, |answer| {
+            ServiceError::check(answer.error_code, answer.error_message.as_deref())?;
+            only(answer.responses)?
+                .partitions
+                .iter()
+                .try_for_each(|it| ServiceError::check(it.error_code, None))
         });
         moved.await?;
     } else {
@@ -351,8 +363,8 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
     responses((status = 204), (status = "default", body = Failure)))]
 async fn delete_group(user: User, Path(group): Path<String>) -> Result<StatusCode, HttpError> {
     let request = DeleteGroupsRequest { groups_names: vec![group.as_str().into()] };
-    user.insist(Site::Coordinator(&group), &request, 2, |answer| {
-        Refused::check(only(answer.results)?.error_code, None)
+    user.send_with_retries(RouteTarget::Coordinator(&group), &request, 2, |answer| {
+        ServiceError::check(only(answer.results)?.error_code, None)
     })
     .await?;
     Ok(StatusCode::NO_CONTENT)

@@ -1,4 +1,4 @@
-//! What every request goes through: the page that sent it, who sent it, whether that user may, and how large it is.
+//! Middleware for every HTTP request: origin check, authentication, authorization and body size limit.
 
 use std::{
     ops::Deref,
@@ -9,15 +9,15 @@ use std::{
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     access::{
-        Asker,
-        connections::{Place, UserPlace},
+        AccessCheck,
+        connections::{Place, UserConnectionSlot},
         listener::Entrance,
-        quotas::Account,
+        quotas::TokenBucket,
     },
     budget::Budget,
     caller::Caller,
     config::Config,
-    error::Refused,
+    error::ServiceError,
 };
 use axum::{
     body::{Body, HttpBody, to_bytes},
@@ -31,31 +31,32 @@ use tokio::time::sleep;
 
 use super::{
     Port,
-    body::{BODY_BYTES, SMALL_BODY_BYTES, Unread},
+    body::{BODY_BYTES, SMALL_BODY_BYTES, UnreadBody},
     failure,
 };
 use crate::{
     admin::{
         connection::Buffered,
-        pages::{Pages, is_of_a_browser, text},
+        pages::{OriginPolicy, is_browser_request, text},
     },
     failure::HttpError,
 };
 
-/// The client of a request.
+/// The client that sent a request.
 #[derive(Clone)]
 pub(super) struct User {
     pub(super) caller: Caller,
-    /// When its token expires.
+    /// Expiry time of the client's bearer token.
     pub(super) expires_ms: Option<i64>,
     pub(super) connection: Arc<Connection>,
 }
 
-/// A connection, which is counted as long as something works for it.
+/// Per-connection state. The connection counts against the connection limits until the last request or stream drops
+/// this.
 pub(super) struct Connection {
     _place: Place,
-    /// For the user of its last request.
-    pub(super) of_user: Mutex<Option<UserPlace>>,
+    /// The slot in the per-user connection limit, held for the user of the most recent request.
+    pub(super) of_user: Mutex<Option<UserConnectionSlot>>,
     pub(super) buffered: Arc<Buffered>,
 }
 
@@ -69,21 +70,22 @@ impl User {
         }
     }
 
-    /// Whether a stream may go on.
-    pub(super) fn is_welcome(&self) -> bool {
+    /// Whether a stream or long poll may continue: the broker is not stopping, the user still exists and the token has
+    /// not expired.
+    pub(super) fn may_continue(&self) -> bool {
         !self.broker.stopping.is_set()
             && !self.context.is_deleted(&self.broker)
             && self.expires_ms.is_none_or(|end| self.broker.clock.now_ms() < end)
     }
 }
 
-/// Counts bytes against a quota. Returns how long its account is in debt.
+/// Charges bytes to a quota and returns the throttle time.
 pub(super) fn charge(caller: &Caller, quota: Quota, bytes: usize) -> Duration {
-    Account::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
+    TokenBucket::of(&caller.broker, &caller.context, quota).map_or(Duration::ZERO, |it| it.take(bytes as f64))
 }
 
-/// The same, and waits that long.
-pub(super) async fn pay(caller: &Caller, quota: Quota, bytes: usize) {
+/// Charges bytes to a quota and sleeps for the throttle time.
+pub(super) async fn charge_and_throttle(caller: &Caller, quota: Quota, bytes: usize) {
     let delay = charge(caller, quota, bytes);
     if !delay.is_zero() {
         caller.broker.metrics.throttle("HTTP", delay);
@@ -110,7 +112,7 @@ impl<S: Sync> FromRequestParts<S> for User {
 pub(super) struct Guard {
     pub(super) scheme: &'static str,
     pub(super) entrance: Option<Arc<Entrance>>,
-    pages: Pages,
+    pages: OriginPolicy,
 }
 
 pub(super) async fn admit(
@@ -126,7 +128,8 @@ pub(super) async fn admit(
         .get(header::ORIGIN)
         .filter(|_| guard.pages.allows(text(request.headers(), header::ORIGIN)))
         .cloned();
-    let mut response = failure::worded(guard.pass(user, request, next).await.into_response(), &path).await;
+    let mut response =
+        failure::with_error_body(guard.pass(user, request, next).await.into_response(), &path).await;
     let status = response.status();
     broker.metrics.http_requests.with_label_values(&[status.as_str()]).inc();
     let mut headers = vec![
@@ -137,10 +140,13 @@ pub(super) async fn admit(
     for challenge in guard.challenges().filter(|_| status == StatusCode::UNAUTHORIZED) {
         response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
     }
-    let is_stranger =
+    let is_unauthenticated =
         guard.challenges().next().is_some() && alluvium_service::queues::lock(&connection.of_user).is_none();
-    if status == StatusCode::TOO_MANY_REQUESTS || is_stranger && status != StatusCode::SWITCHING_PROTOCOLS {
-        // it may be one connection too many of its user, or counts for no user at all
+    if status == StatusCode::TOO_MANY_REQUESTS
+        || is_unauthenticated && status != StatusCode::SWITCHING_PROTOCOLS
+    {
+        // Close the connection: it may exceed its user's connection limit, or it is unauthenticated and so counts
+        // against no user's limit.
         headers.push((header::CONNECTION, "close"));
     }
     if let Some(origin) = origin {
@@ -162,11 +168,11 @@ pub(super) async fn admit(
 
 impl Guard {
     pub(super) fn new(config: &Config, port: &Port) -> Self {
-        Self { scheme: port.scheme(), entrance: port.entrance.clone(), pages: Pages::new(config) }
+        Self { scheme: port.scheme(), entrance: port.entrance.clone(), pages: OriginPolicy::new(config) }
     }
 
-    fn check_page(&self, headers: &HeaderMap) -> Result<(), String> {
-        if self.entrance.is_none() && is_of_a_browser(headers) {
+    fn check_host_and_origin(&self, headers: &HeaderMap) -> Result<(), String> {
+        if self.entrance.is_none() && is_browser_request(headers) {
             self.pages.check_host(headers)?;
         }
         self.pages.check_origin(headers)
@@ -174,36 +180,38 @@ impl Guard {
 
     async fn pass(&self, mut user: User, request: Request, next: Next) -> Result<Response, HttpError> {
         let (mut head, body) = request.into_parts();
-        let body = Unread::new(body, &head.headers, Arc::clone(&user.connection.buffered));
-        self.check_page(&head.headers).map_err(|reason| Refused::new(ErrorCode::PolicyViolation, reason))?;
+        let body = UnreadBody::new(body, &head.headers, Arc::clone(&user.connection.buffered));
+        self.check_host_and_origin(&head.headers)
+            .map_err(|reason| ServiceError::new(ErrorCode::PolicyViolation, reason))?;
         if head.method == Method::OPTIONS {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
         self.authenticate(&mut user, text(&head.headers, header::AUTHORIZATION)).await?;
         let (content, budget) = (authorize(&user, &mut head).await?, user.budget());
-        // A client over its quota waits before and after its body takes memory, never meanwhile.
+        // Throttle before reading the body and after releasing it, so that a throttled client holds no memory.
         let payer = (content == Content::Records).then(|| user.caller.clone());
         let wait_for_quota = async || {
             if let Some(payer) = &payer {
-                pay(payer, Quota::Produce, 0).await;
+                charge_and_throttle(payer, Quota::Produce, 0).await;
             }
         };
         head.extensions.insert(user);
         wait_for_quota().await;
-        let most = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
-        let (body, mut memory) = body.read(&head.headers, most, &budget).await?;
+        let max_bytes = if content == Content::Other { SMALL_BODY_BYTES } else { BODY_BYTES };
+        let (body, mut memory) = body.read(&head.headers, max_bytes, &budget).await?;
         if body.is_empty() && !budget.has_room() {
-            // its response would add to those that this user has not read
+            // Wait for free memory even without a request body, so that this user's unread responses cannot pile up.
             memory.push(budget.reserve(1).await?);
         }
-        let response = counted(next.run(Request::from_parts(head, Body::from(body))).await, &budget).await;
+        let response =
+            charge_response(next.run(Request::from_parts(head, Body::from(body))).await, &budget).await;
         drop(memory);
         wait_for_quota().await;
         Ok(response)
     }
 }
 
-/// What a request's body has.
+/// The kind of request body, which determines its size limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
     Records,
@@ -211,33 +219,33 @@ enum Content {
     Other,
 }
 
-/// Checks the permission of a request that may have a large body, before that is read.
-async fn authorize(user: &User, head: &mut Parts) -> Result<Content, Refused> {
+/// Authorizes requests that may have a large body, before the body is read.
+async fn authorize(user: &User, head: &mut Parts) -> Result<Content, ServiceError> {
     let names =
         RawPathParams::from_request_parts(head, &()).await.ok().filter(|_| head.method == Method::POST);
     let name =
         |wanted: &str| names.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value);
-    let (asker, path) = (Asker::new(&user.broker, &user.context), head.uri.path());
+    let (access, path) = (AccessCheck::new(&user.broker, &user.context), head.uri.path());
     match (name("topic"), name("group").filter(|_| name("verb").is_some())) {
         (Some(topic), _) if path.starts_with("/topics/") || path.ends_with("/records") => {
-            asker
+            access
                 .writes(topic)
-                .map_err(|code| Refused::from(code).of(format_args!("topic '{topic:.250}'")))?;
+                .map_err(|code| ServiceError::from(code).of(format_args!("topic '{topic:.250}'")))?;
             Ok(Content::Records)
         }
-        (_, Some(group)) => Ok(asker.joins(group).map(|()| Content::Receipts)?),
+        (_, Some(group)) => Ok(access.joins(group).map(|()| Content::Receipts)?),
         _ => Ok(Content::Other),
     }
 }
 
-/// Counts a response against the budget until it is written. Streams count their records themselves.
-async fn counted(response: Response, budget: &Budget) -> Response {
+/// Charges a response to the memory budget until it has been sent. Streaming responses do their own accounting.
+async fn charge_response(response: Response, budget: &Budget) -> Response {
     if response.body().size_hint().exact().is_none_or(|bytes| bytes == 0) {
         return response;
     }
     let (head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    // a buffer that has grown by doubling keeps its whole capacity
+    // Copy a large body to free the spare capacity left by buffer doubling.
     let bytes = if bytes.len() > 1 << 20 { bytes::Bytes::copy_from_slice(&bytes) } else { bytes };
     Response::from_parts(head, Body::from(budget.charge(bytes.len()).attach(bytes)))
 }

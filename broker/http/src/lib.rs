@@ -1,10 +1,11 @@
-//! HTTP for programs without a Kafka client, and the console.
+//! The HTTP API, for programs without a Kafka client, and the web console.
 //!
 //! ```text
-//!  socket ── TLS ── `guard`: page, `authentication`, permission, `body` ── a handler, one file for each resource ── `Caller` ──> Kafka's APIs on any node
+//! socket -> TLS -> guard (origin, authentication, authorization, body) -> handler -> Caller -> Kafka API on any node
 //! ```
-//! It has a thread of its own, so that JSON delays no Kafka client. Any node answers for the whole cluster. `broker/HTTP.md` is the
-//! manual; the comments on handlers and on their types become `/v1/openapi.json`.
+//! The HTTP server runs on its own thread, so that JSON processing does not delay Kafka clients. Any node serves
+//! requests for the whole cluster. `broker/HTTP.md` is the manual. `/v1/openapi.json` is generated from the doc
+//! comments on the handlers and their types.
 
 pub mod admin;
 mod authentication;
@@ -58,20 +59,21 @@ use crate::admin::{
     connection::{Stream, Timed, WRITE_TIMEOUT},
 };
 
-/// What a handler answers.
+/// The return type of JSON handlers.
 type Reply<T> = Result<Json<T>, crate::failure::HttpError>;
 
-/// The port, before it serves.
+/// The HTTP port, bound but not yet serving.
 pub struct Port {
     socket: std::net::TcpListener,
     address: SocketAddr,
-    /// The listener whose security holds here, and its entrance.
+    /// Index of the Kafka listener whose TLS and SASL settings (`entrance`) also apply to HTTP.
     listener: usize,
     entrance: Option<Arc<Entrance>>,
 }
 
 impl Port {
-    /// Binds `http.listen`. Its default neither keeps a server from starting nor adds a door to one that is guarded.
+    /// Binds `http.listen`. If the setting is left at its default, a busy port falls back to an ephemeral one, and a
+    /// broker with security enabled serves no HTTP at all.
     pub fn bind(
         config: &Config,
         given: Option<&std::net::TcpListener>,
@@ -82,7 +84,7 @@ impl Port {
         if address.is_empty() || is_default && config.is_guarded() {
             return Ok(None);
         }
-        // The other ports do not listen yet, so the system would not refuse this one.
+        // The Kafka listeners are not listening yet, so the OS would not report a port conflict with them.
         let is_ours = config.listeners.iter().any(|it| address.ends_with(&format!(":{}", it.port)));
         let usual = (!is_default || config.listeners[0].port != 0 && !is_ours).then_some(address.as_str());
         let bound = usual.map(|address| alluvium_security::socket::listen(given, address));
@@ -96,7 +98,7 @@ impl Port {
         });
         let (address, listener) = (socket.local_addr()?, ranks.zip(0..).min().map_or(0, |(_, at)| at));
         if entrances[listener].is_none() && !address.ip().is_loopback() {
-            tracing::warn!("http.listen has no TLS and no sign-in: keep it on a private network");
+            tracing::warn!("http.listen has no TLS and no authentication: keep it on a private network");
         }
         Ok(Some(Self { socket, address, listener, entrance: entrances[listener].clone() }))
     }
@@ -111,7 +113,7 @@ impl Port {
 
     pub async fn serve(self, broker: Arc<Broker>, by_address: ByAddress) {
         let guard = Arc::new(Guard::new(&broker.config, &self));
-        // A server that nobody asks by HTTP spends nothing on it.
+        // Build the router lazily, so that it costs nothing if HTTP is never used.
         let router = LazyLock::new(|| router(guard));
         let Ok(mut socket) = TcpListener::from_std(self.socket) else { return };
         let admission = Admission::new(&broker, by_address);
@@ -150,7 +152,7 @@ async fn serve_connection(
     let routes = TowerToHyperService::new(router);
     let respond = move |mut request: hyper::Request<_>| {
         user.connection.buffered.consumed();
-        rest_proxy::drop_last_slash(request.uri_mut());
+        rest_proxy::strip_trailing_slash(request.uri_mut());
         request.extensions_mut().insert(user.clone());
         routes.call(request)
     };
@@ -187,14 +189,14 @@ fn router(guard: Arc<Guard>) -> Router {
         settings::routes(),
     ];
     let (router, mut description) = parts.into_iter().fold(api, OpenApiRouter::merge).split_for_parts();
-    // Which of them counts, if any, depends on the listener.
-    let mut ways = vec![SecurityRequirement::default()];
+    // List every authentication scheme as optional, because the listener's settings decide which apply.
+    let mut requirements = vec![SecurityRequirement::default()];
     for (name, scheme) in [("password", HttpAuthScheme::Basic), ("token", HttpAuthScheme::Bearer)] {
         let components = description.components.get_or_insert_default();
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
-        ways.push(SecurityRequirement::new(name, [""; 0]));
+        requirements.push(SecurityRequirement::new(name, [""; 0]));
     }
-    description.security = Some(ways);
+    description.security = Some(requirements);
     describe_responses(&mut description);
     router
         .route("/v1/openapi.json", get(async move || Json(description)))

@@ -1,7 +1,7 @@
-//! Records come in.
+//! Producing records over HTTP.
 //!
-//! A request with an idempotency key is a producer of its own, whose id is a hash of user, key and records. So partitions know a
-//! repetition as they know that of any producer: on every node, and after failovers.
+//! A request with an idempotency key acts as a single-use idempotent producer, whose ID is a hash of the user, key and
+//! body. Ordinary producer deduplication then detects a retry, through any node and after failovers.
 
 use std::{collections::BTreeMap, io::Cursor};
 
@@ -15,7 +15,8 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::Asker, caller::Caller, clock::entropy, error::Refused, partitions::Topic, queues::reading::wish,
+    access::AccessCheck, caller::Caller, clock::entropy, error::ServiceError, partitions::Topic,
+    queues::reading::parse_delivery_header,
 };
 use aws_lc_rs::digest::{self, SHA256};
 use axum::{
@@ -48,34 +49,34 @@ pub(super) fn routes() -> OpenApiRouter {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewRecords {
-    /// Each has `value`, and perhaps `key`, `headers`, `timestamp` and `partition`. Key and value are text, `{"base64": ".."}` or null;
-    /// other JSON is stored as its text.
+    /// Each record has a `value` and optionally `key`, `headers`, `timestamp` and `partition`. A key or value is a
+    /// string, `{"base64": ".."}` or null; any other JSON value is stored as JSON text.
     #[serde(deserialize_with = "bounded")]
     #[schema(value_type = Vec<Object>, example = json!([{"key": "k", "value": "v", "headers": {"alluvium-delay": "5s"}}]))]
     records: Vec<Box<RawValue>>,
 }
 
-/// The same without the object around them.
+/// A request body that is a bare JSON array of records.
 #[derive(Deserialize)]
 struct Listed(#[serde(deserialize_with = "bounded")] Vec<Box<RawValue>>);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 struct Defaults {
-    /// For records without a key.
+    /// Default key for records that have none.
     key: Option<String>,
-    /// For records that name none.
+    /// Default partition for records that do not specify one.
     partition: Option<i32>,
 }
 
-/// One for each record, in their order.
+/// The result of a produce request, with one entry in `offsets` per record, in request order.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Produced {
     offsets: Vec<Placed>,
-    /// Why some have no offset.
+    /// The first error, if any record has no offset.
     #[serde(flatten)]
     failure: Cause,
-    /// What in the request looks like a mistake.
+    /// Warnings about likely mistakes in the request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     warnings: Vec<String>,
@@ -84,12 +85,12 @@ pub(super) struct Produced {
 #[derive(Serialize, ToSchema)]
 struct Placed {
     partition: i32,
-    /// Null if the record was not confirmed.
+    /// Null if the write was not acknowledged.
     offset: Option<i64>,
 }
 
-/// The partition of each record, and its offset.
-pub(super) type Results = Vec<(i32, Result<i64, Refused>)>;
+/// The partition of each record, and its offset or error.
+pub(super) type Results = Vec<(i32, Result<i64, ServiceError>)>;
 
 impl Produced {
     pub(super) fn of(results: Results, warnings: Vec<String>) -> (StatusCode, Json<Self>) {
@@ -105,9 +106,9 @@ impl Produced {
     }
 }
 
-/// Append records; the answer comes when a majority of the replicas has them on disk
+/// Append records; responds once a majority of replicas have them on disk
 #[utoipa::path(post, path = "/v1/topics/{topic}/records",
-    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "The same request with the same key is stored once")),
+    params(Defaults, ("Idempotency-Key" = Option<String>, Header, description = "Repeating a request with the same key does not store its records again")),
     request_body(content((NewRecords = "application/json"), (String = "application/x-ndjson"), ("application/octet-stream"))),
     responses((status = 200, body = Produced), (status = "default", body = Failure)))]
 async fn produce(
@@ -134,19 +135,20 @@ async fn produce(
         }
         form if form.starts_with("multipart/form-data") => {
             let reason = "the body is a multipart form: send a file with curl --data-binary @FILE, and its own Content-Type";
-            return Err(Refused::new(ErrorCode::UnsupportedForMessageFormat, reason).into());
+            return Err(ServiceError::new(ErrorCode::UnsupportedForMessageFormat, reason).into());
         }
         proxy if proxy.starts_with("application/vnd.kafka.") => {
-            return Err(Refused::new(
+            return Err(ServiceError::new(
                 ErrorCode::UnsupportedForMessageFormat,
                 format!("{proxy:.100} is for REST Proxy's path /topics/{topic:.250}"),
             )
             .into());
         }
-        // What a browser's `fetch` says of any string.
+        // A browser's `fetch` sends any string body as text/plain, so this is probably mislabelled JSON.
         "text/plain" if parse::<NewRecords>(&body).is_ok() => {
-            return Err(Refused::invalid(
-                "the body lists records: say Content-Type: application/json, or application/octet-stream to store it as one",
+            return Err(ServiceError::invalid(
+                "the body is a list of records: use Content-Type: application/json, or application/octet-stream to \
+                 store it as one record",
             ).into());
         }
         other => {
@@ -156,7 +158,7 @@ async fn produce(
             if other == "text/plain" && from_json(&body).is_ok_and(|listed| !listed.is_empty()) {
                 warnings.push("the whole list is the value of one record; Content-Type: application/json makes a record of each element".to_owned());
             }
-            // under another type the same bytes are other records
+            // The same body sent as JSON would yield different records, so it must hash to a different producer ID.
             reading =
                 body.trim_ascii_start().first().filter(|first| b"{[".contains(first)).map(|_| "one value");
             vec![ProducedRecord { value: Some(body.clone()), ..ProducedRecord::default() }]
@@ -184,8 +186,8 @@ pub(super) fn warnings_of(records: &[ProducedRecord]) -> Vec<String> {
     )
 }
 
-/// The producer of a request with an idempotency key. `record_key`: the one in its query. `reading`: how the body is read, if not in the
-/// usual way.
+/// Derives the producer ID for a request with an idempotency key. `record_key` is the `key` query parameter. `reading`
+/// labels a non-default interpretation of the body.
 pub(super) fn producer_id(
     user: &User,
     headers: &HeaderMap,
@@ -205,44 +207,43 @@ pub(super) fn producer_id(
     Some(hash.finish().as_ref().get_i64() & i64::MAX | FIRST_SINGLE_USE)
 }
 
-pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, Refused> {
+pub(super) fn from_json(body: &[u8]) -> Result<Vec<ProducedRecord>, ServiceError> {
     let is_list = match body.trim_ascii_start().first() {
         Some(first @ (b'[' | b'{')) => *first == b'[',
         _ => decode_text(body).is_ok_and(|text| text.trim_start().starts_with('[')),
     };
     let listed = if is_list { parse::<Listed>(body)?.0 } else { parse::<NewRecords>(body)?.records };
     let records = listed.into_iter().enumerate().map(|(at, record)| match record.get().starts_with('{') {
-        true => {
-            parse_record(record.get().as_bytes()).map_err(|why| wrong(format_args!("records[{at}]"), &why))
-        }
-        false => Err(Refused::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
+        true => parse_record(record.get().as_bytes())
+            .map_err(|why| record_parse_error(format_args!("records[{at}]"), &why)),
+        false => Err(ServiceError::invalid(format!("records[{at}] is not an object with 'value' or 'key'"))),
     });
     records.collect()
 }
 
-/// Advice about the command line is of no use here.
-fn wrong(place: std::fmt::Arguments<'_>, why: &str) -> Refused {
-    Refused::invalid(format!("{place}: {}", why.split(ADVICE).next().unwrap_or_default()))
+/// Builds the error for a malformed record, removing the parser's CLI-specific hints.
+fn record_parse_error(place: std::fmt::Arguments<'_>, why: &str) -> ServiceError {
+    ServiceError::invalid(format!("{place}: {}", why.split(ADVICE).next().unwrap_or_default()))
 }
 
-fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, Refused> {
+fn from_lines(body: Bytes) -> Result<Vec<ProducedRecord>, ServiceError> {
     let (mut text, mut reader) =
         (TextInput::new("the body".to_owned(), Box::new(Cursor::new(body))), JsonReader::default());
     let lines = std::iter::from_fn(|| reader.next(&mut text).transpose());
     let records: Result<_, _> =
         lines.take(MOST_ITEMS + 1).map(|line| line.map(|(_, record)| record)).collect();
-    records.map_err(|it| wrong(format_args!("line {}", it.number), &it.why))
+    records.map_err(|it| record_parse_error(format_args!("line {}", it.number), &it.why))
 }
 
-/// Checks all records, then appends them. Those without a key go to one partition, so they stay in order. The caller waits
-/// for the quota.
+/// Validates all records, then appends them. Records without a key all go to one partition, to preserve their order.
+/// The quota is charged here, but the caller must wait out the throttle time.
 pub(super) async fn append(
     caller: &Caller,
     topic: &Topic,
     records: &[ProducedRecord],
     producer: Option<i64>,
-) -> Result<Results, Refused> {
-    Asker::new(&caller.broker, &caller.context).writes(&topic.info.name)?;
+) -> Result<Results, ServiceError> {
+    AccessCheck::new(&caller.broker, &caller.context).writes(&topic.info.name)?;
     let (count, max_bytes) = (topic.info.partitions.len(), topic.config.max_message_bytes as usize);
     let (keyless, now_ms) =
         (producer.map_or_else(entropy, i64::unsigned_abs) as usize % count, caller.broker.clock.now_ms());
@@ -251,7 +252,7 @@ pub(super) async fn append(
     for (at, record) in records.iter().enumerate() {
         bytes += record.batch_bytes();
         if at == MOST_ITEMS || bytes > 4 * BODY_BYTES {
-            return Err(Refused::new(
+            return Err(ServiceError::new(
                 ErrorCode::MessageTooLarge,
                 "the request has too many records: split it",
             ));
@@ -268,13 +269,14 @@ pub(super) async fn append(
         .collect();
     if producer.is_some() && batches.iter().any(|batches| batches.len() > REMEMBERED_BATCHES) {
         let reason = format!(
-            "with an idempotency key, a partition takes {REMEMBERED_BATCHES} times max.message.bytes at once"
+            "with an idempotency key, a request is limited to {REMEMBERED_BATCHES} times max.message.bytes per partition"
         );
-        return Err(Refused::new(ErrorCode::MessageTooLarge, reason));
+        return Err(ServiceError::new(ErrorCode::MessageTooLarge, reason));
     }
     let bytes = batches.iter().flatten().map(|batch| batch.size()).sum();
     charge(caller, Quota::Produce, bytes);
-    // a key in the query makes the batches larger than the body
+    // Charge the batches too: the `key` query parameter is copied into each record, so they can be larger than the
+    // body.
     let _memory = caller.budget().charge(bytes);
     let appends = by_partition.into_iter().zip(batches).map(|((index, places), batches)| async move {
         let (mut offsets, mut first) = (Vec::new(), Ok(0));
@@ -291,28 +293,29 @@ pub(super) async fn append(
     Ok(join_all(appends).await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
-/// What a partition would refuse, after others have stored their parts.
-pub(super) fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), Refused> {
+/// Runs a partition's record validation up front, so that an invalid record fails the request before any partition is
+/// written.
+pub(super) fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Result<(), ServiceError> {
     let config = &topic.config;
     record.partition.map(|index| partition_of(topic, index)).transpose()?;
     if record.batch_bytes() > config.max_message_bytes as usize {
-        return Err(Refused::new(
+        return Err(ServiceError::new(
             ErrorCode::MessageTooLarge,
-            format!("it is larger than max.message.bytes={}", config.max_message_bytes),
+            format!("the record is larger than max.message.bytes={}", config.max_message_bytes),
         ));
     }
     if config.cleanup_policy.compact && record.key.is_none() {
-        return Err(Refused::new(ErrorCode::InvalidRecord, "a compacted topic needs a key"));
+        return Err(ServiceError::new(ErrorCode::InvalidRecord, "a compacted topic needs a key"));
     }
     let allowed = now_ms.saturating_sub(config.timestamp_before_max_ms)
         ..=now_ms.saturating_add(config.timestamp_after_max_ms);
     if config.timestamp_type == log_store::config::TimestampType::CreateTime
         && let Some(ms) = record.timestamp.filter(|ms| *ms != -1 && !allowed.contains(ms))
     {
-        return Err(Refused::new(
+        return Err(ServiceError::new(
             ErrorCode::InvalidTimestamp,
             format!(
-                "its time {} is further {}",
+                "timestamp {} is further {}",
                 Rfc3339(ms),
                 if ms > now_ms {
                     "ahead than message.timestamp.after.max.ms allows"
@@ -323,6 +326,8 @@ pub(super) fn check(topic: &Topic, record: &ProducedRecord, now_ms: i64) -> Resu
         ));
     }
     record.headers.iter().try_for_each(|(name, value)| {
-        wish(name, value.as_deref().unwrap_or_default()).map(drop).map_err(Refused::invalid)
+        parse_delivery_header(name, value.as_deref().unwrap_or_default())
+            .map(drop)
+            .map_err(ServiceError::invalid)
     })
 }

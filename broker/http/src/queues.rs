@@ -1,4 +1,5 @@
-//! Queues without a session. Each `receive` is a reader of its own, which its receipts name, so any node takes them back.
+//! Sessionless queue endpoints. Each `receive` call acts as a new consumer whose ID is embedded in its receipts, so
+//! they can be acknowledged through any node.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,10 +9,10 @@ use alluvium_formats::{
 };
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     budget::{Share, exhausted},
-    caller::{Patience, Site, by_leader},
-    error::Refused,
+    caller::{RetryBackoff, RouteTarget, by_leader},
+    error::ServiceError,
     features,
     partitions::Topic,
     queues::{Reader, Taken, calls::Call, lock, reading::damaged},
@@ -39,17 +40,17 @@ use uuid::Uuid;
 use super::{
     Failure, Reply, User,
     body::{BODY_BYTES, Sent, bounded},
-    cursor::turned,
+    cursor::rotate_randomly,
     failure::{Cause, status_of},
-    guard::{charge, pay},
+    guard::{charge, charge_and_throttle},
     reading::{Record, limit_of, wait_of},
     topics::{find, partition_of},
 };
 use crate::failure::HttpError;
 
-/// How often a group's coordinator is told that it has consumers here.
+/// How often this node tells a group's coordinator that the group has active HTTP consumers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Most bytes of the reason for a rejection.
+/// Maximum length of the reason given for a reject or release.
 const REASON_BYTES: usize = 1024;
 
 pub(super) fn routes() -> OpenApiRouter {
@@ -58,11 +59,11 @@ pub(super) fn routes() -> OpenApiRouter {
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+struct ReceiveParams {
     topic: String,
-    /// Most records: 1 unless it is given.
+    /// Maximum number of records (default 1).
     limit: Option<usize>,
-    /// How long to wait for the first: seconds, or a duration such as `500ms`; a minute at most.
+    /// How long to wait for the first record: seconds, or a duration such as `500ms`. At most one minute.
     wait: Option<String>,
 }
 
@@ -75,19 +76,20 @@ struct Received {
 struct Delivery {
     #[serde(flatten)]
     record: Record,
-    /// 1 at the first time.
+    /// The number of this delivery attempt, starting at 1.
     delivery_count: i16,
-    /// Settles the record while its lock holds.
+    /// Identifies this delivery in `ack`, `release`, `reject` and `renew`. Valid until the record's lock expires.
     receipt: String,
 }
 
-async fn admit(user: &User, group: &str, topic: Uuid) -> Result<(), Refused> {
-    let asker = Asker::new(&user.broker, &user.context);
-    asker.joins(group).and_then(|()| asker.shares(topic))?;
+async fn admit(user: &User, group: &str, topic: Uuid) -> Result<(), ServiceError> {
+    let access = AccessCheck::new(&user.broker, &user.context);
+    access.joins(group).and_then(|()| access.shares(topic))?;
     features::raise(&user.broker, (QUEUES, 1)).await
 }
 
-/// Tells the coordinator now and then that a group has a consumer, so that it is not shown as empty.
+/// Tells the coordinator that the group has a consumer, so that it is not shown as empty. Reports at most once per
+/// `REPORT_INTERVAL`.
 async fn report_consumer(user: &User, group: &str) {
     let is_due = {
         let (since, groups) = &mut *lock(&user.broker.queues.reported);
@@ -100,42 +102,46 @@ async fn report_consumer(user: &User, group: &str) {
         let (broker, group) = (Arc::clone(&user.broker), group.to_owned());
         let report = tokio::spawn(async move {
             let reported = Call::Consumes { group: group.clone() }
-                .ask_at::<()>(&broker, Site::Coordinator(&group))
+                .ask_at::<()>(&broker, RouteTarget::Coordinator(&group))
                 .await;
             if reported.is_err_and(|it| it.error != ErrorCode::UnsupportedVersion) {
                 lock(&broker.queues.reported).1.remove(&group);
             }
         });
-        // locks are running, so a slow coordinator is not waited for
+        // The record locks are already counting down, so do not wait for a slow coordinator.
         let _ = timeout(Duration::from_millis(50), report).await;
     }
 }
 
-/// Take records, which are locked for `share.record.lock.duration.ms`
-#[utoipa::path(post, path = "/v1/queues/{group}/receive", params(Wanted),
+/// Receive records and lock them for `share.record.lock.duration.ms`
+#[utoipa::path(post, path = "/v1/queues/{group}/receive", params(ReceiveParams),
     responses((status = 200, body = Received), (status = "default", body = Failure)))]
-async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wanted>) -> Reply<Received> {
+async fn receive(
+    user: User,
+    Path(group): Path<String>,
+    Query(query): Query<ReceiveParams>,
+) -> Reply<Received> {
     let (limit, end) =
-        (limit_of(wanted.limit.unwrap_or(1))?, Instant::now() + wait_of(wanted.wait.as_deref())?);
+        (limit_of(query.limit.unwrap_or(1))?, Instant::now() + wait_of(query.wait.as_deref())?);
     let (reader, mut patience) =
-        (Reader { group, member: Uuid::new_v4().simple().to_string() }, Patience::new());
+        (Reader { group, member: Uuid::new_v4().simple().to_string() }, RetryBackoff::new());
     let (mut records, mut bytes_left) = (Vec::new(), BODY_BYTES / 2);
     let (budget, mut held) = (user.budget(), Vec::new());
-    pay(&user, Quota::Fetch, 0).await;
-    while user.is_welcome() {
-        let topic = find(&user, &wanted.topic, false).await?;
+    charge_and_throttle(&user, Quota::Fetch, 0).await;
+    while user.may_continue() {
+        let topic = find(&user, &query.topic, false).await?;
         admit(&user, &reader.group, topic.info.id).await?;
         let (mut waits, mut failed) = (Vec::new(), None);
-        for (node, indexes) in turned(
+        for (node, indexes) in rotate_randomly(
             by_leader(&user.broker, &topic.info, 0..topic.info.partitions.len() as i32)
                 .await
                 .into_iter()
                 .collect(),
         ) {
-            // Without a leader, this node says why.
+            // Send leaderless partitions to the local node, which returns the appropriate error.
             let node = node.unwrap_or(user.broker.config.node_id);
             let partitions: Vec<_> = indexes.into_iter().map(|index| (topic.info.id, index)).collect();
-            // no lock begins before there is memory for its batch
+            // Reserve memory for the batches before acquiring any record locks.
             let bytes = (BODY_BYTES / 4)
                 .min(budget.for_records())
                 .min(limit.saturating_mul(topic.config.max_message_bytes as usize));
@@ -166,7 +172,8 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
                 Err(refused) => failed = Some(refused.of(format_args!("queue '{:.200}'", reader.group))),
             }
             drop(reserved);
-            // Records that keep failing have to stay apart from others.
+            // Also stop if all records so far are redeliveries: records that keep failing must not be delivered
+            // together with others.
             if records.len() == limit
                 || bytes_left == 0
                 || records.iter().map(|it: &Delivery| it.delivery_count).min() > Some(1)
@@ -183,10 +190,10 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
         match failed {
             _ if !records.is_empty() => break,
             _ if bytes_left == 0 => return Err(exhausted().into()),
-            Some(refused) => patience.bear(refused).await?,
+            Some(refused) => patience.back_off(refused).await?,
             None if Instant::now() >= end => break,
             None => tokio::select! {
-                _ = select_all(waits) => patience = Patience::new(),
+                _ = select_all(waits) => patience = RetryBackoff::new(),
                 () = user.broker.stopping.wait() => break,
             },
         }
@@ -194,15 +201,15 @@ async fn receive(user: User, Path(group): Path<String>, Query(wanted): Query<Wan
     Ok(Json(Received { records }))
 }
 
-/// Decompresses as many of the records as `bytes_left` allows, and returns the others to the queue.
+/// Decompresses as many acquired records as fit in `bytes_left`, and returns the rest to the queue.
 async fn deliveries(
     user: &User,
     reader: &Reader,
     (topic, index): (&Topic, i32),
     taken: Taken,
     (bytes_left, held): (&mut usize, &mut Vec<Share>),
-) -> Result<Vec<Delivery>, Refused> {
-    // The next request waits for the quota: the locks of this one are running.
+) -> Result<Vec<Delivery>, ServiceError> {
+    // Charge the quota but throttle only the next request, because these records' locks are already counting down.
     charge(user, Quota::Fetch, taken.batches.len());
     let mut counts: BTreeMap<_, _> =
         taken.records.iter().map(|(record, count)| (record.offset, *count)).collect();
@@ -219,15 +226,16 @@ async fn deliveries(
     let deliveries = deliveries.collect();
     picked.too_large.iter().for_each(|offset| _ = counts.remove(offset));
     let rest = counts.split_off(&picked.rest.unwrap_or(i64::MAX));
-    let too_large = format!("HTTP delivers no record of more than {} MiB", MAX_RECORD_BYTES >> 20);
+    let too_large =
+        format!("records of more than {} MiB cannot be delivered over HTTP", MAX_RECORD_BYTES >> 20);
     for (offsets, verdict, reason) in [
-        // compaction has removed these
+        // Offsets still in `counts` were removed by compaction, so accept them.
         (counts.into_keys().collect(), Some(Verdict::Accept), None),
         (rest.into_keys().collect(), None, None),
         (picked.too_large, Some(Verdict::Release), Some(too_large)),
     ] {
         if !offsets.is_empty() {
-            // If this fails, they come again when their locks end.
+            // If this fails, the records are redelivered when their locks expire.
             let settlement = Settlement { verdict, delay_ms: None, reason };
             let _ = acknowledge(user, reader.clone(), (topic.info.id, index), offsets, &settlement).await;
         }
@@ -235,17 +243,17 @@ async fn deliveries(
     Ok(deliveries)
 }
 
-/// Returns the offsets whose locks have ended.
+/// Acknowledges offsets at the partition leader. Returns those that failed because their locks had expired.
 async fn acknowledge(
     user: &User,
     reader: Reader,
     partition: PartitionId,
     offsets: Vec<i64>,
     settlement: &Settlement,
-) -> Result<Vec<i64>, Refused> {
+) -> Result<Vec<i64>, ServiceError> {
     admit(user, &reader.group, partition.0).await?;
     let topic = user.broker.partitions.topic_by_id(partition.0).ok_or(ErrorCode::UnknownTopicId)?;
-    let leader = Site::Leader(&topic.info, partition_of(&topic, partition.1)?);
+    let leader = RouteTarget::Leader(&topic.info, partition_of(&topic, partition.1)?);
     let settle = Call::Settle {
         reader: reader.clone(),
         partition,
@@ -253,7 +261,7 @@ async fn acknowledge(
         settlement: settlement.clone(),
     };
     match settle.ask_at(&user.broker, leader).await {
-        Err(Refused { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
+        Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) if settlement.delay_ms.is_none() => {
             let verdict = settlement.verdict.unwrap_or(Verdict::Release);
             let verdicts = offsets.into_iter().map(|offset| (offset..=offset, verdict)).collect();
             Call::Acknowledge { reader, partition, verdicts }
@@ -265,7 +273,8 @@ async fn acknowledge(
     }
 }
 
-/// `ack` finishes records, `release` has them delivered again, `reject` gives up on them, `renew` begins their locks anew.
+/// `ack` marks records as processed, `release` returns them for redelivery, `reject` marks them as unprocessable, and
+/// `renew` extends their locks.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Verb {
@@ -280,15 +289,15 @@ enum Verb {
 struct Receipts {
     #[serde(deserialize_with = "bounded")]
     receipts: Vec<String>,
-    /// For `reject` and `release`: what the dead letter says, up to 1 KiB.
+    /// For `reject` and `release`: the reason to store in the dead-letter record, up to 1 KiB.
     reason: Option<String>,
-    /// For `release`: when the records are delivered again, in seconds or as a duration such as `"1h30m"`.
+    /// For `release`: the delay before redelivery, in seconds or as a duration such as `"1h30m"`.
     #[schema(value_type = Option<String>)]
     delay: Option<Box<serde_json::value::RawValue>>,
 }
 
 impl Receipts {
-    fn settlement(&mut self, verb: &Verb) -> Result<Settlement, Refused> {
+    fn settlement(&mut self, verb: &Verb) -> Result<Settlement, ServiceError> {
         let verdict = match verb {
             Verb::Ack => Verdict::Accept,
             Verb::Release => Verdict::Release,
@@ -296,10 +305,10 @@ impl Receipts {
             Verb::Renew => Verdict::Renew,
         };
         if self.delay.is_some() && verdict != Verdict::Release {
-            return Err(Refused::invalid("only release takes a delay"));
+            return Err(ServiceError::invalid("only release takes a delay"));
         }
         if self.reason.is_some() && !matches!(verdict, Verdict::Release | Verdict::Reject) {
-            return Err(Refused::invalid("only reject and release take a reason"));
+            return Err(ServiceError::invalid("only reject and release take a reason"));
         }
         let delay_ms = self.delay.as_ref().map(|json| {
             let text = json.get().trim_matches('"');
@@ -309,7 +318,7 @@ impl Receipts {
                 .or_else(|| parse_duration(text))
                 .filter(|ms| *ms >= 0)
                 .ok_or_else(|| {
-                    Refused::invalid(format!(
+                    ServiceError::invalid(format!(
                         "the delay '{text:.100}' is neither seconds nor a duration such as 1h30m"
                     ))
                 })
@@ -321,20 +330,20 @@ impl Receipts {
 
 #[derive(Serialize, ToSchema)]
 struct Settled {
-    /// The receipts that were not taken. All others were.
+    /// The receipts that failed. All others succeeded.
     failed: Vec<String>,
-    /// Why the first of them was not.
+    /// The error for the first failed receipt.
     #[serde(flatten)]
     failure: Cause,
 }
 
-/// The reader and the partition that a receipt names, and the offset.
+/// Parses a receipt into its member ID, partition and offset.
 fn read_receipt(receipt: &str) -> Option<((String, PartitionId), i64)> {
     let [member, topic, index, offset] = receipt.splitn(4, '.').collect::<Vec<_>>()[..] else { return None };
     Some(((member.to_owned(), (topic.parse().ok()?, index.parse().ok()?)), offset.parse().ok()?))
 }
 
-/// Say what became of records; the answer comes when that is on disk
+/// Acknowledge, release, reject or renew records; responds once the result is on disk
 #[utoipa::path(post, path = "/v1/queues/{group}/{verb}", params(("group" = String, Path), ("verb" = inline(Verb), Path)), request_body = Receipts,
     responses((status = 200, body = Settled), (status = "default", body = Failure)))]
 async fn settle(
@@ -346,7 +355,7 @@ async fn settle(
     let mut parts: BTreeMap<_, BTreeMap<i64, String>> = BTreeMap::new();
     for (at, receipt) in sent.receipts.into_iter().enumerate() {
         let (part, offset) = read_receipt(&receipt)
-            .ok_or_else(|| Refused::invalid(format!("receipts[{at}] is no receipt")))?;
+            .ok_or_else(|| ServiceError::invalid(format!("receipts[{at}] is not a valid receipt")))?;
         parts.entry(part).or_default().insert(offset, receipt);
     }
     let (mut failed, mut first, parts_are_empty) = (Vec::new(), None, parts.is_empty());
@@ -363,9 +372,10 @@ async fn settle(
         for ((_, receipts), result) in some.iter().zip(join_all(asked.collect::<Vec<_>>()).await) {
             let (offsets, refused) = match result {
                 Ok(ended) if ended.is_empty() => continue,
-                Ok(ended) => {
-                    (ended, Refused::new(ErrorCode::InvalidRecordState, "the lock of a receipt has ended"))
-                }
+                Ok(ended) => (
+                    ended,
+                    ServiceError::new(ErrorCode::InvalidRecordState, "the lock for a receipt has expired"),
+                ),
                 Err(refused) => (receipts.keys().copied().collect(), refused),
             };
             failed.extend(offsets.iter().filter_map(|offset| receipts.get(offset)).cloned());

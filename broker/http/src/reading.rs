@@ -1,4 +1,4 @@
-//! Records go out: by long poll, as server-sent events, and over a WebSocket.
+//! Reading records by long polling, server-sent events or WebSocket.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -6,7 +6,7 @@ use alluvium_formats::{
     records::json::{ConsumedRecord, bytes_to_json, headers_to_json},
     time::parse_duration,
 };
-use alluvium_service::{access::Asker, error::Refused};
+use alluvium_service::{access::AccessCheck, error::ServiceError};
 use axum::{
     Json,
     extract::{
@@ -31,36 +31,36 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{
     Failure, Reply, User,
-    body::{BODY_BYTES, work_for},
-    cursor::{Cursor, locate_for, written},
-    guard::pay,
+    body::{BODY_BYTES, estimate_working_memory},
+    cursor::{Cursor, format_cursor, locate_for},
+    guard::charge_and_throttle,
     producing::{Produced, append, from_json, warnings_of},
     topics::find,
 };
 use crate::{admin::pages::text, failure::HttpError};
 
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
-/// Most bytes of a message from a WebSocket's client.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+/// Maximum size of an incoming WebSocket message.
 const MESSAGE_BYTES: usize = BODY_BYTES / 8;
 const MOST_RECORDS: usize = 10_000;
-/// Each event of a stream names the positions of all its partitions.
+/// Maximum number of partitions in a stream. It is limited because every event carries the offsets of all partitions.
 const STREAMED_PARTITIONS: usize = 1000;
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(read)).routes(routes!(tail)).routes(routes!(socket))
 }
 
-/// Bytes are text where they are UTF-8, else `{"base64": ".."}`.
+/// A record. Keys, values and headers are strings if they are valid UTF-8, and `{"base64": ".."}` otherwise.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Record {
     topic: String,
     partition: i32,
     offset: i64,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     timestamp: i64,
     key: Value,
     value: Value,
-    /// Pairs of name and value.
+    /// A list of name-value pairs.
     headers: Value,
 }
 
@@ -76,50 +76,52 @@ impl From<ConsumedRecord> for Record {
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
-    /// `start`, `end`, `10`, `-5` (the last five of each partition), `@2026-02-14T08:00Z`, `@-1h`, or a `next`. Without it a read begins at
-    /// the start, and a stream at the end.
+struct ReadParams {
+    /// Where to start: `start`, `end`, `10`, `-5` (the last five records of each partition), `@2026-02-14T08:00Z`,
+    /// `@-1h`, or the `next` value of an earlier response. Defaults to `start` for reads and `end` for streams.
     offset: Option<String>,
-    /// Only this partition.
+    /// Read only this partition.
     partition: Option<i32>,
     /// Only records with this text in their key, value or headers.
     filter: Option<String>,
     /// `read_uncommitted` (the default) or `read_committed`.
     isolation: Option<String>,
-    /// Most records of an answer: 100 unless it is given, at most 10000.
+    /// Maximum number of records per response (default 100, at most 10000).
     limit: Option<usize>,
     /// How long a read waits for the first record: seconds, or a duration such as `500ms`; a minute at most.
     wait: Option<String>,
 }
 
-pub(super) fn wait_of(text: Option<&str>) -> Result<Duration, Refused> {
+pub(super) fn wait_of(text: Option<&str>) -> Result<Duration, ServiceError> {
     let text = text.unwrap_or("0");
     let seconds = text.parse().ok().or_else(|| parse_duration(text).map(|ms| ms as f64 / 1e3));
     let wait = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    wait.map(|wait| wait.min(LONGEST_WAIT)).ok_or_else(|| {
-        Refused::invalid(format!("wait={text:.100} is neither seconds nor a duration such as 500ms"))
+    wait.map(|wait| wait.min(MAX_WAIT)).ok_or_else(|| {
+        ServiceError::invalid(format!("wait={text:.100} is neither seconds nor a duration such as 500ms"))
     })
 }
 
-pub(super) fn limit_of(limit: usize) -> Result<usize, Refused> {
+pub(super) fn limit_of(limit: usize) -> Result<usize, ServiceError> {
     Some(limit)
         .filter(|it| (1..=MOST_RECORDS).contains(it))
-        .ok_or_else(|| Refused::invalid(format!("limit={limit} is not from 1 to {MOST_RECORDS}")))
+        .ok_or_else(|| ServiceError::invalid(format!("limit={limit} must be from 1 to {MOST_RECORDS}")))
 }
 
-impl Wanted {
-    async fn cursor(self, user: &User, topic: &str, unless_given: &str) -> Result<Cursor, Refused> {
+impl ReadParams {
+    async fn cursor(self, user: &User, topic: &str, default_offset: &str) -> Result<Cursor, ServiceError> {
         let reads_committed = match self.isolation.as_deref() {
             None | Some("read_uncommitted") => false,
             Some("read_committed") => true,
-            Some(_) => return Err(Refused::invalid("isolation is read_uncommitted or read_committed")),
+            Some(_) => {
+                return Err(ServiceError::invalid("isolation must be read_uncommitted or read_committed"));
+            }
         };
         let topic = find(user, topic, false).await?;
-        Asker::new(&user.broker, &user.context).shares(topic.info.id)?;
-        let place = self.offset.as_deref().filter(|place| !place.is_empty()).unwrap_or(unless_given);
+        AccessCheck::new(&user.broker, &user.context).shares(topic.info.id)?;
+        let place = self.offset.as_deref().filter(|place| !place.is_empty()).unwrap_or(default_offset);
         let positions = locate_for(user, &topic, self.partition, place, reads_committed).await?;
         if positions.is_empty() {
-            return Err(Refused::invalid("the offset names other partitions than the one to read"));
+            return Err(ServiceError::invalid("the offset cursor does not include the requested partition"));
         }
         Ok(Cursor {
             reads_all: self.partition.is_none(),
@@ -132,23 +134,23 @@ impl Wanted {
 
 #[derive(Serialize, ToSchema)]
 struct Records {
-    /// Those of one partition are in order.
+    /// Records from the same partition are in offset order.
     records: Vec<Record>,
-    /// The `offset` of the next request.
+    /// Pass this as `offset` in the next request to continue reading.
     next: String,
 }
 
 /// Read records, and wait for them if there are none
-#[utoipa::path(get, path = "/v1/topics/{topic}/records", params(Wanted),
+#[utoipa::path(get, path = "/v1/topics/{topic}/records", params(ReadParams),
     responses((status = 200, body = Records), (status = "default", body = Failure)))]
-async fn read(user: User, Path(topic): Path<String>, Query(wanted): Query<Wanted>) -> Reply<Records> {
-    let (limit, wait) = (limit_of(wanted.limit.unwrap_or(100))?, wait_of(wanted.wait.as_deref())?);
-    let mut cursor = wanted.cursor(&user, &topic, "start").await?;
+async fn read(user: User, Path(topic): Path<String>, Query(query): Query<ReadParams>) -> Reply<Records> {
+    let (limit, wait) = (limit_of(query.limit.unwrap_or(100))?, wait_of(query.wait.as_deref())?);
+    let mut cursor = query.cursor(&user, &topic, "start").await?;
     let records = cursor.next(&user, limit, wait).await?.into_iter().map(Record::from).collect();
-    Ok(Json(Records { records, next: written(&cursor.positions) }))
+    Ok(Json(Records { records, next: format_cursor(&cursor.positions) }))
 }
 
-/// A record with the positions after it. The first of a stream has only the positions.
+/// A stream event: a record and the cursor after it. The first event of a stream has only the cursor.
 #[derive(Serialize)]
 struct Streamed {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -156,21 +158,21 @@ struct Streamed {
     next: String,
 }
 
-type Stream = BoxStream<'static, Result<Streamed, Refused>>;
+type Stream = BoxStream<'static, Result<Streamed, ServiceError>>;
 
-fn follow(user: User, cursor: Cursor) -> Result<Stream, Refused> {
+fn follow(user: User, cursor: Cursor) -> Result<Stream, ServiceError> {
     if cursor.reads_all && cursor.topic.info.partitions.len() > STREAMED_PARTITIONS {
-        return Err(Refused::invalid(format!(
-            "a stream has at most {STREAMED_PARTITIONS} partitions: name one"
+        return Err(ServiceError::invalid(format!(
+            "a stream can read at most {STREAMED_PARTITIONS} partitions: specify a partition"
         )));
     }
-    let first = Streamed { record: None, next: written(&cursor.positions) };
+    let first = Streamed { record: None, next: format_cursor(&cursor.positions) };
     let reads = stream::unfold(Some((user, cursor)), |state| async move {
-        let (user, mut cursor) = state.filter(|(user, _)| user.is_welcome())?;
+        let (user, mut cursor) = state.filter(|(user, _)| user.may_continue())?;
         let mut positions = cursor.positions.clone();
         let streamed = move |record: ConsumedRecord| {
             positions.insert(record.partition, record.offset + 1);
-            Ok(Streamed { record: Some(record.into()), next: written(&positions) })
+            Ok(Streamed { record: Some(record.into()), next: format_cursor(&positions) })
         };
         Some(match cursor.next(&user, MOST_RECORDS, Duration::from_secs(2)).await {
             Ok(records) => (stream::iter(records).map(streamed).boxed(), Some((user, cursor))),
@@ -182,24 +184,24 @@ fn follow(user: User, cursor: Cursor) -> Result<Stream, Refused> {
 
 /// Follow a topic as server-sent events
 ///
-/// Each event is a record, and its id the offsets after it. A browser that connects again, to any node, goes on from there. An event
-/// `failure` ends the stream.
-#[utoipa::path(get, path = "/v1/topics/{topic}/tail", params(Wanted, ("Last-Event-ID" = Option<String>, Header)),
+/// Each event carries one record, and its ID is the cursor after that record. A browser that reconnects to any node
+/// resumes from there. A `failure` event ends the stream.
+#[utoipa::path(get, path = "/v1/topics/{topic}/tail", params(ReadParams, ("Last-Event-ID" = Option<String>, Header)),
     responses((status = 200, body = Record, content_type = "text/event-stream"), (status = "default", body = Failure)))]
 async fn tail(
     user: User,
     Path(topic): Path<String>,
-    Query(mut wanted): Query<Wanted>,
+    Query(mut query): Query<ReadParams>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    wanted.offset =
-        Some(text(&headers, "last-event-id").to_owned()).filter(|id| !id.is_empty()).or(wanted.offset);
-    let cursor = wanted.cursor(&user, &topic, "end").await?;
+    query.offset =
+        Some(text(&headers, "last-event-id").to_owned()).filter(|id| !id.is_empty()).or(query.offset);
+    let cursor = query.cursor(&user, &topic, "end").await?;
     let events = follow(user, cursor)?.map(|streamed| match streamed {
         Ok(Streamed { record: Some(record), next }) => {
             Event::default().id(next).data(json!(record).to_string())
         }
-        // Firefox forgets the id of an event without data.
+        // Include a payload, because Firefox ignores the ID of an event without data.
         Ok(Streamed { record: None, next }) => Event::default()
             .event("position")
             .id(&next)
@@ -207,7 +209,7 @@ async fn tail(
             .retry(Duration::from_secs(1)),
         Err(refused) => Event::default().event("failure").data(json!(Failure::from(refused)).to_string()),
     });
-    // nginx would hold the events back
+    // Stop nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];
     Ok((unbuffered, Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::default()))
         .into_response())
@@ -215,26 +217,26 @@ async fn tail(
 
 /// Follow a topic and append to it over a WebSocket
 ///
-/// The server sends `{"next": ..}`, then `{"record": .., "next": ..}` for each record. The client may send `{"records": [..]}`, and gets
-/// the answer of a POST.
-#[utoipa::path(get, path = "/v1/topics/{topic}/socket", params(Wanted), responses((status = 101), (status = "default", body = Failure)))]
+/// The server sends `{"next": ..}`, then `{"record": .., "next": ..}` for each record. The client may send
+/// `{"records": [..]}`, and gets the same response as for a POST of those records.
+#[utoipa::path(get, path = "/v1/topics/{topic}/socket", params(ReadParams), responses((status = 101), (status = "default", body = Failure)))]
 async fn socket(
     user: User,
     Path(topic): Path<String>,
-    Query(wanted): Query<Wanted>,
+    Query(query): Query<ReadParams>,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response, HttpError> {
-    let records = follow(user.clone(), wanted.cursor(&user, &topic, "end").await?)?;
+    let records = follow(user.clone(), query.cursor(&user, &topic, "end").await?)?;
     Ok(upgrade
         .read_buffer_size(4096)
         .max_message_size(MESSAGE_BYTES)
         .max_frame_size(MESSAGE_BYTES)
-        .on_upgrade(|socket| converse(socket, user, topic, records)))
+        .on_upgrade(|socket| serve_websocket(socket, user, topic, records)))
 }
 
-async fn converse(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
-    let mut last_words = None;
-    // the write buffer keeps the size of the largest message
+async fn serve_websocket(mut socket: WebSocket, user: User, topic: String, mut records: Stream) {
+    let mut close_reason = None;
+    // The socket's write buffer never shrinks, so charge the size of the largest message sent so far.
     let mut write_buffer = user.budget().charge(0);
     loop {
         let answer = tokio::select! {
@@ -243,14 +245,14 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
                 None => break,
             },
             message = socket.recv() => match message {
-                // The next read sends the answers to these.
+                // The WebSocket library replies to control frames during the next read.
                 Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
                     user.connection.buffered.consumed_control_frame(payload.len());
                     continue;
                 }
                 Some(Ok(Message::Close(_))) => continue,
                 Some(Err(error)) => {
-                    last_words = close_frame(error);
+                    close_reason = close_frame(error);
                     break;
                 }
                 None => break,
@@ -259,8 +261,8 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
                     append_message(&user, &topic, message).await
                 }
             },
-            // Keeps proxies from closing it, and finds a client that is gone.
-            () = tokio::time::sleep(LONGEST_WAIT / 2) => match socket.send(Message::Ping(Default::default())).await {
+            // Ping to keep proxies from closing an idle connection, and to detect dead clients.
+            () = tokio::time::sleep(MAX_WAIT / 2) => match socket.send(Message::Ping(Default::default())).await {
                 Ok(()) => continue,
                 Err(_) => break,
             },
@@ -271,25 +273,25 @@ async fn converse(mut socket: WebSocket, user: User, topic: String, mut records:
             return;
         }
     }
-    let _ = socket.send(Message::Close(last_words)).await;
+    let _ = socket.send(Message::Close(close_reason)).await;
 }
 
-/// Tells a client that its message was too large.
+/// Returns a close frame for the client if the error was caused by an oversized message.
 fn close_frame(error: axum::Error) -> Option<CloseFrame> {
     matches!(error.into_inner().downcast_ref(), Some(tungstenite::Error::Capacity(_))).then(|| CloseFrame {
         code: close_code::SIZE,
-        reason: format!("a message has at most {} MiB", MESSAGE_BYTES >> 20).into(),
+        reason: format!("a message must be at most {} MiB", MESSAGE_BYTES >> 20).into(),
     })
 }
 
-async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, Refused> {
-    Asker::new(&user.broker, &user.context).writes(topic)?;
+async fn append_message(user: &User, topic: &str, message: Message) -> Result<Value, ServiceError> {
+    AccessCheck::new(&user.broker, &user.context).writes(topic)?;
     let message = message.into_data();
-    let memory = user.budget().reserve(work_for(&message)).await?;
+    let memory = user.budget().reserve(estimate_working_memory(&message)).await?;
     let records = from_json(&message)?;
     let results = append(user, &*find(user, topic, false).await?, &records, None).await?;
     let (_, Json(produced)) = Produced::of(results, warnings_of(&records));
     drop((memory, records));
-    pay(user, Quota::Produce, 0).await;
+    charge_and_throttle(user, Quota::Produce, 0).await;
     Ok(json!(produced))
 }

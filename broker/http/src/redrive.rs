@@ -1,4 +1,4 @@
-//! Sends dead letters back to their queues.
+//! Redrive: sends dead-letter records back to their source queues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,10 +8,10 @@ use std::{
 
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::Asker,
-    error::Refused,
+    access::AccessCheck,
+    error::ServiceError,
     queues::{
-        dead_letters::{Return, redrive_group, way_back},
+        dead_letters::{Return, redrive_action, redrive_group},
         lock, redrive,
         redrive::Selection,
     },
@@ -27,7 +27,7 @@ use super::{
     body::Sent,
     cursor::{Cursor, locate},
     groups::{commit, commits_of, dead_letters_of, queues_of},
-    guard::pay,
+    guard::charge_and_throttle,
     producing::{append, check},
     topics::find,
 };
@@ -36,42 +36,46 @@ pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new().routes(routes!(redrive))
 }
 
-/// Without a body, all letters are sent back.
+/// Selects the dead-letter records to redrive. Without a body, all are selected.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Selected {
-    /// Only these, each as `PARTITION:OFFSET` in the dead-letter topic.
+    /// Only these records, each given as `PARTITION:OFFSET` in the dead-letter topic.
     letters: Option<Vec<String>>,
-    /// Only those with this text in their key, value or headers.
+    /// Only records with this text in their key, value or headers.
     filter: Option<String>,
 }
 
 #[derive(Default, Serialize, ToSchema)]
 struct Redriven {
     sent: usize,
-    /// Letters that do not have their records.
+    /// Dead-letter records skipped because they do not contain the original record.
     omitted: usize,
-    /// Letters whose topics do not take them, are compacted, are not read by the group, or are hidden from the user.
+    /// Dead-letter records skipped because their source topic rejects them, is compacted, is not consumed by the group,
+    /// or is not visible to the user.
     refused: usize,
 }
 
-/// Send back the dead letters that were not sent back yet
+/// Redrive the dead-letter records that have not been redriven yet
 #[utoipa::path(post, path = "/v1/queues/{group}/redrive", request_body = Option<Selected>,
     responses((status = 200, body = Redriven), (status = "default", body = Failure)))]
 async fn redrive(user: User, Path(group): Path<String>, Sent(selected): Sent<Selected>) -> Reply<Redriven> {
     if selected.letters.as_ref().is_some_and(Vec::is_empty) {
         return Ok(Json(Redriven::default()));
     }
-    let selection =
-        Selection::parse(&selected.letters.unwrap_or_default(), selected.filter).map_err(Refused::invalid)?;
+    let selection = Selection::parse(&selected.letters.unwrap_or_default(), selected.filter)
+        .map_err(ServiceError::invalid)?;
     let broker = Arc::clone(&user.broker);
-    Asker::new(&broker, &user.context).joins(&redrive_group(&group))?;
+    AccessCheck::new(&broker, &user.context).joins(&redrive_group(&group))?;
     if !lock(&broker.queues.redrives).insert(group.clone()) {
-        return Err(
-            Refused::new(ErrorCode::DuplicateResource, "its letters are being sent back already").into()
-        );
+        return Err(ServiceError::new(
+            ErrorCode::DuplicateResource,
+            "a redrive of this queue is already in progress",
+        )
+        .into());
     }
-    // It goes on if the client gives up: letters that were sent and not committed would be sent again.
+    // Spawn a task so that the redrive finishes even if the client disconnects. Stopping between sending records and
+    // committing the progress would cause duplicates later.
     let sending = tokio::spawn(async move {
         let sent = tokio::spawn(send_back(user, group.clone(), selection)).await;
         lock(&broker.queues.redrives).remove(&group);
@@ -84,7 +88,7 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
     let read: BTreeSet<_> = queues_of(&user, &group).await?.into_iter().map(|it| it.topic).collect();
     let name = dead_letters_of(&user, &group).filter(|_| !read.is_empty());
     let name = name.ok_or_else(|| {
-        Refused::new(
+        ServiceError::new(
             ErrorCode::GroupIdNotFound,
             format!("there is no queue '{group:.200}' with dead letters"),
         )
@@ -95,7 +99,7 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
     let (before, mut done) =
         (commits_of(&user, &progress).await?.remove(&name).unwrap_or_default(), Redriven::default());
     let ends = locate(&user, &letters, None, "end").await?;
-    selection.check(&ends).map_err(Refused::invalid)?;
+    selection.check(&ends).map_err(ServiceError::invalid)?;
     for (index, end) in ends {
         let mut sent = before
             .get(&index)
@@ -107,12 +111,12 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
             let mut by_topic: BTreeMap<_, Vec<_>> = BTreeMap::new();
             let mut chosen = cursor.next(&user, 1000, Duration::ZERO).await?;
             sent.choose(&selection, &mut chosen, cursor.positions[&index].min(unsent.end))
-                .map_err(|why| Refused::invalid(format!("after {} were sent back: {why}", done.sent)))?;
+                .map_err(|why| ServiceError::invalid(format!("after {} were sent back: {why}", done.sent)))?;
             for letter in chosen {
-                match way_back(&group, letter, |topic| read.contains(topic) && !is_compacted(topic)) {
+                match redrive_action(&group, letter, |topic| read.contains(topic) && !is_compacted(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
                     Return::Omitted => done.omitted += 1,
-                    Return::Refused => done.refused += 1,
+                    Return::Rejected => done.refused += 1,
                     Return::Foreign => {}
                 }
             }
@@ -127,7 +131,7 @@ async fn send_back(user: User, group: String, selection: Selection) -> Reply<Red
             }
             commit(&user, &progress, None, &name, [(index, (sent.below, sent.metadata().into()))].into())
                 .await?;
-            pay(&user, Quota::Produce, 0).await;
+            charge_and_throttle(&user, Quota::Produce, 0).await;
         }
     }
     Ok(Json(done))

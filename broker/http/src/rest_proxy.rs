@@ -1,4 +1,4 @@
-//! The paths and shapes of Confluent's REST Proxy v2, in the formats `json` and `binary`.
+//! Endpoints compatible with Confluent REST Proxy v2, for the `json` and `binary` embedded formats.
 
 mod consumers;
 mod instance;
@@ -8,7 +8,7 @@ use alluvium_formats::records::{
     json_text::canonical_with_numbers,
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_service::error::Refused;
+use alluvium_service::error::ServiceError;
 use axum::{
     Extension, Json, Router,
     extract::Path,
@@ -55,8 +55,8 @@ pub(super) fn routes(scheme: &'static str) -> Router {
         }))
 }
 
-/// REST Proxy takes its paths with a slash at the end, too.
-pub(super) fn drop_last_slash(uri: &mut Uri) {
+/// Removes a trailing slash from REST Proxy paths, since REST Proxy accepts both forms.
+pub(super) fn strip_trailing_slash(uri: &mut Uri) {
     if let Some(path) = uri.path().strip_suffix('/')
         && ["/topics", "/consumers", "/brokers"].iter().any(|root| path.starts_with(root))
         && let Ok(shorter) =
@@ -66,7 +66,7 @@ pub(super) fn drop_last_slash(uri: &mut Uri) {
     }
 }
 
-/// A number, which clients also write as a text.
+/// A number that clients may also send as a JSON string.
 #[derive(Clone, Copy)]
 struct Number<T>(T);
 
@@ -77,14 +77,14 @@ impl<'a, T: std::str::FromStr> Deserialize<'a> for Number<T> {
             .trim_matches('"')
             .parse()
             .map(Self)
-            .map_err(|_| Error::custom(format!("{:.40} is no whole number in range", json.get())))
+            .map_err(|_| Error::custom(format!("{:.40} is not an integer in the valid range", json.get())))
     }
 }
 
-/// An error, with the last digits of REST Proxy's code for it.
-struct Rejection(Refused, Detail);
+/// An error and the last two digits of its REST Proxy error code.
+struct Rejection(ServiceError, Detail);
 
-impl<T: Into<Refused>> From<T> for Rejection {
+impl<T: Into<ServiceError>> From<T> for Rejection {
     fn from(refused: T) -> Self {
         Self(refused.into(), Detail(1))
     }
@@ -96,11 +96,11 @@ impl IntoResponse for Rejection {
     }
 }
 
-fn no_partition(refused: Refused) -> Rejection {
+fn no_partition(refused: ServiceError) -> Rejection {
     Rejection(refused, Detail(2))
 }
 
-/// How keys and values stand in JSON.
+/// The embedded format: how keys and values are encoded in JSON.
 #[derive(Clone, Copy)]
 enum Format {
     Binary,
@@ -108,12 +108,12 @@ enum Format {
 }
 
 impl Format {
-    fn named(name: Option<&str>) -> Result<Self, Refused> {
+    fn named(name: Option<&str>) -> Result<Self, ServiceError> {
         match name.map(str::to_ascii_lowercase).as_deref() {
             None | Some("binary") => Ok(Self::Binary),
             Some("json") => Ok(Self::Json),
             Some(other) => {
-                Err(Refused::invalid(format!("the format '{other:.40}' is neither json nor binary")))
+                Err(ServiceError::invalid(format!("the format '{other:.40}' is neither json nor binary")))
             }
         }
     }
@@ -129,19 +129,20 @@ impl Format {
         self,
         value: Option<Box<RawValue>>,
         as_text: fn(&RawValue) -> String,
-    ) -> Result<Option<Bytes>, Refused> {
+    ) -> Result<Option<Bytes>, ServiceError> {
         let bytes = value.map(|value| match self {
             Self::Json => Ok(as_text(&value).into()),
             Self::Binary => serde_json::from_str(value.get())
                 .ok()
                 .and_then(|text: String| decode_base64(&text))
                 .map(Bytes::from)
-                .ok_or(Refused::invalid("its key or value is not base64")),
+                .ok_or(ServiceError::invalid("the key or value is not base64")),
         });
         bytes.transpose()
     }
 
-    /// What is not JSON is shown as text, so that it stops no reader.
+    /// Encodes a key or value. In the JSON format, invalid JSON is returned as a string, so that one bad record cannot
+    /// block a consumer.
     fn write(self, bytes: Option<Bytes>) -> Option<Box<RawValue>> {
         let bytes = bytes?;
         let json = match self {
@@ -166,14 +167,14 @@ impl Target {
             .await?
             .into_iter()
             .find(|it| Some(it.partition) == self.partition);
-        found.ok_or(no_partition(Refused::new(
+        found.ok_or(no_partition(ServiceError::new(
             ErrorCode::UnknownTopicOrPartition,
             "the topic has no such partition",
         )))
     }
 }
 
-fn shown(partition: Partition) -> Value {
+fn partition_json(partition: Partition) -> Value {
     let replica = |node: &i32| json!({"broker": node, "leader": *node == partition.leader, "in_sync": partition.in_sync.contains(node)});
     json!({"partition": partition.partition, "leader": partition.leader, "replicas": Value::from_iter(partition.replicas.iter().map(replica))})
 }
@@ -203,11 +204,11 @@ async fn topic(user: User, Path(name): Path<String>) -> Reply<Value> {
 }
 
 async fn partitions(user: User, Path(name): Path<String>) -> Reply<Value> {
-    Ok(Json(partitions_of(&user, &name).await?.into_iter().map(shown).collect()))
+    Ok(Json(partitions_of(&user, &name).await?.into_iter().map(partition_json).collect()))
 }
 
 async fn partition(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
-    Ok(Json(shown(target.partition(&user).await?)))
+    Ok(Json(partition_json(target.partition(&user).await?)))
 }
 
 async fn offsets(user: User, Path(target): Path<Target>) -> Result<Json<Value>, Rejection> {
@@ -239,8 +240,10 @@ async fn produce(
     let Some(format) =
         formats.into_iter().find(|it| text(&headers, header::CONTENT_TYPE).starts_with(it.content_type()))
     else {
-        let refused =
-            Refused::invalid(format!("Content-Type is {}", formats.map(Format::content_type).join(" or ")));
+        let refused = ServiceError::invalid(format!(
+            "Content-Type must be {}",
+            formats.map(Format::content_type).join(" or ")
+        ));
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, HttpError(refused)).into_response());
     };
     let records = parse::<NewRecords>(&body)?.records.into_iter().enumerate().map(
@@ -256,7 +259,7 @@ async fn produce(
             })
         },
     );
-    let records = records.collect::<Result<Vec<_>, Refused>>()?;
+    let records = records.collect::<Result<Vec<_>, ServiceError>>()?;
     let producer =
         producer_id(&user, &headers, &body, None, matches!(format, Format::Binary).then_some("base64"));
     let topic = find(&user, &target.topic, true).await?;

@@ -1,4 +1,4 @@
-//! The settings of topics and groups.
+//! Endpoints for topic and group settings.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use alluvium_protocol::{
         incremental_alter_configs::{AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest},
     },
 };
-use alluvium_service::{caller::only, error::Refused};
+use alluvium_service::{caller::only, error::ServiceError};
 use axum::{Json, extract::Path};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -18,10 +18,10 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 use super::{Failure, Reply, User, body::Sent};
 
-/// Kafka's numbers of these resources, and of the sources of what is set on them.
+/// Kafka's config resource type IDs, and the `ConfigSource` IDs of topic and group overrides.
 pub(super) const TOPIC: i8 = 2;
 const GROUP: i8 = 32;
-const OWN: [i8; 2] = [1, 8];
+const OVERRIDE_SOURCES: [i8; 2] = [1, 8];
 
 pub(super) fn routes() -> OpenApiRouter {
     OpenApiRouter::new()
@@ -38,26 +38,27 @@ pub(super) struct Settings {
 pub(super) struct Setting {
     pub(super) name: String,
     pub(super) value: String,
-    /// False for a default.
+    /// True if the value is set on this resource, false if it is a default.
     set: bool,
     meaning: String,
 }
 
-/// New values by name; null gives a setting its default again.
+/// New values by setting name. A null value resets the setting to its default.
 #[derive(Deserialize, ToSchema)]
 #[schema(value_type = BTreeMap<String, serde_json::Value>)]
 struct Changes(Values);
 
-/// The values stay text until they are known to be no lists or objects, which take many times their size when they are parsed.
+/// Values are kept as raw JSON so that arrays and objects can be rejected unparsed; parsing them would use many times
+/// their size in memory.
 pub(super) type Values = BTreeMap<String, Box<RawValue>>;
 
-pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, Refused> {
+pub(super) fn values_of(values: Values) -> Result<Vec<(Str, Option<Str>)>, ServiceError> {
     let pair = |(name, json): (String, Box<RawValue>)| {
         let value = match json.get() {
             "null" => None,
             text if text.starts_with(['[', '{']) => {
-                return Err(Refused::invalid(format!(
-                    "the value of '{name:.200}' is no text, number or boolean; a list is written \"a,b\""
+                return Err(ServiceError::invalid(format!(
+                    "the value of '{name:.200}' is not a string, number or boolean; a list is written \"a,b\""
                 )));
             }
             text => Some(serde_json::from_str(text).unwrap_or_else(|_| text.to_owned()).into()),
@@ -72,11 +73,11 @@ pub(super) async fn show(user: &User, resource_type: i8, name: &str) -> Reply<Se
         vec![DescribeConfigsResource { resource_type, resource_name: name.into(), configuration_keys: None }];
     let request = DescribeConfigsRequest { resources, include_documentation: true, include_synonyms: false };
     let described = only(user.ask(None, &request, 4).await?.results)?;
-    Refused::check(described.error_code, described.error_message.as_deref())?;
+    ServiceError::check(described.error_code, described.error_message.as_deref())?;
     let settings = described.configs.into_iter().map(|it| Setting {
         name: it.name.to_string(),
         value: it.value.unwrap_or_default().to_string(),
-        set: OWN.contains(&it.config_source),
+        set: OVERRIDE_SOURCES.contains(&it.config_source),
         meaning: it.documentation.unwrap_or_default().to_string(),
     });
     Ok(Json(Settings { settings: settings.collect() }))
@@ -98,7 +99,7 @@ async fn change(user: &User, resource_type: i8, name: &str, Changes(changes): Ch
             .await?
             .responses,
     )?;
-    Refused::check(altered.error_code, altered.error_message.as_deref())?;
+    ServiceError::check(altered.error_code, altered.error_message.as_deref())?;
     show(user, resource_type, name).await
 }
 
@@ -109,7 +110,7 @@ async fn topic_settings(user: User, Path(topic): Path<String>) -> Reply<Settings
     show(&user, TOPIC, &topic).await
 }
 
-/// Change a topic's settings, all or none
+/// Change a topic's settings atomically
 #[utoipa::path(patch, path = "/v1/topics/{topic}/settings", request_body = Changes,
     responses((status = 200, body = Settings), (status = "default", body = Failure)))]
 async fn change_topic_settings(
@@ -127,7 +128,7 @@ async fn group_settings(user: User, Path(group): Path<String>) -> Reply<Settings
     show(&user, GROUP, &group).await
 }
 
-/// Change a group's settings, all or none
+/// Change a group's settings atomically
 #[utoipa::path(patch, path = "/v1/groups/{group}/settings", request_body = Changes,
     responses((status = 200, body = Settings), (status = "default", body = Failure)))]
 async fn change_group_settings(

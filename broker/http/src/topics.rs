@@ -1,4 +1,4 @@
-//! Topics, and the health of the cluster.
+//! Endpoints for topics and cluster health.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -11,9 +11,9 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     caller::{Caller, END, START, only},
-    error::Refused,
+    error::ServiceError,
     health,
     health::Check,
     partitions,
@@ -38,30 +38,31 @@ pub(super) fn routes() -> OpenApiRouter {
         .routes(routes!(describe_cluster))
 }
 
-/// A topic that the caller may describe; with `creates`, one that is made as for a producer.
+/// Looks up a topic, requiring DESCRIBE on it. With `creates`, a missing topic is auto-created as it would be for a
+/// Kafka producer.
 pub(super) async fn find(
     caller: &Caller,
     name: &str,
     creates: bool,
-) -> Result<Arc<partitions::Topic>, Refused> {
-    let about = |refused: Refused| refused.of(format_args!("topic '{name:.250}'"));
-    Asker::new(&caller.broker, &caller.context).describes(name).map_err(|code| about(code.into()))?;
+) -> Result<Arc<partitions::Topic>, ServiceError> {
+    let about = |refused: ServiceError| refused.of(format_args!("topic '{name:.250}'"));
+    AccessCheck::new(&caller.broker, &caller.context).describes(name).map_err(|code| about(code.into()))?;
     if creates && caller.broker.partitions.topic(name).is_none() {
-        Refused::check(only(metadata(caller, Some(name), true).await?.topics)?.error_code, None)
+        ServiceError::check(only(metadata(caller, Some(name), true).await?.topics)?.error_code, None)
             .map_err(about)?;
     }
     caller
         .broker
         .partitions
         .topic(name)
-        .ok_or_else(|| about(Refused::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic")))
+        .ok_or_else(|| about(ServiceError::new(ErrorCode::UnknownTopicOrPartition, "there is no such topic")))
 }
 
-/// Checks the number of a partition.
-pub(super) fn partition_of(topic: &partitions::Topic, index: i32) -> Result<i32, Refused> {
+/// Returns `index` if the topic has that partition.
+pub(super) fn partition_of(topic: &partitions::Topic, index: i32) -> Result<i32, ServiceError> {
     match topic.info.partitions.len() as i32 {
         count if (0..count).contains(&index) => Ok(index),
-        count => Err(Refused::new(
+        count => Err(ServiceError::new(
             ErrorCode::UnknownTopicOrPartition,
             format!("topic '{}' has partitions 0 to {}, not {index}", topic.info.name, count - 1),
         )),
@@ -72,7 +73,7 @@ pub(super) async fn metadata(
     caller: &Caller,
     topic: Option<&str>,
     allow_auto_topic_creation: bool,
-) -> Result<MetadataResponse, Refused> {
+) -> Result<MetadataResponse, ServiceError> {
     let topics =
         topic.map(|name| vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
     caller.ask(None, &MetadataRequest { topics, allow_auto_topic_creation, ..Default::default() }, 12).await
@@ -88,7 +89,7 @@ struct ListedTopic {
     name: String,
     partitions: usize,
     replicas: usize,
-    /// Whether it belongs to the brokers.
+    /// Whether this is an internal topic, such as `__consumer_offsets`.
     internal: bool,
 }
 
@@ -105,7 +106,7 @@ async fn list_topics(user: User) -> Reply<Topics> {
     Ok(Json(Topics { topics: topics.collect() }))
 }
 
-/// What is left out is the broker's default.
+/// A topic to create. Omitted fields use the broker's defaults.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewTopic {
@@ -132,8 +133,8 @@ async fn create_topic(user: User, Sent(new): Sent<NewTopic>) -> Result<(StatusCo
     let created = only(
         user.ask(None, &CreateTopicsRequest { topics: vec![topic], ..Default::default() }, 7).await?.topics,
     )?;
-    Refused::check(created.error_code, created.error_message.as_deref())?;
-    // Whoever may create a topic need not be allowed to describe it.
+    ServiceError::check(created.error_code, created.error_message.as_deref())?;
+    // Ignore errors: a user with CREATE permission may lack DESCRIBE.
     let partitions = partitions_of(&user, &new.name).await.unwrap_or_default();
     Ok((StatusCode::CREATED, Json(Topic { name: new.name, partitions })))
 }
@@ -147,17 +148,17 @@ struct Topic {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Partition {
     pub(super) partition: i32,
-    /// Its node, or -1.
+    /// The leader's node ID, or -1 if there is no leader.
     pub(super) leader: i32,
     pub(super) replicas: Vec<i32>,
     pub(super) in_sync: Vec<i32>,
-    /// The first offset; null while no leader answers.
+    /// The log start offset; null if the leader is unavailable.
     pub(super) start: Option<i64>,
     /// The offset after the last record.
     pub(super) end: Option<i64>,
 }
 
-pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, Refused> {
+pub(super) async fn partitions_of(caller: &Caller, name: &str) -> Result<Vec<Partition>, ServiceError> {
     let topic = find(caller, name, false).await?;
     let all = only(metadata(caller, Some(name), false).await?.topics)?.partitions;
     let offsets = |end| caller.offsets(&topic.info, (0..all.len() as i32).collect(), end, false);
@@ -185,16 +186,14 @@ async fn describe_topic(user: User, Path(topic): Path<String>) -> Reply<Topic> {
     responses((status = 204), (status = "default", body = Failure)))]
 async fn delete_topic(user: User, Path(topic): Path<String>) -> Result<StatusCode, HttpError> {
     if find(&user, &topic, false).await?.is_internal() {
-        return Err(Refused::new(
-            ErrorCode::PolicyViolation,
-            format!("topic '{topic}' belongs to the brokers"),
-        )
-        .into());
+        return Err(
+            ServiceError::new(ErrorCode::PolicyViolation, format!("topic '{topic}' is internal")).into()
+        );
     }
     let request =
         DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: 60_000, topics: Vec::new() };
     let deleted = only(user.ask(None, &request, 5).await?.responses)?;
-    Refused::check(deleted.error_code, deleted.error_message.as_deref())
+    ServiceError::check(deleted.error_code, deleted.error_message.as_deref())
         .map(|()| StatusCode::NO_CONTENT)
         .map_err(HttpError)
 }
@@ -204,10 +203,10 @@ struct Cluster {
     id: String,
     /// Whether the cluster passes all checks of `alluvium cluster health`.
     healthy: bool,
-    /// The checks that fail, in words.
+    /// Descriptions of the failing checks.
     problems: Vec<String>,
     nodes: Vec<Node>,
-    /// Partitions that no node serves.
+    /// Partitions without a leader.
     leaderless: Vec<String>,
     /// Partitions with a replica that is not in sync.
     under_replicated: Vec<String>,
@@ -219,15 +218,15 @@ struct Node {
     address: Option<String>,
     rack: Option<String>,
     alive: bool,
-    /// `up`, `down`, `maintenance` or `decommissioning`, or `down` and one of the last two.
+    /// `up`, `down`, `maintenance` or `decommissioning`. `down` can be combined with either of the last two.
     state: &'static str,
-    /// Whether it decides about topics and settings.
+    /// Whether this node is the active controller.
     controller: bool,
     leaders: usize,
     replicas: usize,
 }
 
-/// Show nodes and health, naming only the topics that the caller may see
+/// Show nodes and cluster health, listing only topics that the caller may describe
 #[utoipa::path(get, path = "/v1/cluster",
     responses((status = 200, body = Cluster), (status = "default", body = Failure)))]
 async fn describe_cluster(user: User) -> Reply<Cluster> {

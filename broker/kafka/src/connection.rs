@@ -1,21 +1,21 @@
-//! One connection of a client: frames in, answers out, in the same order.
+//! Serves one Kafka client connection: reads requests and writes responses in the same order.
 //!
 //! ```text
-//! one turn:   socket --one greedy read--> incoming --frames, in place--> requests --submit--> produces (pipelined)
+//! each poll:  socket --one greedy read--> incoming --frames, in place--> requests --submit--> produces (pipelined)
 //!                                                                            \--> running (one other request)
-//!             socket <--one vectored write-- output <--answers in request order--/
+//!             socket <--one vectored write-- output <--responses, in order-------/
 //! ```
-//! Produces are submitted as they arrive and answered as they complete. Any other request starts once all requests before
-//! it are answered, and no request behind it starts until it is answered itself (Kafka mutes the channel in the same way).
-//! So answers leave in request order by construction.
+//! Produce requests are pipelined: they are submitted as they arrive. Any other request starts only after all
+//! earlier requests have completed, and blocks later ones until it completes (Kafka mutes the channel in the
+//! same way). Responses are therefore always sent in request order.
 //!
 //! Invariants:
-//! - while another thread checks the batches of a produce, no request behind it starts;
-//! - no more than `MAX_PIPELINED` requests and `MAX_PIPELINED_BYTES` of them are in flight;
-//! - while answers of more than `MAX_UNSENT` bytes wait for the client, nothing new starts and nothing is read;
-//! - the rest of a frame is read only after its length was taken from the node's byte budget;
-//! - no request starts before the client has passed `entrance.rs`, after its session has ended, or while a quota delays it;
-//! - no error on one connection is seen by another.
+//! - while another thread validates a produce request's batches, no later request starts;
+//! - at most `MAX_PIPELINED` requests, totalling `MAX_PIPELINED_BYTES`, are in flight;
+//! - while more than `MAX_UNSENT` response bytes are unsent, nothing is read and no request starts;
+//! - the rest of a frame is read only after its length has been reserved from the memory budget;
+//! - no request starts before TLS and SASL complete, after the SASL session expires, or during throttling;
+//! - an error on one connection never affects another.
 
 mod close;
 mod entrance;
@@ -49,7 +49,7 @@ use tokio::{
 pub use self::close::Close;
 use self::{
     entrance::Admitted,
-    sign_in::{Session, SignIn},
+    sign_in::{Authentication, Session},
 };
 use crate::{
     KafkaBroker, api,
@@ -57,38 +57,38 @@ use crate::{
     output::Output,
 };
 
-/// Most requests in flight on one connection.
+/// Maximum number of in-flight requests per connection.
 const MAX_PIPELINED: usize = 256;
-/// Most bytes of requests in flight on one connection (one request may be larger).
+/// Maximum total size of a connection's in-flight requests. A single request may exceed it.
 const MAX_PIPELINED_BYTES: usize = 32 << 20;
-/// From this many unsent bytes of answers on, nothing new starts.
+/// No new request starts while at least this many response bytes are unsent.
 const MAX_UNSENT: usize = 4 << 20;
-/// Smallest and largest amount of one read.
+/// Bounds for the adaptive socket read size.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 20;
-/// How often a connection checks that a frame still comes in fast enough.
+/// How often to check that a partially received frame is still arriving fast enough.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// A client that leaves so many bytes of the budget in unread responses is disconnected when memory is short.
+/// Under memory pressure, a client is disconnected if its unread responses hold at least this much memory.
 const UNREAD_BYTES: usize = 16 << 10;
-/// A timer that fires this much too late shows that the process stood still.
-const LATE: Duration = Duration::from_secs(1);
-/// Least bytes a second at which a frame has to come in.
+/// A timer that fires this late indicates that the process was paused.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// Minimum rate at which a frame must arrive, in bytes per second.
 const FRAME_RATE: u64 = 1 << 10;
-/// The same for a large frame, which takes much of the byte budget until it is complete.
+/// Minimum rate for a large frame, which ties up much of the memory budget until it is complete.
 const LARGE_FRAME_RATE: u64 = 64 << 10;
-/// A frame of at least this many bytes is large.
+/// `LARGE_FRAME_RATE` applies to frames of at least this size.
 const LARGE_FRAME: usize = 1 << 20;
-/// While more bytes than this wait to become durable, nothing is read from clients.
+/// Backpressure threshold: reads from clients pause while more than this many bytes are waiting to be flushed.
 const MAX_NOT_DURABLE: u64 = 64 << 20;
-/// How soon a connection that stopped reading for that reason looks again, if no produce of its own will wake it.
-const BRAKE_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a client in TLS may take to hear that its connection ends.
-const END: Duration = Duration::from_secs(1);
-/// How long a connection may take after the stop signal to finish its running requests.
+/// How often a connection paused by backpressure checks again, if it has no pending produce request to wake it.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Timeout for shutting down a TLS connection cleanly.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long in-flight requests get to finish after the shutdown signal.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// How long a broker that is cut off responds to the lookups of one connection.
+/// How long a broker that is isolated from its cluster keeps serving a connection's leader and coordinator lookups.
 const STALE_LOOKUPS: Duration = Duration::from_millis(500);
 
-/// Serves one client until it leaves, is closed for what it sent, or the server stops.
+/// Serves a client until it disconnects, an error closes the connection, or the server shuts down.
 pub async fn serve(
     broker: Arc<KafkaBroker>,
     stream: TcpStream,
@@ -108,19 +108,20 @@ pub async fn serve(
         }
         Err(close) => close,
     };
-    let (kind, worth_a_line) = close.kind();
+    let (kind, should_log) = close.kind();
     broker.metrics.connections_closed.with_label_values(&[kind]).inc();
-    if worth_a_line && let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
+    if should_log && let Some(suppressed) = LINES.allow(broker.clock.now_ms()) {
         tracing::warn!(%peer, listener = %broker.endpoints[listener].listener, suppressed, "connection closed: {close}");
     }
 }
 
 async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Option<&Sasl>) -> Close {
     let Admitted { mut socket, context, incoming, session } = admitted;
-    let _place = match alluvium_service::access::connections::UserPlace::take(broker, &context.principal) {
-        Ok(place) => place,
-        Err(limit) => return Close::Limit(limit),
-    };
+    let _place =
+        match alluvium_service::access::connections::UserConnectionSlot::take(broker, &context.principal) {
+            Ok(place) => place,
+            Err(limit) => return Close::Limit(limit),
+        };
     let mut connection = Connection { incoming, session, ..Connection::new(Arc::clone(broker), context) };
     let stopping = broker.stopping.register();
     let close = loop {
@@ -134,7 +135,7 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
         };
         let Connection { context, incoming, session, .. } = &mut connection;
         let sasl = sasl.expect("only a listener with SASL has sessions");
-        let sign_in = SignIn { broker, sasl, socket: &mut socket, context, incoming };
+        let sign_in = Authentication { broker, sasl, socket: &mut socket, context, incoming };
         match Box::pin(sign_in.again(handshake, session.as_ref())).await {
             Ok(renewed) => *session = Some(renewed),
             Err(close) => break close,
@@ -143,24 +144,24 @@ async fn serve_requests(broker: &Arc<KafkaBroker>, admitted: Admitted, sasl: Opt
     quotas::charge_time(broker, &mut connection.context);
     broker.queues.disconnected(broker, &connection.context);
     drop(connection);
-    _ = timeout(END, socket.end()).await;
+    _ = timeout(CLOSE_TIMEOUT, socket.end()).await;
     close
 }
 
-/// Limits the log lines about clients' mistakes to a few a second, whatever the clients do.
+/// Rate-limits log lines about client errors, so that clients cannot flood the log.
 static LINES: LineLimit = LineLimit::new(5);
 
-/// A request other than Produce, started and not finished.
+/// An in-flight request other than Produce.
 struct Running {
     future: Pin<Box<dyn Future<Output = Handled> + Send>>,
     api: usize,
     started: Instant,
-    /// When the handler first had to wait.
+    /// When the handler first returned `Pending`.
     waits_since: Option<Instant>,
     share: Share,
 }
 
-/// A whole frame that waits for its turn.
+/// A fully received request that has not started yet.
 struct Frame {
     body: Bytes,
     share: Share,
@@ -172,32 +173,32 @@ struct Connection {
     context: RequestContext,
     budget: Budget,
     session: Option<Session>,
-    /// The frame with which the client signs in again, once all answers before it are sent.
+    /// A SaslHandshake frame for re-authentication. It is handled once all earlier responses are sent.
     renewal: Option<Bytes>,
-    /// Until when a quota delays the client.
+    /// Fires when the client's throttle time ends.
     delayed: Option<Pin<Box<Sleep>>>,
     incoming: BytesMut,
     read_bytes: usize,
-    /// The frame whose bytes are coming in, once its length is known and taken from the budget.
-    frame: Option<Beginning>,
+    /// The partially received frame, once its length is known and its memory is reserved.
+    frame: Option<PartialFrame>,
     waiting_for_budget: Option<Pin<Box<dyn Future<Output = Share> + Send>>>,
     /// A frame that was read, but may not start yet.
     held: Option<Frame>,
-    /// Whether the last turn read from the socket.
+    /// Whether reading from the socket was enabled during the last poll.
     reading: bool,
     produces: VecDeque<PendingProduce>,
     produce_bytes: usize,
-    /// Number of the first produce in `produces`.
+    /// The sequence number of the first request in `produces`.
     first_produce: u64,
     running: Option<Running>,
     completions: Arc<CompletionQueue>,
     finished: Vec<(u64, AppendResult)>,
     output: Output,
-    greeted: bool,
-    /// When the client first asked for leaders or coordinators since this broker was cut off.
-    misled_since: Option<Instant>,
+    protocol_checked: bool,
+    /// The time of the client's first leader or coordinator lookup since this broker became isolated from its cluster.
+    stale_lookups_since: Option<Instant>,
     ended: bool,
-    /// Why the connection will be closed, once the requests before are answered.
+    /// If set, the connection closes for this reason once the pending responses are sent.
     closing: Option<Close>,
     last_active: Instant,
     received: u64,
@@ -205,24 +206,24 @@ struct Connection {
     timer: Pin<Box<Sleep>>,
 }
 
-/// A frame whose length is known.
-struct Beginning {
+/// A partially received frame whose length is known.
+struct PartialFrame {
     length: usize,
     share: Share,
     progress: Progress,
 }
 
-/// How fast a frame comes in, while it is read.
+/// The baseline for measuring a frame's receive rate.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
-    /// When reading began, or went on after a pause.
+    /// When reading started or last resumed.
     since: Instant,
-    /// [`Connection::received`] at that time.
+    /// The value of `Connection::received` at `since`.
     received: u64,
 }
 
 impl Progress {
-    /// Whether `length` bytes come in slower than from any honest client.
+    /// Whether a frame of `length` bytes is arriving below the minimum rate.
     fn is_slow(self, length: usize, now: Instant, received: u64) -> bool {
         let waited = now - self.since;
         let rate = if length >= LARGE_FRAME { LARGE_FRAME_RATE } else { FRAME_RATE };
@@ -254,8 +255,8 @@ impl Connection {
             completions: Arc::default(),
             finished: Vec::new(),
             output: Output::default(),
-            greeted: false,
-            misled_since: None,
+            protocol_checked: false,
+            stale_lookups_since: None,
             ended: false,
             closing: None,
             last_active: now,
@@ -265,7 +266,8 @@ impl Connection {
         }
     }
 
-    /// Takes one turn; pending until there is reason for another. Ready with a frame where the client signs in again.
+    /// Drives the connection. Resolves to the SaslHandshake frame if the client re-authenticates, or to the reason for
+    /// closing.
     fn poll(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<Result<Bytes, Close>> {
         let begun = self.context.worked.map(|_| Instant::now());
         let turned = self.turn(stream, context);
@@ -280,7 +282,7 @@ impl Connection {
                 Poll::Ready(Ok(handshake))
             }
             Ok(true) => {
-                // Let other connections run first: one that always has something to read must not starve them.
+                // Yield, so that a connection that always has data to read cannot starve the others.
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
@@ -289,7 +291,7 @@ impl Connection {
         }
     }
 
-    /// Does what can be done now. True: there may be more to do at once.
+    /// Runs one read, dispatch and write pass without blocking. Returns true if more work may be ready.
     fn turn(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         self.delayed.take_if(|delay| delay.as_mut().poll(context).is_ready());
         let mut more = false;
@@ -307,18 +309,18 @@ impl Connection {
             .and_then(|()| self.poll_running(context))
             .and_then(|()| self.start_requests(context));
         if let Err(close) = step {
-            self.close_behind_answers(close);
+            self.close_after_responses(close);
         }
         let was_full = !self.may_take_more();
         self.write(stream, context)?;
-        if !could_read && self.produces.is_empty() && self.running.is_none() && self.is_braked() {
-            // No event of this connection reports that the flusher's queue has room again: look again soon.
-            self.timer.as_mut().reset(Instant::now() + BRAKE_INTERVAL);
+        if !could_read && self.produces.is_empty() && self.running.is_none() && self.has_backpressure() {
+            // Nothing wakes this connection when the flush queue drains, so poll with the timer.
+            self.timer.as_mut().reset(Instant::now() + BACKPRESSURE_POLL_INTERVAL);
         }
         let unsent = self.output.bytes();
         self.check_timer(context)?;
         if self.output.bytes() > unsent {
-            // Send the answers to produces that have just timed out now, not when something else wakes this connection.
+            // Produce requests have just timed out. Send their responses now instead of at the next wakeup.
             self.write(stream, context)?;
         }
         if self.is_over() {
@@ -326,22 +328,23 @@ impl Connection {
             return Err(self.closing.take().unwrap_or(stopped));
         }
         if self.incoming.is_empty() && !more {
-            // An idle connection owns no buffer.
+            // Free the read buffer while the connection is idle.
             self.incoming = BytesMut::new();
         }
-        // Answers that were sent, or a waiting frame that started, may have made room again.
+        // Sending responses or starting the held frame may have unblocked more work.
         let has_room_again = was_full && self.may_take_more();
         Ok(more || (self.may_read() && !could_read) || has_room_again || self.may_start_held())
     }
 
-    /// Takes no more requests. Those that came before are still answered, because the client counts on it.
-    fn close_behind_answers(&mut self, close: Close) {
+    /// Stops accepting requests. Requests that have already started still get their responses before the connection
+    /// closes.
+    fn close_after_responses(&mut self, close: Close) {
         self.closing.get_or_insert(close);
         self.held = None;
         self.frame = None;
         self.waiting_for_budget = None;
         self.incoming = BytesMut::new();
-        // `answer_produces` stops at a failed produce with `acks=0`; the produces behind it still need their answers.
+        // `answer_produces` stops at a failed `acks=0` request, but later produce requests still need their responses.
         while self.answer_produces().is_err() {}
     }
 
@@ -352,12 +355,12 @@ impl Connection {
             && self.held.is_none()
             && self.waiting_for_budget.is_none()
             && self.may_take_more()
-            && !self.is_braked()
+            && !self.has_backpressure()
     }
 
-    /// Whether the flusher's queue is full. Then requests stay in the clients' sockets, unless the node has withdrawn: it rejects
-    /// every produce then, which sends clients to the new leaders.
-    fn is_braked(&self) -> bool {
+    /// Whether reads are paused because the flush queue is full. A node that has withdrawn from leadership keeps
+    /// reading: it rejects every produce request, which redirects clients to the new leaders.
+    fn has_backpressure(&self) -> bool {
         self.broker.node.flusher_stats().queued_bytes > MAX_NOT_DURABLE && !self.broker.node.has_withdrawn()
     }
 
@@ -370,17 +373,17 @@ impl Connection {
             && !self.produces.back().is_some_and(PendingProduce::is_checking)
     }
 
-    /// Takes no request for this time, because the client is over a quota (KIP-219).
+    /// Throttles a client that exceeded a quota: no request starts for `delay` (KIP-219).
     fn delay(&mut self, delay: Duration, context: &Context<'_>) {
         if !delay.is_zero() {
             self.broker.metrics.throttle(self.context.api, delay);
             self.delayed = Some(Box::pin(tokio::time::sleep(delay)));
-            // The next turn registers the timer.
+            // Poll again, so that the new timer registers its waker.
             context.waker().wake_by_ref();
         }
     }
 
-    /// Reads what has arrived, up to a full buffer. True: the buffer was filled, and there may be more.
+    /// Reads the available bytes. Returns true if they filled the buffer, so more may be waiting.
     fn read(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Result<bool, Close> {
         loop {
             self.make_room();
@@ -391,7 +394,7 @@ impl Connection {
             };
             if read == 0 {
                 self.ended = true;
-                // The client has left, so the running request needs no answer.
+                // The client disconnected, so cancel the running request.
                 self.running = None;
                 return Ok(false);
             }
@@ -405,11 +408,11 @@ impl Connection {
             if read < self.read_bytes / 8 {
                 self.read_bytes = (self.read_bytes / 2).max(*READ_BYTES.start());
             }
-            // A read that did not fill the buffer emptied the socket: the next one only registers for new bytes.
+            // A short read drained the socket. Loop once more to register for read readiness.
         }
     }
 
-    /// Reserves room for the rest of the frame that is coming in. Its pages are touched as bytes arrive, not before.
+    /// Reserves buffer capacity for the rest of the current frame. The pages are only touched as bytes arrive.
     fn make_room(&mut self) {
         let room = self.incoming.capacity() - self.incoming.len();
         let rest =
@@ -419,14 +422,14 @@ impl Connection {
         }
     }
 
-    /// The next whole frame, if it is there.
+    /// Returns the next frame if it has been fully received.
     fn next_frame(&mut self, context: &mut Context<'_>) -> Result<Option<Frame>, Close> {
         if self.frame.is_none() {
             let Some(length) = self.next_length()? else { return Ok(None) };
             let Some(share) = self.take_budget(length, context) else { return Ok(None) };
             let now = self.last_active;
             let progress = Progress { since: now, received: self.received };
-            self.frame = Some(Beginning { length, share, progress });
+            self.frame = Some(PartialFrame { length, share, progress });
             if self.incoming.len() < 4 + length && self.timer.deadline() > now + PROGRESS_INTERVAL {
                 self.timer.as_mut().reset(now + PROGRESS_INTERVAL);
             }
@@ -436,7 +439,8 @@ impl Connection {
                 self.incoming.advance(4);
                 let body = self.incoming.split_to(frame.length).freeze();
                 if frame.length > *READ_BYTES.end() {
-                    // Else the next read would go on in this frame's allocation, and keep it after its share of the budget is returned.
+                    // Switch to a new buffer. Reading on into this frame's allocation would keep it alive after its
+                    // memory reservation is released.
                     self.incoming = BytesMut::from(&self.incoming[..]);
                 }
                 Ok(Some(Frame { body, share: frame.share, arrived: self.last_active }))
@@ -450,11 +454,11 @@ impl Connection {
 
     fn next_length(&mut self) -> Result<Option<usize>, Close> {
         let Some(prefix) = self.incoming.first_chunk::<4>() else { return Ok(None) };
-        if !self.greeted {
+        if !self.protocol_checked {
             if let Some(protocol) = other_protocol(prefix) {
                 return Err(Close::OtherProtocol(protocol));
             }
-            self.greeted = true;
+            self.protocol_checked = true;
         }
         let length = i32::from_be_bytes(*prefix);
         let limit = self.broker.config.request_max_bytes.min(self.broker.budget.largest());
@@ -499,14 +503,14 @@ impl Connection {
             self.start(frame, context)?;
         }
         if self.held.is_none() && self.may_take_more() && self.stop_deadline.is_none() {
-            // While a request runs, read one more whole frame and then stop. Until one has come, reads go on, so that a client that
-            // closes the connection is noticed.
+            // While a request runs, read ahead by at most one frame. Reading until then lets the broker notice if the
+            // client disconnects.
             self.held = self.next_frame(context)?;
         }
         Ok(())
     }
 
-    /// Whether the frame that [`Connection::start_requests`] put aside may start now.
+    /// Whether the request in `held` can start now.
     fn may_start_held(&self) -> bool {
         self.running.is_none() && self.may_take_more() && self.held.is_some() && self.produces.is_empty()
     }
@@ -521,7 +525,7 @@ impl Connection {
             self.check_user()?;
         }
         if api::is_lookup(&frame.body) {
-            self.check_in_touch()?;
+            self.check_stale_lookups()?;
         }
         let number = self.first_produce + self.produces.len() as u64;
         let started = api::start(&self.broker, &mut self.context, frame.body, number, &self.completions)?;
@@ -531,12 +535,12 @@ impl Connection {
                 self.produce_bytes += frame.share.bytes();
                 self.broker.metrics.phases(produce.api).queue.observe((now - frame.arrived).as_secs_f64());
                 produce.started = now;
-                produce.wait_on(now);
+                produce.schedule_next_check(now);
                 produce.share = Some(frame.share);
                 if produce.deadline < self.timer.deadline() {
                     self.timer.as_mut().reset(produce.deadline);
                 }
-                // Registers this connection to be woken when the check of the batches ends.
+                // Register to be woken when batch validation finishes.
                 produce.poll_checks(context);
                 self.delay(
                     Duration::from_millis(produce.response.throttle_time_ms.unsigned_abs().into()),
@@ -554,12 +558,13 @@ impl Connection {
         }
     }
 
-    /// Fails if the client keeps asking a broker whose metadata may be stale. librdkafka asks no other broker while it has a connection.
-    /// The first requests are served, because no other broker may be left.
-    fn check_in_touch(&mut self) -> Result<(), Close> {
-        self.misled_since =
-            self.broker.node.is_out_of_touch().then(|| self.misled_since.unwrap_or_else(Instant::now));
-        match self.misled_since {
+    /// Closes the connection if the client keeps sending lookups while this broker's metadata may be stale, because
+    /// librdkafka tries no other broker while it is connected. The first lookups are still served, since this may be
+    /// the only broker left.
+    fn check_stale_lookups(&mut self) -> Result<(), Close> {
+        self.stale_lookups_since =
+            self.broker.node.is_out_of_touch().then(|| self.stale_lookups_since.unwrap_or_else(Instant::now));
+        match self.stale_lookups_since {
             Some(since) if since.elapsed() >= STALE_LOOKUPS => Err(Close::CutOff),
             _ => Ok(()),
         }
@@ -568,7 +573,10 @@ impl Connection {
     /// Fails if the client's user was deleted.
     fn check_user(&self) -> Result<(), Close> {
         match self.context.is_deleted(&self.broker) {
-            true => Err(Close::SignIn(format!("the user {:?} was deleted", self.context.principal.name()))),
+            true => Err(Close::Authentication(format!(
+                "the user {:?} was deleted",
+                self.context.principal.name()
+            ))),
             false => Ok(()),
         }
     }
@@ -578,11 +586,11 @@ impl Connection {
         let Poll::Ready(handled) = running.future.as_mut().poll(context) else {
             running.waits_since.get_or_insert_with(Instant::now);
             if self.ended && api::may_wait(running.api) {
-                // The client has closed the connection: nobody would read the answer, whatever the request waits for.
+                // The client disconnected, so there is no point in waiting to respond.
                 self.running = None;
                 return Ok(());
             }
-            if api::lets_go_of_frame(running.api) {
+            if api::releases_frame_early(running.api) {
                 running.share.give_back();
             }
             return Ok(());
@@ -605,7 +613,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the results of finished appends, and queues the answers that are complete and next in order.
+    /// Collects the results of finished appends and queues the completed responses in request order.
     fn finish_produces(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         let refused = self.produces.back_mut().is_some_and(|produce| produce.poll_checks(context));
         if self.completions.poll_finished(context).is_pending() {
@@ -615,7 +623,7 @@ impl Connection {
         self.completions.drain(&mut finished);
         for (token, result) in finished.drain(..) {
             let (number, slot) = PendingProduce::split(token);
-            // A produce that timed out has left the queue: its number is below `first_produce`.
+            // A request that timed out is no longer queued: its sequence number is below `first_produce`.
             let place = number.checked_sub(self.first_produce).and_then(|place| usize::try_from(place).ok());
             if let Some(produce) = place.and_then(|place| self.produces.get_mut(place)) {
                 produce.finish(slot, result);
@@ -633,7 +641,7 @@ impl Connection {
             let now = *now.get_or_insert_with(Instant::now);
             self.last_active = now;
             let phases = self.broker.metrics.phases(produce.api);
-            // Its batches were submitted before `started`, so all of this time is a wait.
+            // The batches were submitted before `started`, so all time since then was spent waiting.
             let waited = (now - produce.started).as_secs_f64();
             [&phases.local].into_iter().chain(&phases.remote).for_each(|phase| phase.observe(waited));
             let Some(share) = produce.share.take() else { continue };
@@ -657,7 +665,7 @@ impl Connection {
             self.last_active = Instant::now();
         }
         match result {
-            Poll::Ready(Err(error)) if is_of_a_segment(&error) => Err(Close::CutSegment(error)),
+            Poll::Ready(Err(error)) if is_segment_error(&error) => Err(Close::TruncatedSegment(error)),
             Poll::Ready(result) => Ok(result?),
             Poll::Pending => {
                 let next_check = Instant::now() + PROGRESS_INTERVAL;
@@ -671,7 +679,7 @@ impl Connection {
 
     /// Whether nothing is left to do on this connection.
     fn is_over(&self) -> bool {
-        // A client with `acks=0` may have left while a quota delays its last batches.
+        // An `acks=0` client may disconnect while its last batches are throttled. They must still be processed.
         let has_left =
             self.ended && (self.delayed.is_none() || (self.incoming.is_empty() && self.held.is_none()));
         (has_left || self.closing.is_some() || self.stop_deadline.is_some())
@@ -694,8 +702,8 @@ impl Connection {
     fn check_timer(&mut self, context: &mut Context<'_>) -> Result<(), Close> {
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
-            if now - self.timer.deadline() > LATE {
-                // The process stood still, and read nothing in that time.
+            if now - self.timer.deadline() > STALL_THRESHOLD {
+                // The process was paused, so do not count that time against the client.
                 self.restart_progress();
             }
             if self.stop_deadline.is_some_and(|deadline| now >= deadline) {
@@ -703,16 +711,16 @@ impl Connection {
             }
             self.check_progress(now)?;
             let is_unread = !self.output.is_empty() && now - self.last_active >= PROGRESS_INTERVAL;
-            if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_tight() {
+            if is_unread && self.output.memory() >= UNREAD_BYTES && self.budget.is_under_pressure() {
                 return Err(Close::Unread);
             }
-            self.look_at_produces(now)?;
+            self.check_produce_deadlines(now)?;
             let busy = self.running.is_some() || !self.produces.is_empty();
             let idle_at = if busy { now } else { self.last_active } + self.broker.config.connections_max_idle;
             if now >= idle_at {
                 return Err(Close::Idle);
             }
-            // A finished produce only waits for the answers before it, so its deadline no longer counts.
+            // A finished produce request is only waiting for earlier responses, so its deadline no longer applies.
             let waiting = self.produces.iter().filter(|produce| !produce.is_finished());
             let produce_at = waiting.map(|produce| produce.deadline).min();
             let slow_at = (self.frame.is_some() || !self.output.is_empty()).then(|| now + PROGRESS_INTERVAL);
@@ -723,7 +731,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Fails if a frame comes in slower than from any honest client. Only the time in which we read counts.
+    /// Fails if the current frame is arriving below the minimum rate. Time during which the broker paused reading is
+    /// excluded.
     fn check_progress(&self, now: Instant) -> Result<(), Close> {
         match &self.frame {
             Some(frame) if self.reading && frame.progress.is_slow(frame.length, now, self.received) => {
@@ -733,31 +742,32 @@ impl Connection {
         }
     }
 
-    /// Starts a new measurement: the client is not to blame for what it could not send while we did not read.
+    /// Restarts the receive rate measurement, so that the client is not penalized for time when the broker was not
+    /// reading.
     fn restart_progress(&mut self) {
         if let Some(frame) = &mut self.frame {
             frame.progress = Progress { since: Instant::now(), received: self.received };
         }
     }
 
-    fn look_at_produces(&mut self, now: Instant) -> Result<(), Close> {
+    fn check_produce_deadlines(&mut self, now: Instant) -> Result<(), Close> {
         for produce in self.produces.iter_mut().filter(|produce| !produce.is_finished()) {
             if produce.deadline <= now {
-                produce.look(now);
+                produce.fail_expired(now);
             }
         }
         self.answer_produces()
     }
 }
 
-/// Whether a write failed because of a segment's bytes, and not because of the socket: the file ended too early, or the system found no
-/// bytes behind a map of it (EFAULT).
-fn is_of_a_segment(error: &io::Error) -> bool {
+/// Whether a write failed because of the segment file being sent rather than the socket: an unexpected end of file, or
+/// EFAULT from a memory map of a truncated file.
+fn is_segment_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::UnexpectedEof
         || error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error())
 }
 
-/// The protocol that the first four bytes of a connection belong to, if they are known not to be a frame's length.
+/// Recognizes common non-Kafka protocols from the first four bytes of a connection.
 fn other_protocol(prefix: &[u8; 4]) -> Option<&'static str> {
     match prefix {
         b"GET " | b"POST" | b"HEAD" | b"PUT " | b"OPTI" | b"DELE" | b"CONN" | b"PATC" | b"TRAC" => {
@@ -774,9 +784,9 @@ fn other_protocol(prefix: &[u8; 4]) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// Proves: fault I01 (honest clients are not closed for it).
+    /// Proves: fault I01 (well-behaved clients are not disconnected as slow).
     #[test]
-    fn a_frame_is_slow_only_by_the_time_in_which_it_was_read() {
+    fn frame_rate_excludes_paused_reads() {
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
         let large = 8 << 20;
@@ -786,7 +796,7 @@ mod tests {
         assert!(!progress.is_slow(large, after(10), 1_000 + 10 * LARGE_FRAME_RATE));
         assert!(progress.is_slow(1_000, after(20), 1_000 + 20 * FRAME_RATE - 1));
         assert!(!progress.is_slow(1_000, after(20), 1_000 + 20 * FRAME_RATE));
-        // Nothing was read for a minute: only what comes afterwards is measured.
+        // After a one-minute pause in reading, the measurement starts over.
         let resumed = Progress { since: after(60), received: 5_000 };
         assert!(!resumed.is_slow(large, after(69), 5_000));
         assert!(!resumed.is_slow(large, after(70), 5_000 + 10 * LARGE_FRAME_RATE));

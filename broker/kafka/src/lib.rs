@@ -11,13 +11,13 @@ use std::{ops::Deref, sync::Arc};
 
 use alluvium_service::broker::Broker;
 
-use crate::api::{fetch::session::Sessions, metadata::ready::ReadyMetadata};
+use crate::api::{fetch::session::Sessions, metadata::ready::MetadataResponseCache};
 
 /// The broker, with the caches that all its Kafka listeners share.
 pub struct KafkaBroker {
     broker: Arc<Broker>,
     fetch_sessions: Sessions,
-    ready_metadata: ReadyMetadata,
+    metadata_response_cache: MetadataResponseCache,
 }
 
 impl KafkaBroker {
@@ -26,11 +26,11 @@ impl KafkaBroker {
         let kafka = Arc::new(Self {
             broker: Arc::clone(broker),
             fetch_sessions,
-            ready_metadata: ReadyMetadata::default(),
+            metadata_response_cache: MetadataResponseCache::default(),
         });
         let weak = Arc::downgrade(&kafka);
         let _ = broker.local.set(Box::new(move |context, frame| match weak.upgrade() {
-            Some(kafka) => Box::pin(api::answer_whole(kafka, context, frame)),
+            Some(kafka) => Box::pin(api::handle_frame(kafka, context, frame)),
             None => Box::pin(std::future::ready(bytes::Bytes::new())),
         }));
         kafka

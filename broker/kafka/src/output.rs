@@ -1,7 +1,7 @@
-//! The answers that a connection still has to write, in order, as pieces that are never copied together.
+//! A connection's queue of unsent responses. Responses are kept as separate pieces to avoid copying.
 //!
-//! Pieces in memory leave with one vectored write for all answers that are ready; ranges of files leave by `sendfile`
-//! from a thread that may wait for the disk, on a duplicate of the socket's descriptor.
+//! The in-memory pieces of all ready responses are sent in one vectored write. File ranges are sent with `sendfile`
+//! from a blocking thread, using a duplicate of the socket's descriptor.
 
 mod sealed;
 
@@ -34,9 +34,10 @@ use tokio::{
     time::Instant,
 };
 
-/// Bytes of memory that one connection hands to the kernel before other connections have their turn: copying them is this thread's work.
+/// How many in-memory bytes a connection writes before yielding to other connections, since the copy into the kernel
+/// runs on the request thread.
 const TURN_BYTES: usize = 512 << 10;
-/// Most slices of one vectored write (Linux takes 1,024).
+/// Maximum number of slices per vectored write (Linux allows 1,024).
 const SLICES: usize = 128;
 
 fn len(piece: &Piece) -> usize {
@@ -46,17 +47,17 @@ fn len(piece: &Piece) -> usize {
     }
 }
 
-/// An answer, ready to be written.
+/// An encoded response, ready to be written.
 #[derive(Debug, Default)]
 pub struct Answer {
-    /// Its bytes, frame length first.
+    /// The response bytes, starting with the length prefix.
     pub pieces: Vec<Piece>,
-    /// For how long the connection takes no request after it, because of a quota.
+    /// The throttle time: how long the connection accepts no requests after this response.
     pub delay: std::time::Duration,
 }
 
 impl Answer {
-    /// The memory that it takes. Records that come `from_files` are in the page cache.
+    /// The memory to charge for this response. With `from_files`, records are in the page cache and are not counted.
     pub(crate) fn memory(&self, from_files: bool) -> usize {
         self.pieces.iter().filter(|piece| !from_files || matches!(piece, Piece::Encoded(_))).map(len).sum()
     }
@@ -68,23 +69,25 @@ impl From<Vec<Piece>> for Answer {
     }
 }
 
-/// What to settle when the last byte of an answer was handed to the kernel: its share of the budget, and its metric.
+/// Bookkeeping for a queued response. Once its last byte is written, its memory is released and its send time is
+/// recorded.
 #[derive(Debug)]
 struct Receipt {
-    /// How many pieces must have left the queue by then.
+    /// The response is fully written once `Output::removed` reaches this count.
     until: u64,
     ready: Instant,
     send: Histogram,
     share: Share,
 }
 
-/// The queue of one connection.
+/// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// The node's number of commits when a file was last sent; `committed` is when that number was last seen to grow.
+    /// The node's WAL group commit count when a file was last sent. `committed` is when that count was last seen to
+    /// increase.
     rounds: Option<u64>,
     committed: Option<Instant>,
-    /// Files for which the system may read ahead.
+    /// Files for which kernel readahead is enabled.
     read_ahead: Vec<Weak<dyn DiskFile>>,
     pieces: VecDeque<Piece>,
     bytes: usize,
@@ -92,30 +95,31 @@ pub struct Output {
     added: u64,
     removed: u64,
     sending: Option<JoinHandle<io::Result<usize>>>,
-    /// For a client in TLS: the first bytes of the queue, a range of a file that is being read for it, and whether sealed bytes wait for
-    /// the socket.
+    /// TLS only. `collected` is plaintext copied from the front of the queue, `reading` is a file read in progress, and
+    /// `unflushed` is set while encrypted bytes are waiting for the socket.
     collected: Bytes,
     reading: Option<JoinHandle<io::Result<Bytes>>>,
     unflushed: bool,
 }
 
 impl Output {
-    /// Bytes not yet handed to the kernel.
+    /// Bytes not yet written to the socket.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Bytes of the budget that are held until the responses are written.
+    /// Bytes of the memory budget held by unsent responses.
     pub(crate) fn memory(&self) -> usize {
         self.receipts.iter().map(|receipt| receipt.share.bytes()).sum()
     }
 
-    /// Whether everything was handed to the kernel.
+    /// Whether everything has been written to the socket.
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && !self.unflushed
     }
 
-    /// Queues an answer. Once it is written, `share` is returned to the budget and `send` observes the time since `ready`.
+    /// Queues a response. Once it is written, `share` is returned to the budget and `send` observes the time since
+    /// `ready`.
     pub fn push(&mut self, answer: Answer, share: Share, ready: Instant, send: &Histogram) {
         for piece in answer.pieces {
             if len(&piece) > 0 {
@@ -127,9 +131,9 @@ impl Output {
         self.receipts.push_back(Receipt { until: self.added, ready, send: send.clone(), share });
     }
 
-    /// Writes until the queue is empty, the socket takes no more, or 512 KiB of memory were written: then other connections have their
-    /// turn. Ready once the queue is empty. The number of bytes written by this call is added to `written` in any case. `rounds` is the
-    /// node's number of commits: while it grows, files are read in a way that lets commits use the disk first.
+    /// Writes until the queue is empty (`Ready`), the socket is full, or `TURN_BYTES` were written from memory and it
+    /// is time to yield. Always adds the bytes written to `written`. `rounds` is the node's WAL group commit count:
+    /// while it is increasing, file reads are limited so that commits get the disk first.
     pub fn poll_write(
         &mut self,
         socket: &mut Socket,
@@ -139,7 +143,7 @@ impl Output {
     ) -> Poll<io::Result<()>> {
         let stream = match socket {
             Socket::Plain(stream) => stream,
-            Socket::Tls(stream) => return self.poll_seal(stream, context, rounds, written),
+            Socket::Tls(stream) => return self.poll_write_tls(stream, context, rounds, written),
         };
         let mut turn = TURN_BYTES;
         loop {
@@ -209,7 +213,7 @@ impl Output {
                         return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
                     }
                     Ok(sent) => return Poll::Ready(Ok(sent)),
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => forget_writable(stream),
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => clear_write_readiness(stream),
                     Err(error) => return Poll::Ready(Err(error)),
                 }
             }
@@ -225,26 +229,27 @@ impl Output {
         }
     }
 
-    /// How to read a file now. A connection's first call cannot know whether commits go on, and lets the system read ahead.
-    fn ahead(&mut self, file: &Arc<dyn DiskFile>, rounds: u64) -> Ahead {
+    /// Chooses the readahead mode for `file`. On a connection's first call there is no commit history yet, so readahead
+    /// is allowed.
+    fn ahead(&mut self, file: &Arc<dyn DiskFile>, rounds: u64) -> ReadAhead {
         if self.rounds.replace(rounds).is_some_and(|before| before != rounds) {
             self.committed = Some(Instant::now());
         }
-        let commits_go_on = self.committed.is_some_and(|at| at.elapsed() < QUIET);
+        let is_committing = self.committed.is_some_and(|at| at.elapsed() < QUIET);
         let known =
             self.read_ahead.iter().position(|known| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(file)));
-        match (commits_go_on, known) {
-            (false, Some(_)) => Ahead::System,
+        match (is_committing, known) {
+            (false, Some(_)) => ReadAhead::System,
             (false, None) => {
                 self.read_ahead.retain(|known| known.strong_count() > 0);
                 self.read_ahead.push(Arc::downgrade(file));
-                Ahead::System
+                ReadAhead::System
             }
             (true, Some(known)) => {
                 self.read_ahead.swap_remove(known);
-                Ahead::Stopped
+                ReadAhead::Stopped
             }
-            (true, None) => Ahead::Nothing,
+            (true, None) => ReadAhead::Nothing,
         }
     }
 
@@ -280,9 +285,9 @@ impl Output {
     }
 }
 
-/// Makes tokio forget that a socket is writable, after another thread found it full. Not if the socket has room again by now: the
-/// system's event for that may have come before this call, and would not come again.
-fn forget_writable(stream: &TcpStream) {
+/// Clears Tokio's cached write readiness after another thread found the socket full. Does nothing if the socket is
+/// writable again, because that readiness event may already have fired and would not repeat.
+fn clear_write_readiness(stream: &TcpStream) {
     let look = || {
         let mut socket = [PollFd::new(stream, PollFlags::OUT)];
         match poll(&mut socket, Some(&Timespec::default()))? {
@@ -290,41 +295,41 @@ fn forget_writable(stream: &TcpStream) {
             _ => Ok(()),
         }
     };
-    // The next write meets the same error as `poll`, and reports it.
+    // Ignore errors: the next write will hit and report the same one.
     let looked: io::Result<()> = stream.try_io(Interest::WRITABLE, look);
     drop(looked);
 }
 
-/// Bytes of a file that are requested from the disk at once while commits go on. The system itself reads megabytes ahead, which queue up
-/// in the disk before the next commit's `fdatasync`: beside one such reader the p99 of producing was 60 times as high; with two pieces of
-/// this size in the queue there still were spikes. While nobody commits, the system's way is faster and takes less processor.
+/// The disk read size while WAL commits are in progress. Kernel readahead queues megabytes of reads ahead of the next
+/// commit's `fdatasync`: one such consumer raised p99 produce latency 60-fold, and even two outstanding reads of this
+/// size caused spikes. Without commits, kernel readahead is faster and uses less CPU.
 const PIECE_BYTES: u64 = 128 << 10;
 
-/// How long after a commit more commits are expected.
+/// Readahead stays disabled for this long after the last observed WAL commit.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// How long the sending thread waits for room in the socket. A client that reads makes room for the next hundred KiB in a fraction of this
-/// time. Returning to the connection each time instead would take a thousand turns a second per reader from the thread that also serves
-/// producers.
+/// How long the sending thread waits for a full socket to become writable. An active client drains 100 KiB in a
+/// fraction of this time. Returning to the connection task each time would wake the request thread, which also serves
+/// producers, a thousand times per second per consumer.
 const SOCKET_PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 
-/// More than the system reads ahead.
+/// An upper bound on the kernel's readahead window.
 const READ_AHEAD_BYTES: u64 = 16 << 20;
 
-/// How much of a file is read from the disk before it is sent.
+/// The readahead mode for sending a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ahead {
-    /// As much as the system sees fit.
+enum ReadAhead {
+    /// Normal kernel readahead.
     System,
-    /// Nothing from now on. What the system read ahead is dropped first, because each window of it has a mark that starts the next
-    /// read-ahead.
+    /// Readahead is being turned off. Pages that were already read ahead are dropped first, because they carry markers
+    /// that would trigger more readahead.
     Stopped,
-    /// Nothing.
+    /// No readahead.
     Nothing,
 }
 
-/// Waits up to `patience` until a socket takes bytes; returns whether it does.
-fn takes_more(socket: &OwnedFd, patience: Timespec) -> io::Result<bool> {
+/// Waits for the socket to become writable. Returns false on timeout.
+fn wait_writable(socket: &OwnedFd, patience: Timespec) -> io::Result<bool> {
     match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&patience)) {
         Ok(ready) => Ok(ready > 0),
         Err(rustix::io::Errno::INTR) => Ok(true),
@@ -332,27 +337,27 @@ fn takes_more(socket: &OwnedFd, patience: Timespec) -> io::Result<bool> {
     }
 }
 
-/// Tells the system how much of a file to read ahead. If it refuses this advice, only speed suffers.
-fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: Ahead) {
+/// Applies the readahead mode to a file. Errors are ignored, since they only affect performance.
+fn prepare(file: &dyn DiskFile, range: Range<u64>, ahead: ReadAhead) {
     let position = range.start;
-    _ = file.advise(range, if ahead == Ahead::System { Advice::Normal } else { Advice::Random });
-    if ahead == Ahead::Stopped {
+    _ = file.advise(range, if ahead == ReadAhead::System { Advice::Normal } else { Advice::Random });
+    if ahead == ReadAhead::Stopped {
         _ = file.advise(position..position + READ_AHEAD_BYTES, Advice::DontNeed);
     }
 }
 
-/// Sends a range of a file until all of it is sent or the socket is full; in small pieces unless the system may read ahead.
+/// Sends a file range until it is done or the socket is full. If readahead is off, reads `PIECE_BYTES` at a time.
 fn send_file(
     socket: &OwnedFd,
     file: &dyn DiskFile,
     position: u64,
     len: usize,
-    ahead: Ahead,
+    ahead: ReadAhead,
 ) -> io::Result<usize> {
     let Some(descriptor) = file.descriptor() else { return copy_file(socket, file, position, len) };
     let mut offset = position;
     let end = position + len as u64;
-    let whole = ahead == Ahead::System;
+    let whole = ahead == ReadAhead::System;
     prepare(file, position..end, ahead);
     let mut asked = if whole { end } else { position };
     while offset < end {
@@ -365,7 +370,7 @@ fn send_file(
         match log_store::sys::send_file(socket.as_fd(), descriptor, &mut offset, left) {
             Ok(0) => break,
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(rustix::io::Errno::AGAIN) if takes_more(socket, SOCKET_PATIENCE)? => {}
+            Err(rustix::io::Errno::AGAIN) if wait_writable(socket, SOCKET_PATIENCE)? => {}
             Err(rustix::io::Errno::AGAIN) if offset > position => break,
             Err(error) => return Err(error.into()),
         }
@@ -373,7 +378,7 @@ fn send_file(
     Ok(usize::try_from(offset - position).unwrap_or(usize::MAX))
 }
 
-/// The same for a file without a descriptor, as simulated disks have.
+/// Fallback for `send_file` when the file has no descriptor, as on simulated disks.
 fn copy_file(socket: &OwnedFd, file: &dyn DiskFile, position: u64, len: usize) -> io::Result<usize> {
     let mut buffer = vec![0; len.min(64 << 10)];
     let read = file.read_at(&mut buffer, position)?;
@@ -391,7 +396,8 @@ mod tests {
 
     use super::*;
 
-    /// A client, the broker's end of its connection, and that end as the sending thread has it.
+    /// Returns a client socket, the broker's end of the connection, and a duplicate of that end like the one the
+    /// sending thread uses.
     async fn connected() -> (TcpStream, TcpStream, OwnedFd) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -401,9 +407,9 @@ mod tests {
         (client.expect("connected"), stream, socket)
     }
 
-    /// While the node commits nothing the system reads ahead; once it does, what was read ahead of each file is given back.
+    /// Readahead is enabled while there are no commits. Once commits start, each file's readahead pages are dropped.
     #[test]
-    fn readers_give_way_while_commits_go_on() {
+    fn readahead_is_disabled_during_commits() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = |name| {
             let path = dir.path().join(name);
@@ -412,21 +418,21 @@ mod tests {
         };
         let (one, other) = (file("one"), file("other"));
         let mut output = Output::default();
-        assert_eq!(output.ahead(&one, 7), Ahead::System, "it cannot tell yet");
-        assert_eq!(output.ahead(&one, 7), Ahead::System);
-        assert_eq!(output.ahead(&other, 7), Ahead::System);
-        assert_eq!(output.ahead(&one, 8), Ahead::Stopped);
-        assert_eq!(output.ahead(&one, 8), Ahead::Nothing, "it was a moment ago");
-        assert_eq!(output.ahead(&other, 9), Ahead::Stopped, "each file once");
-        assert_eq!(output.ahead(&other, 9), Ahead::Nothing);
+        assert_eq!(output.ahead(&one, 7), ReadAhead::System, "it cannot tell yet");
+        assert_eq!(output.ahead(&one, 7), ReadAhead::System);
+        assert_eq!(output.ahead(&other, 7), ReadAhead::System);
+        assert_eq!(output.ahead(&one, 8), ReadAhead::Stopped);
+        assert_eq!(output.ahead(&one, 8), ReadAhead::Nothing, "it was a moment ago");
+        assert_eq!(output.ahead(&other, 9), ReadAhead::Stopped, "each file once");
+        assert_eq!(output.ahead(&other, 9), ReadAhead::Nothing);
         output.committed = output.committed.and_then(|at| at.checked_sub(QUIET));
-        assert_eq!(output.ahead(&other, 9), Ahead::System, "it is quiet again");
-        assert_eq!(output.ahead(&other, 10), Ahead::Stopped);
+        assert_eq!(output.ahead(&other, 9), ReadAhead::System, "it is quiet again");
+        assert_eq!(output.ahead(&other, 10), ReadAhead::Stopped);
     }
 
-    /// Another thread finds the socket full, and the socket has room again before the connection hears of that.
+    /// Another thread finds the socket full, but it becomes writable again before the connection is told.
     #[tokio::test]
-    async fn room_that_came_before_a_full_socket_was_heard_of_is_not_forgotten() {
+    async fn write_readiness_is_not_lost_in_a_race() {
         let (mut client, stream, socket) = connected().await;
         let mut buffer = vec![0; 1 << 20];
         for _ in 0..3 {
@@ -436,7 +442,7 @@ mod tests {
                 read.expect("the socket is open");
             }
             sleep(Duration::from_millis(5)).await;
-            forget_writable(&stream);
+            clear_write_readiness(&stream);
             timeout(Duration::from_secs(20), stream.writable())
                 .await
                 .expect("there is room")
@@ -449,12 +455,12 @@ mod tests {
         let (mut client, stream, socket) = connected().await;
         let mut buffer = vec![0; 1 << 20];
         stream.writable().await.expect("the socket is open");
-        // The client's side may take more bytes a moment later, so fill the socket several times.
+        // The client's side may accept more bytes a moment later, so fill the socket several times.
         for _ in 0..5 {
             while rustix::io::write(&socket, &buffer).is_ok() {}
             sleep(Duration::from_millis(10)).await;
         }
-        forget_writable(&stream);
+        clear_write_readiness(&stream);
         assert!(timeout(Duration::from_millis(20), stream.writable()).await.is_err(), "there is no room");
         while timeout(Duration::from_millis(1), stream.writable()).await.is_err() {
             assert_ne!(client.read(&mut buffer).await.expect("the socket is open"), 0);

@@ -40,18 +40,17 @@ use crate::{
     },
 };
 
-/// An API that is served.
+/// A supported Kafka API and its version range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Api {
-    /// Kafka's name.
     pub name: &'static str,
-    /// Its number.
     pub key: i16,
-    /// Lowest version announced to clients.
+    /// Lowest version advertised in ApiVersions.
     pub min: i16,
-    /// Highest version.
+    /// Highest supported version.
     pub max: i16,
-    /// Lowest version that is really served: Produce announces 0 for the sake of old librdkafka (KAFKA-18659).
+    /// Lowest version actually supported. It differs from `min` only for Produce, which advertises version 0 for old
+    /// librdkafka clients (KAFKA-18659).
     pub served_from: i16,
 }
 

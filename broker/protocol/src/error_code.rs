@@ -2,7 +2,7 @@
 
 macro_rules! error_codes {
     ($($(#[$meta:meta])* $name:ident = $number:literal $text:literal $($retriable:ident)?;)*) => {
-        /// An error code of Kafka's protocol.
+        /// A Kafka protocol error code.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(i16)]
         pub enum ErrorCode {
@@ -10,10 +10,9 @@ macro_rules! error_codes {
         }
 
         impl ErrorCode {
-            /// All codes.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The code of a number on the wire.
+            /// Looks up an error code by its wire value.
             pub fn from_number(number: i16) -> Option<Self> {
                 match number {
                     $($number => Some(Self::$name),)*
@@ -21,14 +20,14 @@ macro_rules! error_codes {
                 }
             }
 
-            /// Kafka's name of it.
+            /// The name used in Kafka's documentation, such as `NOT_COORDINATOR`.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
                 }
             }
 
-            /// Whether clients try again by themselves.
+            /// Whether clients retry automatically after this error.
             pub fn is_retriable(self) -> bool {
                 match self {
                     $(Self::$name => error_codes!(@retriable $($retriable)?),)*
@@ -179,7 +178,7 @@ error_codes! {
 }
 
 impl ErrorCode {
-    /// The number on the wire.
+    /// The error code's wire value.
     pub fn number(self) -> i16 {
         self as i16
     }

@@ -1,11 +1,11 @@
-//! Request and response headers, and whole messages with them.
+//! Request and response headers, and encoding and decoding of complete frames.
 //!
 //! | header | fields |
 //! | --- | --- |
-//! | request v1 | api key 2, api version 2, correlation id 4, client id (nullable, 16-bit length) |
-//! | request v2 (flexible) | the same, the client id still not compact, then tagged fields |
-//! | response v0 | correlation id 4 |
-//! | response v1 (flexible) | the same, then tagged fields; ApiVersions keeps v0 always |
+//! | request v1 | API key (i16), API version (i16), correlation ID (i32), client ID (nullable string) |
+//! | request v2 (flexible) | as v1 (the client ID is not compact), then tagged fields |
+//! | response v0 | correlation ID (i32) |
+//! | response v1 (flexible) | as v0, then tagged fields; ApiVersions always uses v0 |
 
 use bytes::Bytes;
 
@@ -14,20 +14,17 @@ use super::{
     primitive::{DecodeError, Field, Piece, Reader, Str, Writer},
 };
 
-/// What stands before a request's body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
-    /// The API.
     pub api_key: i16,
-    /// Its version.
     pub api_version: i16,
-    /// Echoed in the answer, bit by bit.
+    /// Echoed unchanged in the response.
     pub correlation_id: i32,
-    /// The client's own name; empty if it gave none.
+    /// Empty if the client sent null.
     pub client_id: Str,
 }
 
-/// Key and version of a frame, before anything else of it is looked at.
+/// Reads the API key and version of a request frame without decoding the rest.
 pub fn key_and_version(frame: &[u8]) -> Option<(i16, i16)> {
     match frame {
         [k0, k1, v0, v1, ..] => Some((i16::from_be_bytes([*k0, *k1]), i16::from_be_bytes([*v0, *v1]))),
@@ -36,10 +33,11 @@ pub fn key_and_version(frame: &[u8]) -> Option<(i16, i16)> {
 }
 
 impl RequestHeader {
-    /// Reads the header of a frame whose API is flexible from version `flexible` on; the body remains.
+    /// Decodes a request header and returns a reader positioned at the body. `flexible` is the API's first flexible
+    /// version.
     ///
     /// # Errors
-    /// Malformed.
+    /// The header is malformed.
     pub fn decode(frame: Bytes, flexible: i16) -> Result<(Self, Reader), DecodeError> {
         let mut reader = Reader::of_request(frame);
         let api_key = i16::read(&mut reader)?;
@@ -51,7 +49,6 @@ impl RequestHeader {
         Ok((Self { api_key, api_version, correlation_id, client_id }, body))
     }
 
-    /// Writes the header.
     fn encode(&self, writer: &mut Writer) {
         let flexible = writer.flexible();
         writer.set_flexible(false);
@@ -66,15 +63,15 @@ impl RequestHeader {
     }
 }
 
-/// Reads a request's body. What follows it is ignored, as Kafka does.
+/// Decodes a request body. As in Kafka, trailing bytes are ignored.
 ///
 /// # Errors
-/// Malformed.
+/// The body is malformed.
 pub fn decode_request<R: Request>(mut body: Reader) -> Result<R, DecodeError> {
     R::read(&mut body)
 }
 
-/// A whole frame of a request, its length included.
+/// Encodes a request frame, including its length prefix.
 pub fn encode_request<R: Request>(request: &R, version: i16, correlation_id: i32, client_id: &Str) -> Bytes {
     let mut writer = Writer::new(version, version >= R::FLEXIBLE);
     writer.put(&[0; 4]);
@@ -92,7 +89,7 @@ fn flexible_response_header<R: Request>(version: i16) -> bool {
     version >= R::FLEXIBLE && R::KEY != ApiVersionsRequest::KEY
 }
 
-/// A whole frame of a response, its length included, as pieces for a vectored write.
+/// Encodes a response frame, including its length prefix, as pieces for a vectored write.
 pub fn encode_response<R: Request>(response: &R::Response, version: i16, correlation_id: i32) -> Vec<Piece> {
     let mut writer = Writer::new(version, version >= R::FLEXIBLE);
     writer.put(&[0; 4]);
@@ -104,25 +101,25 @@ pub fn encode_response<R: Request>(response: &R::Response, version: i16, correla
     writer.finish_frame()
 }
 
-/// The frame of a response without records, from which [`repeat_response`] makes the answers to any number of requests.
+/// Encodes a response for reuse with `repeat_response`. The response must not contain records.
 pub fn encode_response_once<R: Request>(response: &R::Response, version: i16) -> Bytes {
     let mut pieces = encode_response::<R>(response, version, 0);
     match (pieces.pop(), pieces.is_empty()) {
         (Some(Piece::Encoded(frame)), true) => frame,
-        _ => unreachable!("only records make a second piece"),
+        _ => unreachable!("a response without records encodes to one piece"),
     }
 }
 
-/// The response of [`encode_response_once`] to one request. Only the correlation id, behind the length, is its own.
+/// Reuses a frame from `encode_response_once` with a new correlation ID, without copying the body.
 pub fn repeat_response(frame: &Bytes, correlation_id: i32) -> Vec<Piece> {
     let own = [&frame[..4], &correlation_id.to_be_bytes()].concat();
     vec![Piece::Encoded(own.into()), Piece::Encoded(frame.slice(8..))]
 }
 
-/// Reads a response (a frame without its length); its correlation id comes first.
+/// Decodes a response frame without its length prefix. Returns the correlation ID and the response.
 ///
 /// # Errors
-/// Malformed, or longer than the message.
+/// The frame is malformed or has trailing bytes.
 pub fn decode_response<R: Request>(frame: Bytes, version: i16) -> Result<(i32, R::Response), DecodeError> {
     let mut reader = Reader::new(frame, version, flexible_response_header::<R>(version));
     let correlation_id = i32::read(&mut reader)?;

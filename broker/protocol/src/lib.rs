@@ -1,7 +1,8 @@
-//! Kafka's wire protocol. Nothing outside this folder reads or writes protocol bytes, but for the frame's length in
-//! `connection.rs`.
+//! Kafka's wire protocol. All encoding and decoding happens here, except that connections read the frame length
+//! themselves.
 //!
-//! Reading order: [`primitive`] (bounded reading, pieces for writing), [`messages`] (the tables), [`header`], [`error_code`].
+//! Suggested reading order: `primitive` (`Reader` and `Writer`), `messages` (message definitions), `header`,
+//! `error_code`.
 
 pub mod apis;
 pub mod error_code;

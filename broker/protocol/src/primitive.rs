@@ -1,8 +1,8 @@
-//! Kafka's primitive types over bounded bytes.
+//! Encoding and bounds-checked decoding of Kafka's primitive types.
 //!
-//! Invariants of [`Reader`]: a length on the wire allocates nothing before the bytes for it are known to be there (an array
-//! of n elements needs at least n bytes), varints end within 5 (or 10) bytes, and what does not parse is a [`DecodeError`],
-//! never a panic. [`Writer`] keeps record bytes as slices, so that they reach the socket uncopied.
+//! `Reader` never allocates for a length field until it has checked that enough input remains (an array of n elements
+//! needs at least n bytes). Varints are limited to 5 (or 10) bytes. Malformed input yields a `DecodeError`, never a
+//! panic. `Writer` keeps record data as slices, so that it reaches the socket without being copied.
 
 use std::{borrow::Cow, fmt, ops::Deref};
 
@@ -10,34 +10,34 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use log_store::LogSlice;
 use uuid::Uuid;
 
-/// Bytes that are no message.
+/// The reason a message could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end before the field does.
-    #[error("{needed} bytes are needed where {left} are left")]
+    /// The input ends in the middle of a field.
+    #[error("truncated: {needed} bytes needed, but only {left} left")]
     Truncated {
-        /// What the field needs.
+        /// Bytes required by the field.
         needed: usize,
-        /// What there is.
+        /// Bytes remaining in the input.
         left: usize,
     },
-    /// An impossible length, count or value.
+    /// An invalid length, count or value.
     #[error("malformed: {0}")]
     Malformed(&'static str),
-    /// More bytes than the message has fields.
+    /// The number of bytes left over after the last field.
     #[error("{0} bytes follow the message")]
     Trailing(usize),
 }
 
-/// Text, as a slice of the frame it came in.
+/// A UTF-8 string. A decoded `Str` is a zero-copy slice of its frame.
 #[derive(Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Str(Bytes);
 
 impl Str {
-    /// Checks that the bytes are UTF-8.
+    /// Wraps bytes as a string without copying.
     ///
     /// # Errors
-    /// They are not.
+    /// The bytes are not valid UTF-8.
     pub fn from_utf8(bytes: Bytes) -> Result<Self, DecodeError> {
         match std::str::from_utf8(&bytes) {
             Ok(_) => Ok(Self(bytes)),
@@ -45,12 +45,10 @@ impl Str {
         }
     }
 
-    /// Text of the program's own.
     pub fn from_static(text: &'static str) -> Self {
         Self(Bytes::from_static(text.as_bytes()))
     }
 
-    /// As text.
     pub fn as_str(&self) -> &str {
         // The bytes were checked at construction, so the default is never used.
         std::str::from_utf8(&self.0).unwrap_or_default()
@@ -89,53 +87,53 @@ impl fmt::Display for Str {
     }
 }
 
-/// Bytes of the longest string that a message may hold.
-const LONGEST_STRING: usize = i16::MAX as usize;
+/// Maximum length of a protocol string.
+const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// Reads a message of one version.
+/// Decodes a message at a given API version.
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
     version: i16,
     flexible: bool,
-    /// Bytes that elements of arrays may still take in memory.
+    /// Remaining memory, in bytes, that decoding may allocate for array elements.
     allowance: usize,
 }
 
-/// Most memory that the elements of a message's arrays may take: one byte on the wire can become a structure of hundreds.
+/// Memory limit for the decoded array elements of one message. One byte on the wire can decode to a struct of hundreds
+/// of bytes.
 const ALLOWANCE: usize = 32 << 20;
 
-/// The same for a request of `length` bytes: the byte budget counts frames at their length, so a decoded request must not be
-/// much larger. Small requests may grow to eight times their size (short names do), large ones, which are record batches or
-/// an attack, to little more than twice.
+/// The decoding memory limit for a request of `length` bytes. The memory budget charges only the frame length, so the
+/// decoded request must not be much larger. The limit is twice the length, plus eight times the length capped at 4 MiB.
+/// Small requests need that extra because short names expand; legitimate large ones are mostly record batches, which do
+/// not.
 fn request_allowance(length: usize) -> usize {
     let small = length.saturating_mul(8).saturating_add(64 << 10).min(4 << 20);
     length.saturating_mul(2).saturating_add(small).min(ALLOWANCE)
 }
 
 impl Reader {
-    /// Reads `bytes` as a message of `version`, flexible or not.
     pub fn new(bytes: Bytes, version: i16, flexible: bool) -> Self {
         Self { bytes, version, flexible, allowance: ALLOWANCE }
     }
 
-    /// Reads the frame of a request, of which nothing is known so far. It may take only the memory that `request_allowance` gives.
+    /// Creates a reader for a request frame whose version is not known yet, with memory limited by `request_allowance`.
     pub fn of_request(frame: Bytes) -> Self {
         let allowance = request_allowance(frame.len());
         Self { allowance, ..Self::new(frame, 0, false) }
     }
 
-    /// Continues behind what was read, as a message of `version`.
+    /// Switches to the given version and encoding for the remaining bytes.
     pub fn at(self, version: i16, flexible: bool) -> Self {
         Self { version, flexible, ..self }
     }
 
-    /// The version that is read.
     pub fn version(&self) -> i16 {
         self.version
     }
 
-    /// Bytes not read so far.
+    /// Number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -143,7 +141,7 @@ impl Reader {
     /// Checks that everything was read.
     ///
     /// # Errors
-    /// [`DecodeError::Trailing`].
+    /// `DecodeError::Trailing` if any bytes remain.
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.bytes.len())) }
     }
@@ -158,7 +156,7 @@ impl Reader {
     /// The next `length` bytes, as a slice of the frame.
     ///
     /// # Errors
-    /// There are fewer.
+    /// Fewer than `length` bytes remain.
     pub fn take(&mut self, length: usize) -> Result<Bytes, DecodeError> {
         self.need(length)?;
         Ok(self.bytes.split_to(length))
@@ -171,10 +169,10 @@ impl Reader {
         Ok(array)
     }
 
-    /// An unsigned varint of at most 32 bits.
+    /// Reads an unsigned varint of at most 32 bits.
     ///
     /// # Errors
-    /// It is longer than 5 bytes, larger than 32 bits, or cut off.
+    /// The varint is truncated, longer than 5 bytes, or overflows 32 bits.
     pub fn unsigned_varint(&mut self) -> Result<u32, DecodeError> {
         let mut value = 0_u32;
         for shift in (0..35).step_by(7) {
@@ -191,8 +189,8 @@ impl Reader {
         Err(DecodeError::Malformed("a varint of more than 5 bytes"))
     }
 
-    /// The length of something nullable, `None` for null: compact (n + 1) in flexible versions, else `wide` says whether 32 or 16
-    /// bits.
+    /// Reads a length prefix; `None` means null. Flexible versions encode length + 1 as a varint. Others use 32 bits if
+    /// `wide`, and 16 bits otherwise.
     fn length(&mut self, wide: bool) -> Result<Option<usize>, DecodeError> {
         let length = if self.flexible {
             i64::from(self.unsigned_varint()?) - 1
@@ -201,14 +199,14 @@ impl Reader {
         } else {
             i64::from(i16::from_be_bytes(self.array()?))
         };
-        // Any negative one is null to Kafka, not only -1.
+        // Kafka treats any negative length as null, not only -1.
         Ok(usize::try_from(length).ok())
     }
 
     fn string(&mut self) -> Result<Option<Str>, DecodeError> {
         match self.length(false)? {
             // As in Kafka, this limit also holds for compact lengths, which could be larger.
-            Some(length) if length > LONGEST_STRING => {
+            Some(length) if length > MAX_STRING_BYTES => {
                 Err(DecodeError::Malformed("a string of more than 32,767 bytes"))
             }
             Some(length) => {
@@ -233,29 +231,29 @@ impl Reader {
         }
     }
 
-    /// The count of an array's elements; each takes `least` bytes or more.
-    fn count(&mut self, least: usize) -> Result<Option<usize>, DecodeError> {
+    /// Reads an array length, and checks that the input can hold that many elements of `min_size` bytes each.
+    fn count(&mut self, min_size: usize) -> Result<Option<usize>, DecodeError> {
         let Some(count) = self.length(true)? else { return Ok(None) };
-        self.need(count.saturating_mul(least.max(1)))?;
+        self.need(count.saturating_mul(min_size.max(1)))?;
         Ok(Some(count))
     }
 
-    /// Takes what an element needs in memory from the allowance.
+    /// Deducts `bytes` from the decoding memory limit, failing if it is exceeded.
     fn spend(&mut self, bytes: usize) -> Result<(), DecodeError> {
         match self.allowance.checked_sub(bytes) {
             Some(left) => {
                 self.allowance = left;
                 Ok(())
             }
-            None => Err(DecodeError::Malformed("more elements than any honest message has")),
+            None => Err(DecodeError::Malformed("too many elements for the decoding memory limit")),
         }
     }
 
-    /// Reads the tagged fields at a structure's end; `known` takes a tag and a reader over exactly that field, and answers
-    /// whether it knows the tag. Others are skipped. Reads nothing if the version is not flexible.
+    /// Reads the tagged fields at the end of a struct. `known` receives each tag and a reader over that field, and
+    /// returns whether it recognized the tag. Unknown tags are skipped. Does nothing in non-flexible versions.
     ///
     /// # Errors
-    /// Malformed. Their order is not checked: Kafka does not, either.
+    /// A field is malformed. As in Kafka, the order of tags is not checked.
     pub fn tagged(
         &mut self,
         mut known: impl FnMut(u32, &mut Reader) -> Result<bool, DecodeError>,
@@ -282,11 +280,11 @@ impl Reader {
 pub enum Piece {
     /// Encoded fields.
     Encoded(Bytes),
-    /// Record bytes of a log.
+    /// Record batches from a log, referenced without copying.
     Slice(LogSlice),
 }
 
-/// Writes a message of one version.
+/// Encodes a message at a given API version.
 #[derive(Debug)]
 pub struct Writer {
     pieces: Vec<Piece>,
@@ -297,22 +295,20 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes a message of `version`, flexible or not.
     pub fn new(version: i16, flexible: bool) -> Self {
         Self { pieces: Vec::new(), buffer: BytesMut::with_capacity(256), piece_bytes: 0, version, flexible }
     }
 
-    /// The version that is written.
     pub fn version(&self) -> i16 {
         self.version
     }
 
-    /// Whether it is flexible.
+    /// Whether the writer uses compact lengths and tagged fields.
     pub fn flexible(&self) -> bool {
         self.flexible
     }
 
-    /// Makes what follows flexible or not: a header and its body may differ.
+    /// Switches the encoding for subsequent fields, since a header and its body may differ.
     pub fn set_flexible(&mut self, flexible: bool) {
         self.flexible = flexible;
     }
@@ -322,7 +318,6 @@ impl Writer {
         self.piece_bytes + self.buffer.len()
     }
 
-    /// Whether nothing was written so far.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -332,13 +327,13 @@ impl Writer {
         self.buffer.put_slice(bytes);
     }
 
-    /// Everything written, in order.
+    /// Returns the encoded pieces, in order.
     pub fn finish(mut self) -> Vec<Piece> {
         self.cut();
         self.pieces
     }
 
-    /// Everything written, in order, as a frame: its first four bytes, written as zeros, become the length of the rest.
+    /// Like `finish`, but fills in the frame length. The caller must have written four placeholder bytes first.
     pub fn finish_frame(mut self) -> Vec<Piece> {
         let length = u32::try_from(self.len() - 4).unwrap_or(u32::MAX).to_be_bytes();
         match self.pieces.first_mut() {
@@ -353,10 +348,10 @@ impl Writer {
         self.finish()
     }
 
-    /// Everything written, in one piece: for messages without records, and for tests.
+    /// Concatenates the output into one buffer. Intended for messages without records, and for tests.
     ///
     /// # Panics
-    /// A piece is a range of a file.
+    /// If any piece refers to a file rather than memory.
     pub fn into_bytes(self) -> Bytes {
         let mut whole = BytesMut::new();
         for piece in self.finish() {
@@ -377,7 +372,6 @@ impl Writer {
         }
     }
 
-    /// Writes an unsigned varint.
     pub fn unsigned_varint(&mut self, mut value: u32) {
         while value >= 0x80 {
             self.buffer.put_u8(value as u8 | 0x80);
@@ -397,10 +391,10 @@ impl Writer {
         }
     }
 
-    /// Writes a string. The end of one that is too long for a message is left out: an error message that repeats what a client sent, or a
-    /// name that grew when it was made UTF-8.
+    /// Writes a string, truncating it to the protocol limit. Overlong strings can come from error messages that quote
+    /// client input, or from names that grew during lossy UTF-8 conversion.
     fn string(&mut self, text: Option<&str>) {
-        let text = text.map(|text| &text[..text.floor_char_boundary(LONGEST_STRING)]);
+        let text = text.map(|text| &text[..text.floor_char_boundary(MAX_STRING_BYTES)]);
         self.length(text.map(str::len), false);
         self.put(text.unwrap_or_default().as_bytes());
     }
@@ -411,31 +405,29 @@ impl Writer {
     }
 }
 
-/// A type that stands in a message.
+/// A type that can be encoded as a message field.
 pub trait Field: Sized {
-    /// The fewest bytes it takes, in any version; at least 1.
-    const LEAST: usize;
+    /// Minimum encoded size in bytes, across all versions. At least 1.
+    const MIN_WIRE_SIZE: usize;
 
-    /// Reads one.
+    /// Decodes one value.
     ///
     /// # Errors
-    /// The bytes are none.
+    /// The input is truncated or malformed.
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
 
-    /// Writes it.
     fn write(&self, writer: &mut Writer);
 
-    /// Whether it is null.
     fn is_null(&self) -> bool {
         false
     }
 
-    /// The field of this name, if it is a message that has one.
+    /// Returns the message's `throttle_time_ms` field, if it has one.
     fn throttle_time_ms(&mut self) -> Option<&mut i32> {
         None
     }
 
-    /// Writes what stands for null in a version that has no null.
+    /// Writes the empty value that replaces null in versions where the field is not nullable.
     fn write_empty(writer: &mut Writer) {
         writer.length(Some(0), true);
     }
@@ -444,7 +436,7 @@ pub trait Field: Sized {
 macro_rules! numbers {
     ($($number:ty)*) => {$(
         impl Field for $number {
-            const LEAST: usize = size_of::<$number>();
+            const MIN_WIRE_SIZE: usize = size_of::<$number>();
 
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
                 Ok(Self::from_be_bytes(reader.array()?))
@@ -459,7 +451,7 @@ macro_rules! numbers {
 numbers!(i8 i16 u16 i32 u32 i64 f64);
 
 impl Field for bool {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(i8::read(reader)? != 0)
@@ -471,7 +463,7 @@ impl Field for bool {
 }
 
 impl Field for Uuid {
-    const LEAST: usize = 16;
+    const MIN_WIRE_SIZE: usize = 16;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self::from_bytes(reader.array()?))
@@ -483,10 +475,10 @@ impl Field for Uuid {
 }
 
 impl Field for Str {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.string()?.ok_or(DecodeError::Malformed("null where a string must be"))
+        reader.string()?.ok_or(DecodeError::Malformed("null in a non-nullable string"))
     }
 
     fn write(&self, writer: &mut Writer) {
@@ -495,7 +487,7 @@ impl Field for Str {
 }
 
 impl Field for Option<Str> {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         reader.string()
@@ -515,10 +507,10 @@ impl Field for Option<Str> {
 }
 
 impl Field for Bytes {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.bytes()?.ok_or(DecodeError::Malformed("null where bytes must be"))
+        reader.bytes()?.ok_or(DecodeError::Malformed("null in a non-nullable bytes field"))
     }
 
     fn write(&self, writer: &mut Writer) {
@@ -527,7 +519,7 @@ impl Field for Bytes {
 }
 
 impl Field for Option<Bytes> {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         reader.bytes()
@@ -543,10 +535,10 @@ impl Field for Option<Bytes> {
 }
 
 impl<T: Field> Field for Vec<T> {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Option::<Self>::read(reader)?.ok_or(DecodeError::Malformed("null where an array must be"))
+        Option::<Self>::read(reader)?.ok_or(DecodeError::Malformed("null in a non-nullable array"))
     }
 
     fn write(&self, writer: &mut Writer) {
@@ -558,13 +550,13 @@ impl<T: Field> Field for Vec<T> {
 }
 
 impl<T: Field> Field for Option<Vec<T>> {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        /// Elements for which room is made ahead: an element in memory may be far larger than on the wire.
-        const AHEAD: usize = 64;
-        let Some(count) = reader.count(T::LEAST)? else { return Ok(None) };
-        let mut elements = Vec::with_capacity(count.min(AHEAD));
+        /// Cap on preallocated elements, because an element can be far larger in memory than on the wire.
+        const MAX_PREALLOCATED: usize = 64;
+        let Some(count) = reader.count(T::MIN_WIRE_SIZE)? else { return Ok(None) };
+        let mut elements = Vec::with_capacity(count.min(MAX_PREALLOCATED));
         for _ in 0..count {
             reader.spend(size_of::<T>())?;
             elements.push(T::read(reader)?);
@@ -584,12 +576,12 @@ impl<T: Field> Field for Option<Vec<T>> {
     }
 }
 
-/// Record batches of a response: slices of a log on the way out, one slice of the frame on the way in.
+/// The record batches in a response: log slices when encoding, or a single slice of the frame after decoding.
 #[derive(Clone, Debug, Default)]
 pub struct Records(pub Vec<LogSlice>);
 
 impl Records {
-    /// The records of a message that was decoded, which are in one piece of memory.
+    /// Returns the record bytes. Only valid for a decoded message, whose records are a single in-memory slice.
     pub fn into_bytes(self) -> Bytes {
         match self.0.into_iter().next() {
             Some(LogSlice::Bytes(bytes)) => bytes,
@@ -597,7 +589,7 @@ impl Records {
         }
     }
 
-    /// Their bytes.
+    /// Total size in bytes.
     pub fn len(&self) -> usize {
         let len = |slice: &LogSlice| match slice {
             LogSlice::Bytes(bytes) => bytes.len(),
@@ -606,7 +598,6 @@ impl Records {
         self.0.iter().map(len).sum()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -624,7 +615,7 @@ impl PartialEq for Records {
 }
 
 impl Field for Records {
-    const LEAST: usize = 1;
+    const MIN_WIRE_SIZE: usize = 1;
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
         let bytes = reader.bytes()?.unwrap_or_default();
@@ -667,23 +658,27 @@ mod tests {
                 let mut writer = Writer::new(0, flexible);
                 Str::from(text.as_str()).write(&mut writer);
                 let read = Str::read(&mut Reader::new(writer.into_bytes(), 0, flexible)).unwrap();
-                assert!(text.starts_with(&*read) && read.len() > LONGEST_STRING - 2, "{}", read.len());
+                assert!(text.starts_with(&*read) && read.len() > MAX_STRING_BYTES - 2, "{}", read.len());
             }
         }
-        for length in [LONGEST_STRING, LONGEST_STRING + 1] {
+        for length in [MAX_STRING_BYTES, MAX_STRING_BYTES + 1] {
             let mut writer = Writer::new(0, true);
             writer.length(Some(length), false);
             writer.put(&vec![b'x'; length]);
             let bytes = writer.into_bytes();
-            assert_eq!(Str::read(&mut Reader::new(bytes.clone(), 0, true)).is_ok(), length == LONGEST_STRING);
+            assert_eq!(
+                Str::read(&mut Reader::new(bytes.clone(), 0, true)).is_ok(),
+                length == MAX_STRING_BYTES
+            );
             assert_eq!(
                 Option::<Str>::read(&mut Reader::new(bytes, 0, true)).is_ok(),
-                length == LONGEST_STRING
+                length == MAX_STRING_BYTES
             );
         }
     }
 
-    /// Requests of many tiny elements: a small one is read, of a large one no more than a few times its size is made.
+    /// For requests made of many tiny elements, a small one decodes, and a large one cannot allocate more than a few
+    /// times its size.
     ///
     /// Proves: W2, fault I02.
     #[test]

@@ -1,19 +1,19 @@
-//! Whether ACLs allow an operation, by the rules of Kafka's StandardAuthorizer (KIP-801).
+//! Evaluates ACLs by the rules of Kafka's StandardAuthorizer (KIP-801).
 //!
-//! 1. A super user may do everything.
-//! 2. An ACL that denies beats all that allow.
-//! 3. An ACL that allows `read`, `write`, `delete` or `alter` allows `describe`, and `alter-configs` allows `describe-configs`. One that
-//!    denies implies nothing.
-//! 4. What no ACL allows is denied. With `allow.everyone.if.no.acl.found`, a resource without any ACL is open to all.
+//! 1. A super user may do anything.
+//! 2. A deny ACL overrides any allow ACL.
+//! 3. Allowing `read`, `write`, `delete` or `alter` implies `describe`, and allowing `alter-configs` implies
+//!    `describe-configs`. Deny ACLs imply nothing.
+//! 4. Anything else is denied, except that `allow.everyone.if.no.acl.found` opens resources that have no ACLs.
 
 use std::{fmt, net::IpAddr};
 
 use replication::access::acl::{Acl, Acls, ByPrincipal, EVERY, Operation, Pattern, Permission, ResourceType};
 
-/// The name of the one resource of the type `cluster`.
+/// The name of the single `cluster` resource.
 pub const CLUSTER: &str = "kafka-cluster";
-/// The principal that stands for all.
-const EVERYBODY: &str = "User:*";
+/// The wildcard principal.
+const WILDCARD_PRINCIPAL: &str = "User:*";
 
 /// The settings of the authorizer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,21 +22,21 @@ pub struct Authorizer {
     is_open_without_acls: bool,
 }
 
-/// A client as ACLs see it.
+/// The principal and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug)]
 pub struct Who<'a> {
     /// `User:NAME`.
     pub principal: &'a str,
-    /// Its address; without one, only ACLs for every host count.
+    /// The client's address. If `None`, only ACLs with the wildcard host match.
     pub host: Option<IpAddr>,
 }
 
-/// Why something is allowed or denied.
+/// The result of an authorization check, with its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision<'a> {
     /// Allowed by `super.users`.
     SuperUser,
-    /// This ACL allows or denies it.
+    /// Allowed or denied by this ACL.
     By(&'a Acl),
     /// Allowed by `allow.everyone.if.no.acl.found`.
     Open,
@@ -45,7 +45,6 @@ pub enum Decision<'a> {
 }
 
 impl Decision<'_> {
-    /// Whether it is allowed.
     pub fn allows(self) -> bool {
         match self {
             Self::SuperUser | Self::Open => true,
@@ -67,15 +66,15 @@ impl fmt::Display for Decision<'_> {
 }
 
 impl Authorizer {
-    /// From the values of `super.users` and `allow.everyone.if.no.acl.found`.
+    /// Creates an authorizer from the values of `super.users` and `allow.everyone.if.no.acl.found`.
     ///
     /// # Errors
-    /// A super user lacks its type.
+    /// A super user has no principal type prefix, such as `User:`.
     pub fn new(super_users: &str, is_open_without_acls: bool) -> Result<Self, String> {
         let named = super_users.split(';').map(str::trim).filter(|user| !user.is_empty());
         let super_users: Vec<String> = named.map(str::to_owned).collect();
         match super_users.iter().find(|user| !user.contains(':')) {
-            Some(user) => Err(format!("it takes principals separated by ';', such as User:{user}")),
+            Some(user) => Err(format!("expected principals separated by ';', such as User:{user}")),
             None => Ok(Self { super_users, is_open_without_acls }),
         }
     }
@@ -84,7 +83,7 @@ impl Authorizer {
         self.super_users.iter().any(|user| user == who.principal)
     }
 
-    /// Decides about one operation on one resource.
+    /// Authorizes one operation on one resource.
     pub fn decide<'a>(
         &self,
         acls: &'a Acls,
@@ -104,15 +103,15 @@ impl Authorizer {
         applying.min_by_key(|acl| acl.permission).map_or(Decision::NotAllowed, Decision::By)
     }
 
-    /// Whether there can be a topic that the client may write to (KIP-679).
+    /// Whether the ACLs allow the client to write to at least one topic name, existing or not (KIP-679).
     pub fn may_write_somewhere(&self, acls: &Acls, who: Who<'_>) -> bool {
         let write = Operation::Write;
-        // Only rules about all topics cover the empty name.
+        // Only wildcard ACLs match the empty name.
         match self.decide(acls, who, write, (ResourceType::Topic, "")) {
             Decision::NotAllowed => {}
             decision => return decision.allows(),
         }
-        let is_taken_back = |allowed: &Acl| {
+        let is_overridden = |allowed: &Acl| {
             let mut others =
                 acls.covering(ResourceType::Topic, &allowed.name).flat_map(|acls| applying(acls, who, write));
             others.any(|acl| {
@@ -123,22 +122,24 @@ impl Authorizer {
         let mut own = acls.patterns().flat_map(|acls| applying(acls, who, write));
         own.any(|acl| {
             (acl.resource_type, acl.permission) == (ResourceType::Topic, Permission::Allow)
-                && !is_taken_back(acl)
+                && !is_overridden(acl)
         })
     }
 }
 
-/// The ACLs of one pattern that speak of this client and operation.
+/// Filters one resource pattern's ACLs to those that match this client and operation.
 fn applying<'a>(acls: &'a ByPrincipal, who: Who<'_>, wanted: Operation) -> impl Iterator<Item = &'a Acl> {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-    [acls.get(who.principal), acls.get(EVERYBODY)].into_iter().flatten().flatten().filter(move |acl| {
-        let implies = matches!(
-            (acl.operation, wanted),
-            (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
-        );
-        ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
-            && (&*acl.host == EVERY || who.host.is_some_and(|host| acl.host.parse() == Ok(host)))
-    })
+    [acls.get(who.principal), acls.get(WILDCARD_PRINCIPAL)].into_iter().flatten().flatten().filter(
+        move |acl| {
+            let implies = matches!(
+                (acl.operation, wanted),
+                (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
+            );
+            ([All, wanted].contains(&acl.operation) || (implies && acl.permission == Permission::Allow))
+                && (&*acl.host == EVERY || who.host.is_some_and(|host| acl.host.parse() == Ok(host)))
+        },
+    )
 }
 
 #[cfg(test)]
@@ -149,7 +150,7 @@ mod tests {
 
     const NAMES: [&str; 10] = ["*", "a", "aa", "ab", "aba", "abb", "b", "a\u{e9}", "a\u{e8}", "a\u{e9}b"];
 
-    /// Takes a choice out of a random number.
+    /// Picks an element, consuming part of the random number `dice`.
     fn pick<T: Copy>(dice: &mut u64, among: &[T]) -> T {
         let at = *dice % among.len() as u64;
         *dice /= among.len() as u64;
@@ -168,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Whether ann at 127.0.0.1 may do something with a topic, by a look at every ACL.
+    /// Reference model: scans every ACL to decide whether user `ann` at 127.0.0.1 may perform the operation on a topic.
     fn model(all: &[Acl], is_open: bool, operation: Operation, name: &str) -> bool {
         let of_topic =
             || all.iter().filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(name));
@@ -190,7 +191,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(1000))]
 
-        /// A million steps, each of which adds or removes an ACL and asks a question.
+        /// Runs a million steps. Each adds or removes an ACL and compares a decision with the reference model.
         ///
         /// Proves: Q10, Q12, fault A10.
         #[test]

@@ -1,15 +1,15 @@
-//! Who a client is, what it may do, and how much of it.
+//! Authentication, authorization and quotas.
 //!
 //! ```text
-//! socket --> tls.rs        a certificate names the principal (tls/principal.rs)
-//!        --> sasl.rs       a password or a token does; connection/sign_in.rs has the frames
-//! request -> quotas.rs     how long the client has to wait
-//!        --> api/permissions.rs   which operation on which resource the request needs
-//!            authorizer.rs        whether the ACLs allow that          audit.rs   the log of it
+//! socket  --> TLS           a client certificate determines the principal
+//!         --> SASL          or a password or token does
+//! request --> quotas        compute the throttle time
+//!         --> permissions   the operation and resource that the request requires
+//!             Authorizer    evaluates the ACLs; decisions go to the audit log
 //! ```
-//! Users, ACLs and quotas are part of the cluster's metadata (`replication::access`), and each request is judged by the newest image. A
-//! change of the cluster is judged twice: by the broker that the client asks, whose image may be old, and by the one that decides. What
-//! brokers ask of each other on their own behalf is trusted.
+//! Users, ACLs and quotas are part of the cluster metadata, and each request is checked against the latest local
+//! image. Metadata changes are authorized twice: by the broker that receives the request, whose image may be
+//! stale, and by the controller. Requests that brokers send on their own behalf are trusted.
 
 pub mod authorizer;
 pub mod log_limit;
@@ -23,17 +23,16 @@ use replication::access::Access;
 
 const USER: &str = "User:";
 
-/// Who a client is: `User:NAME`.
+/// A client's identity, in the form `User:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal(Arc<str>);
 
 impl Principal {
-    /// The user of this name.
     pub fn user(name: &str) -> Self {
         Self(format!("{USER}{name}").into())
     }
 
-    /// A client that has not shown who it is.
+    /// The principal of an unauthenticated client.
     pub fn anonymous() -> Self {
         Self::user("ANONYMOUS")
     }
@@ -43,12 +42,12 @@ impl Principal {
         self.name() == "ANONYMOUS"
     }
 
-    /// As ACLs name it.
+    /// The full `User:NAME` form, as used in ACLs.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// As quotas name it.
+    /// The name without the `User:` prefix, as used in quotas.
     pub fn name(&self) -> &str {
         &self.0[USER.len()..]
     }
@@ -60,7 +59,7 @@ impl fmt::Display for Principal {
     }
 }
 
-/// A user of the cluster's metadata, who can be deleted while signed in.
+/// A user stored in the cluster metadata. It may be deleted while it has authenticated connections.
 #[derive(Clone, Debug)]
 pub struct StoredUser {
     pub name: Arc<str>,

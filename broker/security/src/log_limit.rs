@@ -5,18 +5,18 @@ use std::{
     time::Duration,
 };
 
-/// Lets a warning through once in ten seconds at most and counts the others, so that a repeated warning does not fill the log.
+/// Rate-limits a warning to once every ten seconds, and counts the suppressed occurrences.
 #[derive(Debug, Default)]
-pub struct Seldom {
-    /// When the next warning passes, in milliseconds on the caller's clock.
+pub struct WarningLimiter {
+    /// When the next warning may be logged, in milliseconds on the caller's clock.
     next_ms: AtomicU64,
-    passed_over: AtomicU64,
+    suppressed_count: AtomicU64,
 }
 
-impl Seldom {
+impl WarningLimiter {
     const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// Whether a warning passes at this time; if so, how many were left out since the last one.
+    /// If a warning may be logged at `now`, returns how many were suppressed since the last one.
     pub fn pass(&self, now: Duration) -> Option<u64> {
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let next_ms = self.next_ms.load(Ordering::Relaxed);
@@ -24,14 +24,14 @@ impl Seldom {
         let is_ours = now_ms >= next_ms
             && self.next_ms.compare_exchange(next_ms, after, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         if !is_ours {
-            self.passed_over.fetch_add(1, Ordering::Relaxed);
+            self.suppressed_count.fetch_add(1, Ordering::Relaxed);
             return None;
         }
-        Some(self.passed_over.swap(0, Ordering::Relaxed))
+        Some(self.suppressed_count.swap(0, Ordering::Relaxed))
     }
 }
 
-/// Lets so many log lines a second pass.
+/// Limits the number of log lines per second.
 pub struct LineLimit {
     most: u64,
     second: AtomicI64,
@@ -44,7 +44,7 @@ impl LineLimit {
         Self { most, second: AtomicI64::new(0), lines: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
     }
 
-    /// Whether a line may be written now; if so, how many were suppressed since the last one.
+    /// If a line may be logged now, returns how many were suppressed since the last one.
     pub fn allow(&self, now_ms: i64) -> Option<u64> {
         let second = now_ms / 1_000;
         if self.second.swap(second, Ordering::Relaxed) != second {
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_pass_now_and_then() {
-        let seldom = Seldom::default();
+    fn warnings_are_rate_limited() {
+        let seldom = WarningLimiter::default();
         let passes = |seconds| seldom.pass(Duration::from_secs(seconds));
         assert_eq!(
             (passes(3), passes(4), passes(12), passes(13), passes(14)),

@@ -1,10 +1,10 @@
-//! Signing in by SASL: the mechanisms, without sockets or frames.
+//! The SASL mechanisms, independent of sockets and framing.
 //!
-//! | mechanism | the client shows | checked against |
+//! | mechanism | the client sends | verified against |
 //! | --- | --- | --- |
-//! | SCRAM-SHA-256, SCRAM-SHA-512 | that it knows a password | the users of the cluster |
-//! | PLAIN | the password itself | the same, and those in `sasl.jaas.config` |
-//! | OAUTHBEARER | a signed token | the keys of its issuer |
+//! | SCRAM-SHA-256, SCRAM-SHA-512 | proof that it knows the password | the cluster's stored users |
+//! | PLAIN | the password | stored users, and those in `sasl.jaas.config` |
+//! | OAUTHBEARER | a signed token | the issuer's public keys |
 
 pub mod oauth;
 pub mod plain;
@@ -19,7 +19,7 @@ use self::{
     plain::{FixedUsers, Passwords},
 };
 
-/// A way to sign in.
+/// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mechanism {
     /// RFC 5802.
@@ -34,7 +34,7 @@ impl Mechanism {
     const ALL: [Self; 4] =
         [Self::Scram(Scram::Sha256), Self::Scram(Scram::Sha512), Self::Plain, Self::OauthBearer];
 
-    /// Its name in settings and on the wire.
+    /// The name used in settings and on the wire.
     pub fn name(self) -> &'static str {
         match self {
             Self::Scram(scram) => scram.name(),
@@ -43,17 +43,17 @@ impl Mechanism {
         }
     }
 
-    /// The mechanism that a setting names.
+    /// Parses a mechanism name, ignoring case.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// The mechanism is not supported.
     pub fn parse(name: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name));
-        found.ok_or_else(|| format!("'{name}' is none of {}", Self::ALL.map(Self::name).join(", ")))
+        found.ok_or_else(|| format!("'{name}' is not one of {}", Self::ALL.map(Self::name).join(", ")))
     }
 }
 
-/// What the settings say about signing in at one listener.
+/// The SASL settings of one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SaslSettings {
     /// `sasl.enabled.mechanisms`.
@@ -70,47 +70,47 @@ pub struct SaslSettings {
     pub frame_bytes: usize,
 }
 
-/// What a listener needs to let clients sign in.
+/// The SASL authenticator of one listener.
 pub struct Sasl {
     pub settings: SaslSettings,
     passwords: Passwords,
     issuer: Option<Arc<Issuer>>,
 }
 
-/// A client that has signed in.
+/// The result of a successful authentication.
 #[derive(Debug)]
-pub struct SignedIn {
+pub struct Authenticated {
     pub user: Arc<str>,
-    /// Whether the user is one of the cluster's metadata, who can be deleted.
+    /// Whether the user is stored in the cluster metadata, and so can be deleted.
     pub is_stored: bool,
-    /// When its token expires, in milliseconds since 1970.
+    /// When the client's token expires, in milliseconds since the epoch.
     pub expires_ms: Option<i64>,
 }
 
-/// What the broker expects next of a client.
+/// The SASL message that the broker expects next.
 pub enum Expected {
     First(Mechanism),
     Proof(Box<scram::Challenge>),
 }
 
-/// How a sign-in goes on.
+/// The outcome of one step of a SASL exchange.
 pub enum Next {
     Expect(Expected),
-    Done(SignedIn),
+    Done(Authenticated),
 }
 
 impl Sasl {
     /// # Errors
-    /// The file with the keys of tokens cannot be read.
+    /// The JWKS file cannot be read.
     pub fn start(settings: SaslSettings, runtime: &tokio::runtime::Handle) -> Result<Self, String> {
         let issuer = settings.oauth.clone().map(|oauth| Issuer::start(oauth, runtime)).transpose()?;
         Ok(Self { passwords: Passwords::new(), issuer, settings })
     }
 
-    /// Takes a client's message, and returns the answer.
+    /// Processes one client message. Returns the server's reply and the next state.
     ///
     /// # Errors
-    /// Why the client is refused. That is for the log alone, and has no secret.
+    /// The reason that authentication failed. It is meant only for the log, and contains no secrets.
     pub async fn step(
         &self,
         access: &Access,
@@ -127,7 +127,7 @@ impl Sasl {
             }
             Expected::Proof(challenge) => {
                 let (answer, user) = challenge.check(access, message)?;
-                (answer, Next::Done(SignedIn { user, is_stored: true, expires_ms: None }))
+                (answer, Next::Done(Authenticated { user, is_stored: true, expires_ms: None }))
             }
             Expected::First(Mechanism::Plain) => (
                 String::new(),
@@ -141,25 +141,27 @@ impl Sasl {
     }
 }
 
-/// Why a client is refused that asks to act as another user.
-const AS_ANOTHER: &str = "the client wants to act as another user";
+/// The failure reason when the SASL authorization ID differs from the authenticated user.
+const AUTHZID_MISMATCH: &str = "the client wants to act as another user";
 
-/// Why a password is refused. A name that no user has stays out of the log: it may be a password in the wrong field.
+/// The failure reason for a rejected password. Unknown user names are not logged, because they may be passwords entered
+/// in the wrong field.
 fn wrong_password(user: &str, is_known: bool) -> String {
     if is_known { format!("wrong password of '{user}'") } else { "unknown user".to_owned() }
 }
 
-/// Splits off the header that SCRAM and OAUTHBEARER share (RFC 5801): the user whom the client wants to act as, if any, and the rest.
+/// Parses the GS2 header that SCRAM and OAUTHBEARER share (RFC 5801). Returns the authorization ID, if any, and the
+/// rest of the message.
 fn gs2_header(message: &str) -> Option<(Option<String>, &str)> {
-    let (acts_as, rest) =
+    let (authzid, rest) =
         message.strip_prefix("n,").or_else(|| message.strip_prefix("y,"))?.split_once(',')?;
-    match acts_as {
+    match authzid {
         "" => Some((None, rest)),
         named => Some((Some(unescape(named.strip_prefix("a=")?)?), rest)),
     }
 }
 
-/// A name in which `=2C` stands for a comma and `=3D` for the sign itself.
+/// Decodes a SASL name, in which `=2C` means `,` and `=3D` means `=`.
 fn unescape(name: &str) -> Option<String> {
     let is_legal = name.split('=').skip(1).all(|part| part.starts_with("2C") || part.starts_with("3D"));
     (is_legal && !name.is_empty()).then(|| name.replace("=2C", ",").replace("=3D", "="))

@@ -1,4 +1,4 @@
-//! A client's socket, in plain text or in TLS.
+//! A client socket, either plaintext or TLS.
 
 use std::{
     io,
@@ -12,19 +12,14 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-/// A client's socket.
 pub enum Socket {
-    /// Bytes go as they are.
     Plain(TcpStream),
-    /// Bytes are sealed. Without the buffer, rustls would ask the system for 4 KiB at a time.
+    /// Buffered, because rustls would otherwise read only 4 KiB per system call.
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
 }
 
 impl Socket {
-    /// Sends all these bytes.
-    ///
-    /// # Errors
-    /// Those of the socket.
+    /// Writes all of `bytes` and flushes.
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Plain(stream) => stream.write_all(bytes).await,
@@ -35,10 +30,10 @@ impl Socket {
         }
     }
 
-    /// Tells a client in TLS that nothing follows, so that it can tell the end from a cut.
+    /// Sends `close_notify` to a TLS client, so that it can distinguish a clean close from truncation.
     pub async fn end(self) {
         if let Self::Tls(mut stream) = self {
-            // the client may be gone already
+            // The client may have disconnected already.
             _ = stream.shutdown().await;
         }
     }
@@ -52,7 +47,8 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            // Many clients close without saying so in TLS. Frames have lengths, so a cut cannot pass for a request.
+            // Many clients close without sending `close_notify`. That is safe to ignore, because frames are
+            // length-prefixed and a truncated one is never processed.
             Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer).map(|read| match read {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 read => read,

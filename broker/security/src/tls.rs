@@ -1,7 +1,7 @@
-//! TLS for clients, other nodes and HTTP: the certificates that Kafka's `ssl.*` settings name.
+//! TLS for Kafka clients, peer nodes and HTTP, configured by Kafka's `ssl.*` settings.
 //!
-//! They are PEM files. When a file changes it is read again, and new connections get the new certificate; those that are open go on.
-//! If the new files are wrong, the old certificate stays in use and the log says why.
+//! Certificates are PEM files, which are reloaded when they change. New connections use the new certificate; open ones
+//! are unaffected. If the new files are invalid, the error is logged and the old certificate stays in use.
 
 pub mod nodes;
 mod pem;
@@ -31,15 +31,15 @@ use self::{
 
 /// How long a client may take for the handshake.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
-/// How often the files are looked at.
-const LOOKS: Duration = Duration::from_secs(2);
+/// How often to check the certificate files for changes.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the settings say about TLS.
+/// The TLS settings of one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// `ssl.keystore.location`: the key, and the certificates from the server's own to that of its issuer.
+    /// `ssl.keystore.location`: the private key and the certificate chain, leaf first.
     pub keystore: Vec<PathBuf>,
-    /// `ssl.truststore.location`: who may issue certificates of clients.
+    /// `ssl.truststore.location`: the CAs trusted to issue client certificates.
     pub truststore: Vec<PathBuf>,
     /// `ssl.client.auth`.
     pub clients: ClientCertificates,
@@ -47,22 +47,22 @@ pub struct TlsSettings {
     pub versions: Vec<&'static SupportedProtocolVersion>,
 }
 
-/// Whether clients show a certificate.
+/// Whether clients must present a certificate (`ssl.client.auth`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// None is asked for.
+    /// No certificate is requested.
     #[default]
     None,
-    /// One is asked for, and checked if it comes.
+    /// A certificate is optional, but is verified if presented.
     Requested,
-    /// Without one nobody is served.
+    /// Clients without a certificate are rejected.
     Required,
 }
 
-/// The files that a client in TLS uses.
+/// The certificate files of a TLS client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientTls {
-    /// Who may issue a broker's certificate; none: those that this machine trusts.
+    /// The CAs trusted to issue broker certificates. If empty, the system trust store is used.
     pub trusted: Vec<PathBuf>,
     /// The client's own key and certificate.
     pub own: Vec<PathBuf>,
@@ -77,28 +77,31 @@ pub struct Tls {
 #[derive(Debug)]
 struct Loaded {
     server: Arc<ServerConfig>,
-    /// To call a port with the same settings, if these require a certificate.
+    /// The client configuration for connecting to a peer with the same settings. Set only if client certificates are
+    /// required.
     caller: Option<Arc<ClientConfig>>,
 }
 
 impl Tls {
-    /// Reads the files, and has `runtime` read them again whenever one changes. `expiry` is kept at the end of the certificate's validity.
+    /// Loads the certificate files, and spawns a task on `runtime` that reloads them when they change. Keeps the
+    /// `expiry` gauge set to the certificate's expiry time.
     ///
     /// # Errors
-    /// A file cannot be read or lacks what it is there for; it is named.
+    /// A file cannot be read, or lacks the expected key or certificate. The message names the file.
     pub fn start(
         settings: TlsSettings,
         expiry: IntGauge,
         runtime: &tokio::runtime::Handle,
     ) -> Result<Arc<Self>, String> {
-        // The first call computes for over 100 ms. In a handshake that would delay heartbeats.
-        provider().secure_random.fill(&mut [0]).map_err(|_| "the system provides no random numbers")?;
+        // Warm up the random number generator. Its first call takes over 100 ms, which would delay heartbeats if it
+        // happened in a handshake.
+        provider().secure_random.fill(&mut [0]).map_err(|_| "the system random number generator failed")?;
         let mut seen = stamps(&settings);
         let tls = Arc::new(Self { loaded: ArcSwap::from_pointee(read(&settings, &expiry)?) });
         let watched = Arc::clone(&tls);
         runtime.spawn(async move {
             loop {
-                tokio::time::sleep(LOOKS).await;
+                tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
                 let before = std::mem::replace(&mut seen, stamps(&settings));
                 if before == seen {
                     continue;
@@ -106,26 +109,26 @@ impl Tls {
                 match read(&settings, &expiry) {
                     Ok(loaded) => {
                         watched.loaded.store(Arc::new(loaded));
-                        tracing::info!("certificates were read again: {}", names(&settings.keystore));
+                        tracing::info!("reloaded certificates: {}", names(&settings.keystore));
                     }
-                    Err(why) => tracing::error!("the old certificates stay in use: {why}"),
+                    Err(why) => tracing::error!("reload failed; the old certificates stay in use: {why}"),
                 }
             }
         });
         Ok(tls)
     }
 
-    /// Greets a client.
+    /// Performs the server side of the TLS handshake.
     ///
     /// # Errors
-    /// It speaks no TLS, or does not show what it has to.
+    /// The client does not use TLS, or does not present an acceptable certificate.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
         let config = Arc::clone(&self.loaded.load().server);
         TlsAcceptor::from(config).accept(stream).await
     }
 }
 
-/// What shows that a file or its permissions have changed.
+/// File metadata used to detect changes to contents or permissions.
 fn stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
     let files = settings.keystore.iter().chain(&settings.truststore);
     files
@@ -133,7 +136,7 @@ fn stamps(settings: &TlsSettings) -> Vec<Option<(i64, i64, u64, u64)>> {
         .collect()
 }
 
-/// Why no connection came about, in words for the person who looks for it.
+/// Describes a handshake failure for the operator.
 pub fn reason(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
@@ -155,7 +158,7 @@ pub fn reason(error: &io::Error) -> String {
     }
 }
 
-/// An error of a handshake, with the way out if the other side's certificate has to be issued again.
+/// Formats a handshake error, adding instructions if the peer's certificate must be reissued.
 fn explain(error: &io::Error) -> String {
     use rustls::{CertificateError, Error::InvalidCertificate};
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -178,7 +181,7 @@ fn explain(error: &io::Error) -> String {
 }
 
 impl ClientTls {
-    /// Reads the files.
+    /// Builds a rustls client configuration from the files.
     ///
     /// # Errors
     /// As [`Tls::start`].
@@ -191,7 +194,7 @@ impl ClientTls {
         let by_issuer: Arc<dyn ServerCertVerifier> =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
                 .build()
-                .map_err(|_| "this machine trusts no certificate authority: name one with -X ca=FILE")?;
+                .map_err(|_| "the system trust store is empty: specify a CA with -X ca=FILE")?;
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
@@ -204,10 +207,11 @@ impl ClientTls {
     }
 }
 
-/// Begins TLS with the server at `host:port`, whose certificate has to name the host.
+/// Performs the client side of the TLS handshake. The server's certificate must be valid for the host in `address`
+/// (`host:port`).
 ///
 /// # Errors
-/// It speaks no TLS, or its certificate is not trusted.
+/// The server does not use TLS, or its certificate is not trusted.
 pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     config: Arc<ClientConfig>,
     stream: S,
@@ -218,7 +222,7 @@ pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     let connected = TlsConnector::from(config).connect(name, stream).await;
     connected.map_err(|error| {
         format!(
-            "no connection in TLS: {}",
+            "TLS handshake failed: {}",
             match error.get_ref().and_then(|it| it.downcast_ref()) {
                 Some(rustls::Error::General(_) | rustls::Error::InvalidCertificate(_)) => reason(&error),
                 _ => error.to_string(),
@@ -227,7 +231,7 @@ pub async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
-/// The cryptography behind TLS.
+/// The rustls crypto provider.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }

@@ -29,19 +29,19 @@ use crate::{
 pub type Resource<'a> = (ResourceType, &'a str);
 pub const CLUSTER: Resource<'static> = (ResourceType::Cluster, authorizer::CLUSTER);
 
-/// The client of a request, with the ACLs of this moment.
-pub struct Asker<'a> {
+/// Authorizes the client of one request against a snapshot of the ACLs.
+pub struct AccessCheck<'a> {
     pub broker: &'a Broker,
     pub context: &'a Context,
-    /// None where everything is allowed: there is no authorizer, or a broker asks.
+    /// `None` if everything is allowed, because no authorizer is configured or the request comes from a broker.
     rules: Option<(&'a Authorizer, Arc<Access>)>,
-    /// How many decisions the audit log got.
+    /// Number of authorization decisions passed to the audit log so far.
     logged: AtomicU64,
 }
 
-impl<'a> Asker<'a> {
+impl<'a> AccessCheck<'a> {
     pub fn new(broker: &'a Broker, context: &'a Context) -> Self {
-        let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_of_a_broker);
+        let authorizer = broker.config.security.authorizer.as_ref().filter(|_| !context.is_broker_request);
         Self {
             broker,
             context,
@@ -50,12 +50,12 @@ impl<'a> Asker<'a> {
         }
     }
 
-    /// Whether ACLs count for this client.
+    /// Whether ACLs apply to this client.
     pub fn is_checked(&self) -> bool {
         self.rules.is_some()
     }
 
-    /// Whether the ACLs may have changed since this was made.
+    /// Whether the ACLs may have changed since the snapshot was taken.
     pub fn is_outdated(&self) -> bool {
         self.rules
             .as_ref()
@@ -78,17 +78,18 @@ impl<'a> Asker<'a> {
         Some(authorizer.decide(&access.acls, self.who(), operation, resource))
     }
 
-    /// Whether something is allowed that the client did not ask for by name. The audit log has no line for it.
+    /// Checks an operation without writing to the audit log. Use it for resources that the client did not explicitly
+    /// request, such as when filtering a listing.
     pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         self.decide(operation, resource).is_none_or(Decision::allows)
     }
 
-    /// Checks what the client asked for.
+    /// Authorizes an operation that the client explicitly requested, and passes the decision to the audit log.
     pub fn needs(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
-        self.settle(operation, resource, self.decide(operation, resource))
+        self.audit_and_enforce(operation, resource, self.decide(operation, resource))
     }
 
-    /// The same where an operation on the cluster is enough, too.
+    /// Like `needs`, but also succeeds if the client has the `on_cluster` permission on the cluster.
     pub fn needs_or(
         &self,
         operation: Operation,
@@ -96,10 +97,10 @@ impl<'a> Asker<'a> {
         on_cluster: Operation,
     ) -> Result<(), ErrorCode> {
         let by_cluster = self.decide(on_cluster, CLUSTER).filter(|decision| decision.allows());
-        self.settle(operation, resource, by_cluster.or_else(|| self.decide(operation, resource)))
+        self.audit_and_enforce(operation, resource, by_cluster.or_else(|| self.decide(operation, resource)))
     }
 
-    pub fn settle(
+    pub fn audit_and_enforce(
         &self,
         operation: Operation,
         resource: Resource<'_>,
@@ -117,7 +118,7 @@ impl<'a> Asker<'a> {
         if decision.allows() { Ok(()) } else { Err(resource.0.code()) }
     }
 
-    /// Clears the bits of the operations that are denied, in a field `authorized_operations` (KIP-430).
+    /// Clears the denied operations in an `authorized_operations` bit set (KIP-430).
     pub fn narrow(&self, bits: &mut i32, resource: Resource<'_>) {
         for operation in Operation::VALUES {
             let bit = 1 << *operation as u8;
@@ -127,7 +128,7 @@ impl<'a> Asker<'a> {
         }
     }
 
-    /// The same for the cluster, whose operations only a client sees that may describe it.
+    /// Like `narrow`, for the cluster resource. A client without DESCRIBE on the cluster gets an empty set.
     pub fn narrow_cluster(&self, bits: &mut i32) {
         if *bits > 0 && !self.may(Operation::Describe, CLUSTER) {
             *bits = 0;

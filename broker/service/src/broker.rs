@@ -1,4 +1,4 @@
-//! What every request handler gets: the [`Broker`], and the [`Context`] of its request.
+//! The shared `Broker` state and the per-request `Context` that every request handler receives.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -12,34 +12,32 @@ use crate::{
     stopping::Stopping, transactions::Transactions,
 };
 
-/// The state that all handlers share; a server makes one.
+/// State shared by all request handlers. There is one per server.
 pub struct Broker {
-    /// The settings.
     pub config: Config,
     /// Wall and monotonic time.
     pub clock: Clock,
-    /// Topics and partitions.
+    /// The replication node, which owns the cluster metadata and the local replicas.
     pub node: Arc<Node>,
-    /// Partitions by name and id.
+    /// Looks up partitions by topic name or topic ID.
     pub partitions: Partitions,
-    /// Metrics.
     pub metrics: Metrics,
-    /// Limits the bytes of requests in memory.
+    /// Limits the memory used by client requests and responses.
     pub budget: Budget,
-    /// Limits the state of the coordinators.
+    /// Limits the memory used by coordinator state.
     pub state_memory: StateMemory,
-    /// Limits the producer state of the replicas.
+    /// Limits the memory used by the replicas' producer state.
     pub producer_memory: StateMemory,
     /// Connections of each authenticated user.
     pub user_connections: crate::access::connections::ByUser,
-    /// Locked from the check of the system's limits until the new topics exist, so that concurrent creations cannot exceed the limits
-    /// together.
+    /// Serializes topic creation. Held from the OS limit check until the new topics exist, so that concurrent creations
+    /// cannot together exceed the limits.
     pub creations: tokio::sync::Mutex<()>,
-    /// What the operating system allows.
+    /// Operating system resource limits.
     pub limits: Limits,
-    /// The address that each listener advertises to its clients, in the order of the settings' listeners.
+    /// The advertised address of each listener, in configuration order.
     pub endpoints: Vec<Endpoint>,
-    /// Signals that the server stops.
+    /// The shutdown signal.
     pub stopping: Arc<Stopping>,
     /// The consumer groups that this node coordinates.
     pub groups: Groups,
@@ -47,19 +45,19 @@ pub struct Broker {
     pub queues: Queues,
     /// The transactions that this node coordinates.
     pub transactions: Transactions,
-    /// The runtime of handlers and coordinators.
+    /// The Tokio runtime that runs request handlers and coordinators.
     pub runtime: tokio::runtime::Handle,
-    /// How much of their quotas clients have used.
+    /// Tracks client quota usage.
     pub quotas: Quotas,
     /// Handles an encoded request on this node. Startup installs it.
     pub local: std::sync::OnceLock<LocalHandler>,
 }
 
 impl Broker {
-    /// Everything that handlers share, over a node that has started.
+    /// Creates the shared state. `node` must already be running.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// If called outside a Tokio runtime.
     pub fn new(
         config: Config,
         clock: Clock,
@@ -92,8 +90,8 @@ impl Broker {
         }
     }
 
-    /// The address that `broker` advertises for its listener with the same name as ours at position `listener`. None if it has no such
-    /// listener; this broker has each of them.
+    /// The host and port that `broker` advertises for a listener. `listener` indexes this broker's listeners, and is
+    /// matched by name on other brokers. Returns `None` if `broker` has no listener with that name.
     pub fn reached(&self, broker: &BrokerInfo, listener: usize) -> Option<(Str, i32)> {
         let own = &self.endpoints[listener];
         if broker.id == self.config.node_id {
@@ -107,26 +105,22 @@ impl Broker {
 /// The address that a listener advertises to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The listener's name.
     pub listener: String,
-    /// Host.
     pub host: String,
-    /// Port.
     pub port: u16,
 }
 
-/// What a handler knows of the request besides its body.
+/// The header fields and connection details of a request.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Who the client is.
     pub principal: Principal,
-    /// The same, if it signed in with a stored credential.
+    /// The client's user, if it authenticated with a stored credential.
     pub stored_user: Option<StoredUser>,
     /// Name of the API.
     pub api: &'static str,
     /// Version of the API that the client used.
     pub version: i16,
-    /// The client's own name; empty if it gave none.
+    /// The client ID from the request header; empty if none was sent.
     pub client_id: Str,
     /// Software name and version, if the client sent them on this connection (ApiVersions v3).
     pub software: Str,
@@ -134,20 +128,21 @@ pub struct Context {
     pub listener: usize,
     /// The client's address.
     pub peer: SocketAddr,
-    /// Bytes of the request.
+    /// Size of the request in bytes.
     pub frame_bytes: usize,
-    /// Whether another broker passed the request on.
-    pub is_passed_on: bool,
-    /// Whether that broker asks on its own behalf, so that no ACL counts.
-    pub is_of_a_broker: bool,
-    /// How long the broker has worked for the connection since the last request; none once it is known to have no quota `request_percentage`.
+    /// Whether another broker forwarded the request.
+    pub is_forwarded: bool,
+    /// Whether a broker sent the request on its own behalf. Such requests bypass ACLs.
+    pub is_broker_request: bool,
+    /// Processing time spent on this connection since its last request. `None` once the client is known to have no
+    /// `request_percentage` quota.
     pub worked: Option<Duration>,
-    /// How long the client has to wait after this request because of that quota.
+    /// The throttle time that the `request_percentage` quota imposes after this request.
     pub delay: Duration,
 }
 
 impl Context {
-    /// Whose limits count. A client without authentication is known by its IP address.
+    /// The key for per-user limits: the principal, or the IP address of an anonymous client.
     pub fn user_or_address(&self) -> String {
         match self.principal.is_anonymous() {
             true => self.peer.ip().to_string(),
@@ -155,7 +150,7 @@ impl Context {
         }
     }
 
-    /// Whether the client's user was deleted after the sign-in.
+    /// Whether the client's user has been deleted since it authenticated.
     pub fn is_deleted(&self, broker: &Broker) -> bool {
         self.stored_user.as_ref().is_some_and(|user| user.is_deleted(&broker.node.metadata().access))
     }
@@ -172,8 +167,8 @@ impl Context {
             listener,
             peer,
             frame_bytes: 0,
-            is_passed_on: false,
-            is_of_a_broker: false,
+            is_forwarded: false,
+            is_broker_request: false,
             stored_user: None,
             worked: Some(Duration::ZERO),
             delay: Duration::ZERO,

@@ -1,17 +1,18 @@
 //! The node's memory budget for clients, on every port: requests, parsed bodies, decompressed records and responses.
 //!
-//! | use | fails beyond this part of the budget | for one user |
+//! | allocation | limit for all users, as a fraction of the budget | limit per user |
 //! | --- | --- | --- |
 //! | a Kafka request or an HTTP body | all | 3/4 |
-//! | a Kafka request from 1 MiB | 3/4, with other such requests | 1/2 |
-//! | work on a request: parsing, reading records | 7/8 | 5/8 |
-//! | an HTTP body from 512 KiB, and more than one record or batch in a response | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
+//! | a Kafka request of 1 MiB or more | 3/4, counting only such requests | 1/2 |
+//! | request processing: parsing, reading records | 7/8 | 5/8 |
+//! | an HTTP body of 512 KiB or more, or a response with several records or batches | 1/2, or 7/8 for a user that holds at most 1/16 | 3/8 |
 //!
-//! So a few clients that announce huge requests, or read no responses, cannot stop the others. A response that exists already is *charged*,
-//! even beyond these limits, which holds up its user's next requests. A user without authentication is an IP address.
+//! These limits keep a few clients that declare huge requests, or never read their responses, from starving the others.
+//! A response that has already been built is charged even if it exceeds the limits, which delays that user's next
+//! requests. For anonymous clients, each IP address counts as a user.
 //!
-//! Not counted: the one read in which a frame's length arrives, and records that are sent from the page cache. A join or a sync that waits for
-//! other members returns its share at once.
+//! The budget excludes the socket read that delivers a frame's length prefix, and records sent straight from the page
+//! cache. A JoinGroup or SyncGroup request releases its memory before it waits for other members.
 
 use std::{
     collections::HashMap,
@@ -26,20 +27,20 @@ use alluvium_protocol::ErrorCode;
 use bytes::Bytes;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{broker::Context, error::Refused, queues::lock};
+use crate::{broker::Context, error::ServiceError, queues::lock};
 
-/// From this size on a frame is large.
+/// Frames of at least this size are subject to the stricter limits for large requests.
 const LARGE: usize = 1 << 20;
-/// From this size on a share that grows is large.
+/// A `Share` that grows to this size is subject to the stricter limits for large bodies.
 const LARGE_GROWTH: usize = 512 << 10;
-/// How long a request by HTTP waits for memory before it is rejected.
+/// How long an HTTP request waits for memory before it is rejected.
 const MEMORY_WAIT: Duration = Duration::from_secs(2);
 
-/// The budget; clones share it.
+/// A handle to the memory budget. Clones share the same counters.
 #[derive(Clone, Debug)]
 pub struct Budget {
     shared: Arc<Shared>,
-    /// What the user of this clone holds.
+    /// Bytes held by the user that this handle is scoped to, if any.
     user: Option<Arc<AtomicUsize>>,
 }
 
@@ -53,12 +54,12 @@ struct Shared {
     users: Mutex<HashMap<String, Weak<AtomicUsize>>>,
 }
 
-/// Bytes taken from the budget; dropping it gives them back.
+/// A memory reservation, returned to the budget on drop.
 #[derive(Debug)]
 pub struct Share {
     budget: Budget,
     bytes: usize,
-    /// Those of a large frame.
+    /// How many of the bytes count toward the limit on large frames.
     large: usize,
 }
 
@@ -68,7 +69,7 @@ impl Budget {
         Self { shared: Arc::new(Shared { total, ..Shared::default() }), user: None }
     }
 
-    /// The same budget, within the limits of a client's user.
+    /// Returns a handle that also enforces the per-user limits for the client in `context`.
     pub fn of(&self, context: &Context) -> Self {
         self.of_user(context.user_or_address())
     }
@@ -86,7 +87,8 @@ impl Budget {
         Self { shared: Arc::clone(&self.shared), user: Some(held) }
     }
 
-    /// Bytes that are left below so many eighths of the budget: for all users, and for this one.
+    /// Bytes still available under both the global limit `all` and the per-user limit `user`. Both limits are in
+    /// eighths of the budget.
     fn left(&self, all: usize, user: usize) -> usize {
         let eighth = self.shared.total / 8;
         let held = self.user.as_ref().map(|held| held.load(Ordering::SeqCst)).filter(|held| *held > 0);
@@ -94,13 +96,14 @@ impl Budget {
         (eighth * all).saturating_sub(self.shared.used.load(Ordering::SeqCst)).min(of_user)
     }
 
-    /// Bytes that are left for large bodies and responses. A user that holds little is served although others hold much.
+    /// Bytes available for large bodies and responses. A user that holds little memory gets an allowance even when
+    /// others hold a lot.
     fn left_for_large(&self) -> usize {
         let held = self.user.as_ref().map_or(0, |held| held.load(Ordering::SeqCst));
         self.left(4, 3).max((self.shared.total / 16).saturating_sub(held).min(self.left(7, 8)))
     }
 
-    /// Takes `bytes` for a frame; none if so many are not free now.
+    /// Reserves `bytes` for a request frame, or returns `None` if they are not available.
     pub fn try_take(&self, bytes: usize) -> Option<Share> {
         let (large, of_user) = if bytes >= LARGE { (bytes, 4) } else { (0, 6) };
         if bytes > self.left(8, of_user)
@@ -116,7 +119,8 @@ impl Budget {
         Some(share)
     }
 
-    /// Takes `bytes` (no more than [`Budget::largest`]), waiting until other requests returned enough.
+    /// Reserves `bytes`, waiting for other requests to release memory if necessary. `bytes` must not exceed
+    /// `Budget::largest`.
     pub async fn take(&self, bytes: usize) -> Share {
         loop {
             let returned = self.shared.returned.notified();
@@ -130,57 +134,59 @@ impl Budget {
         }
     }
 
-    /// Takes memory for the work on a request, at most a quarter of the budget.
-    pub async fn reserve(&self, bytes: usize) -> Result<Share, Refused> {
+    /// Reserves memory for processing a request, capped at a quarter of the budget.
+    pub async fn reserve(&self, bytes: usize) -> Result<Share, ServiceError> {
         let bytes = bytes.min(self.shared.total / 4);
         retry(|| (bytes <= self.left(7, 5)).then(|| self.charge(bytes))).await
     }
 
-    /// Counts memory that is in use already.
+    /// Accounts for memory that is already allocated, without checking the limits.
     pub fn charge(&self, bytes: usize) -> Share {
         let mut share = Share { budget: self.clone(), bytes: 0, large: 0 };
         share.charge(bytes);
         share
     }
 
-    /// How many bytes of records a response may have: 1 if a single record or batch is all, and 0 if it has to stay empty.
+    /// The byte limit for the records in a response. A limit of 1 allows a single record or batch; 0 means the response
+    /// must be empty.
     pub fn for_records(&self) -> usize {
         self.left_for_large().max(self.left(7, 6).min(1))
     }
 
-    /// Whether a request may begin its work.
+    /// Whether there is enough memory to start processing a request.
     pub fn has_room(&self) -> bool {
         self.left(7, 5) > 0
     }
 
-    /// Whether one decompressed record may be kept. A small one is covered by what its request has reserved.
+    /// Whether there is memory for a decompressed record of this size. Small records are covered by the request's
+    /// existing reservation.
     pub fn has_room_for_record(&self, bytes: usize) -> bool {
         bytes < LARGE || bytes.min(self.shared.total / 4) <= self.left(7, 5)
     }
 
-    /// Whether clients are limited because memory is short.
-    pub fn is_tight(&self) -> bool {
+    /// Whether memory pressure is currently restricting clients.
+    pub fn is_under_pressure(&self) -> bool {
         self.left(4, 3) == 0
     }
 
-    /// Bytes taken now.
+    /// Bytes currently reserved.
     pub fn used(&self) -> usize {
         self.shared.used.load(Ordering::Relaxed)
     }
 
-    /// All of its bytes.
     pub fn total(&self) -> usize {
         self.shared.total
     }
 
-    /// The largest frame that can ever be taken.
+    /// The largest frame size that the budget can ever admit.
     pub fn largest(&self) -> usize {
         self.shared.total - self.shared.total / 4
     }
 }
 
-/// Polls, because thousands of waiting requests would otherwise all wake for every share that is returned.
-async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, Refused> {
+/// Retries `attempt` for up to `MEMORY_WAIT`. It polls, because notifications would wake thousands of waiting requests
+/// on every release.
+async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, ServiceError> {
     let end = Instant::now() + MEMORY_WAIT;
     loop {
         match attempt() {
@@ -191,24 +197,23 @@ async fn retry<T>(mut attempt: impl FnMut() -> Option<T>) -> Result<T, Refused> 
     }
 }
 
-/// The error of a request for which there is no memory.
-pub fn exhausted() -> Refused {
-    let reason = "the broker's memory for clients, or this user's part of it, is in use (queued.max.request.bytes): try again";
-    Refused::new(ErrorCode::RequestTimedOut, reason)
+/// The error returned when the memory budget is exhausted.
+pub fn exhausted() -> ServiceError {
+    let reason = "the broker's memory for clients, or this user's share of it, is exhausted (queued.max.request.bytes): try again";
+    ServiceError::new(ErrorCode::RequestTimedOut, reason)
 }
 
 impl Share {
-    /// How many bytes it holds.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Gives all of them back at once.
+    /// Releases the whole reservation now.
     pub fn give_back(&mut self) {
         *self = self.budget.charge(0);
     }
 
-    /// Adds memory that is in use already.
+    /// Adds memory that is already allocated, without checking the limits.
     pub fn charge(&mut self, bytes: usize) {
         self.bytes += bytes;
         for used in self.budget.user.as_deref().into_iter().chain([&self.budget.shared.used]) {
@@ -216,7 +221,7 @@ impl Share {
         }
     }
 
-    /// Adds memory for bytes that have arrived, if it is free.
+    /// Grows the reservation by `bytes` if the budget allows. Returns whether it did.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
         let left = if self.bytes + bytes < LARGE_GROWTH {
             self.budget.left(8, 6)
@@ -228,14 +233,14 @@ impl Share {
         fits
     }
 
-    /// The same, and waits a moment for it.
-    pub async fn grow(&mut self, bytes: usize) -> Result<(), Refused> {
+    /// Like `try_grow`, but waits up to `MEMORY_WAIT` for memory.
+    pub async fn grow(&mut self, bytes: usize) -> Result<(), ServiceError> {
         retry(|| self.try_grow(bytes).then_some(())).await
     }
 
-    /// Holds the share as long as any part of these bytes exists.
+    /// Ties the reservation to `bytes`: it is released when the last slice of the returned buffer is dropped.
     pub fn attach(self, bytes: Bytes) -> Bytes {
-        struct Counted(Bytes, #[expect(dead_code, reason = "it is held")] Share);
+        struct Counted(Bytes, #[expect(dead_code, reason = "held only to be dropped")] Share);
         impl AsRef<[u8]> for Counted {
             fn as_ref(&self) -> &[u8] {
                 &self.0

@@ -1,6 +1,6 @@
-//! This broker as a client of its cluster, for a user of HTTP or for itself.
+//! An internal client that sends Kafka requests to the cluster, on behalf of an HTTP user or of the broker itself.
 //!
-//! Requests take the way of any client's, permissions included. Those for another node go over the connection between the nodes.
+//! Requests go through the normal handlers, including authorization. Requests for another node use the peer connection.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,27 +20,27 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{
     broker::{Broker, Context},
     budget::Budget,
-    error::Refused,
+    error::ServiceError,
     routing::{client_id_for, decode},
     topics::CONSUMER_OFFSETS,
 };
 
-/// For ListOffsets: the end and the start of a log.
+/// The special ListOffsets timestamps for the latest and the earliest offset.
 pub const END: i64 = -1;
 pub const START: i64 = -2;
-/// How long another node may take. A request waits for records for half of that at most.
-pub const ANSWER: Duration = Duration::from_secs(10);
+/// Timeout for a request to another node. Long polls wait for at most half of this.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tries again after errors that pass, for longer than a failover takes.
-pub struct Patience(Instant);
+/// Retries after retriable errors, until a deadline long enough to outlast a failover.
+pub struct RetryBackoff(Instant);
 
-impl Patience {
+impl RetryBackoff {
     pub fn new() -> Self {
         Self(Instant::now() + Duration::from_secs(15))
     }
 
-    /// Pauses before another try, or returns the error.
-    pub async fn bear(&self, refused: Refused) -> Result<(), Refused> {
+    /// Sleeps before the next attempt. Returns the error instead if it is not retriable or the deadline has passed.
+    pub async fn back_off(&self, refused: ServiceError) -> Result<(), ServiceError> {
         if !refused.error.is_retriable() || Instant::now() > self.0 {
             return Err(refused);
         }
@@ -49,15 +49,15 @@ impl Patience {
     }
 }
 
-/// Which node has to answer.
+/// The node that a request must be routed to.
 #[derive(Clone, Copy)]
-pub enum Site<'a> {
+pub enum RouteTarget<'a> {
     Leader(&'a TopicInfo, i32),
     Coordinator(&'a str),
 }
 
-impl Site<'_> {
-    pub async fn node(self, broker: &Broker) -> Result<i32, Refused> {
+impl RouteTarget<'_> {
+    pub async fn node(self, broker: &Broker) -> Result<i32, ServiceError> {
         let leader = match self {
             Self::Leader(topic, index) => {
                 broker.partitions.topic_by_id(topic.id).and_then(|now| broker.partitions.leader(&now, index))
@@ -65,7 +65,7 @@ impl Site<'_> {
             Self::Coordinator(group) => {
                 Box::pin(crate::groups::make_topic(broker))
                     .await
-                    .map_err(|(error, reason)| Refused::new(error, reason))?;
+                    .map_err(|(error, reason)| ServiceError::new(error, reason))?;
                 let topic = broker.partitions.topic(CONSUMER_OFFSETS);
                 topic.and_then(|topic| {
                     broker.partitions.leader(&topic, partition_for(group, topic.info.partitions.len() as i32))
@@ -79,7 +79,7 @@ impl Site<'_> {
     }
 }
 
-/// Partitions by the nodes that lead them; those without a leader under `None`.
+/// Groups partitions by leader node ID. Leaderless partitions are grouped under `None`.
 pub async fn by_leader(
     broker: &Broker,
     topic: &TopicInfo,
@@ -87,19 +87,22 @@ pub async fn by_leader(
 ) -> BTreeMap<Option<i32>, Vec<i32>> {
     let mut nodes: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for index in partitions {
-        nodes.entry(Site::Leader(topic, index).node(broker).await.ok()).or_default().push(index);
+        nodes.entry(RouteTarget::Leader(topic, index).node(broker).await.ok()).or_default().push(index);
     }
     nodes
 }
 
-/// Runs work on the runtime of handlers, for as long as the caller waits.
-pub async fn among_handlers(broker: &Broker, work: impl Future<Output = Bytes> + Send + 'static) -> Bytes {
+/// Runs `work` on the request handler runtime. Dropping the future cancels it.
+pub async fn on_handler_runtime(
+    broker: &Broker,
+    work: impl Future<Output = Bytes> + Send + 'static,
+) -> Bytes {
     let mut task = JoinSet::new();
     task.spawn_on(work, &broker.runtime);
     task.join_next().await.and_then(Result::ok).unwrap_or_default()
 }
 
-/// Who asks.
+/// Sends requests with the identity in `context`.
 #[derive(Clone)]
 pub struct Caller {
     pub broker: Arc<Broker>,
@@ -107,32 +110,33 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The broker itself, for which no ACL counts.
+    /// A caller that acts as the broker itself and bypasses ACLs.
     pub fn of(broker: &Arc<Broker>) -> Self {
         let context = Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0);
-        Self { broker: Arc::clone(broker), context: Context { is_of_a_broker: true, ..context } }
+        Self { broker: Arc::clone(broker), context: Context { is_broker_request: true, ..context } }
     }
 
-    /// The memory budget, within the limits of this user.
+    /// The memory budget, scoped to this caller's user.
     pub fn budget(&self) -> Budget {
         self.broker.budget.of(&self.context)
     }
 
-    /// Asks a node, once; without one, this node, which passes on what it does not decide.
+    /// Sends a request to `node` without retrying. If `node` is `None`, the local handler runs and may forward the
+    /// request.
     pub async fn ask<R: Request>(
         &self,
         node: Option<i32>,
         request: &R,
         version: i16,
-    ) -> Result<R::Response, Refused> {
+    ) -> Result<R::Response, ServiceError> {
         let is_here = node.is_none_or(|node| node == self.broker.config.node_id);
         let client_id = if is_here { self.context.client_id.clone() } else { client_id_for(&self.context)? };
         let frame = encode_request(request, version, 0, &client_id).slice(4..);
         let answer = match node.filter(|_| !is_here) {
-            Some(node) => self.broker.node.ask_node(node, frame, ANSWER).await?,
+            Some(node) => self.broker.node.ask_node(node, frame, REQUEST_TIMEOUT).await?,
             None => {
-                let context = Context { is_passed_on: node.is_some(), ..self.context.clone() };
-                among_handlers(
+                let context = Context { is_forwarded: node.is_some(), ..self.context.clone() };
+                on_handler_runtime(
                     &self.broker,
                     self.broker.local.get().ok_or(ErrorCode::BrokerNotAvailable)?(context, frame),
                 )
@@ -142,15 +146,15 @@ impl Caller {
         Ok(decode::<R>(answer, version)?)
     }
 
-    /// Asks until `read` finds no error in the answer that passes.
-    pub async fn insist<R: Request, T>(
+    /// Sends a request and extracts the result with `read`, retrying after retriable errors.
+    pub async fn send_with_retries<R: Request, T>(
         &self,
-        site: Site<'_>,
+        site: RouteTarget<'_>,
         request: &R,
         version: i16,
-        read: fn(R::Response) -> Result<T, Refused>,
-    ) -> Result<T, Refused> {
-        let patience = Patience::new();
+        read: fn(R::Response) -> Result<T, ServiceError>,
+    ) -> Result<T, ServiceError> {
+        let patience = RetryBackoff::new();
         loop {
             let refused =
                 match async { read(self.ask(Some(site.node(&self.broker).await?), request, version).await?) }
@@ -159,28 +163,35 @@ impl Caller {
                     Ok(result) => return Ok(result),
                     Err(refused) => refused,
                 };
-            patience.bear(refused).await?;
+            patience.back_off(refused).await?;
         }
     }
 
-    /// Appends a batch with `acks=all`, at least once. Returns its first offset.
-    pub async fn produce(&self, topic: &TopicInfo, index: i32, batch: &RecordBatch) -> Result<i64, Refused> {
+    /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch.
+    pub async fn produce(
+        &self,
+        topic: &TopicInfo,
+        index: i32,
+        batch: &RecordBatch,
+    ) -> Result<i64, ServiceError> {
         let partitions = vec![PartitionData { index, records: Some(batch.to_bytes()) }];
         let topics = vec![TopicData { topic_id: topic.id, partitions, ..Default::default() }];
         let request = ProduceRequest {
             acks: -1,
-            timeout_ms: ANSWER.as_millis() as i32,
+            timeout_ms: REQUEST_TIMEOUT.as_millis() as i32,
             topics,
             transactional_id: None,
         };
-        self.insist(Site::Leader(topic, index), &request, 13, |answer| {
+        self.send_with_retries(RouteTarget::Leader(topic, index), &request, 13, |answer| {
             let answer = only(only(answer.responses)?.partitions)?;
-            Refused::check(answer.error_code, answer.error_message.as_deref()).map(|()| answer.base_offset)
+            ServiceError::check(answer.error_code, answer.error_message.as_deref())
+                .map(|()| answer.base_offset)
         })
         .await
     }
 
-    /// The first offset at a time, [`START`] or [`END`], of those partitions whose leaders answer now.
+    /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
+    /// fails are omitted.
     pub async fn offsets(
         &self,
         topic: &TopicInfo,
@@ -219,10 +230,10 @@ impl Caller {
     }
 }
 
-/// The answer to the one item of a request.
-pub fn only<T>(answers: Vec<T>) -> Result<T, Refused> {
+/// Extracts the result from the response to a single-item request.
+pub fn only<T>(answers: Vec<T>) -> Result<T, ServiceError> {
     answers
         .into_iter()
         .next()
-        .ok_or_else(|| Refused::new(ErrorCode::UnknownServerError, "a node's answer is empty"))
+        .ok_or_else(|| ServiceError::new(ErrorCode::UnknownServerError, "a node returned an empty response"))
 }

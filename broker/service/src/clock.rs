@@ -1,14 +1,15 @@
-//! The one place that reads clocks.
+//! The broker's source of wall and monotonic time.
 //!
 //! ```text
-//! wall now = wall at start + tokio time since start + correction      (what records, groups and retention see)
-//! correction follows the system's clock by at most 1 ms a second backwards, at once forwards
+//! wall time = wall time at startup + elapsed Tokio time + correction
 //! ```
-//! Invariant: wall time never goes back, whatever the system's clock does. Because time advances with tokio's
-//! `Instant`, paused tokio time drives everything in a simulation.
+//! Records, groups and retention all use this wall time. The correction tracks the system clock: immediately
+//! when it jumps forward, and by at most 1 ms per second when it jumps back, so wall time never decreases.
+//! Because it is based on Tokio's `Instant`, simulations can drive it with paused time.
 //!
-//! Retention deletes data for good, and the system's clock may be wrong. So a step forward of more than an hour counts for
-//! deletions ([`Clock::doubt_ms`]) only once the clock has stayed there for a day. At a start the clock is trusted.
+//! Retention deletes data permanently, and the system clock may be wrong. Deletion therefore ignores a forward jump of
+//! more than an hour until the jump has persisted for a day (see `Clock::untrusted_skew_ms`). The time at startup is always
+//! trusted.
 
 use std::{
     sync::{
@@ -20,7 +21,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// A clock; clones share it.
+/// A handle to the clock. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Clock {
     shared: Arc<Shared>,
@@ -34,13 +35,13 @@ struct Shared {
     trusted: Mutex<Trusted>,
 }
 
-/// The time by which old data is deleted.
+/// The time used for retention, which ignores recent large forward jumps of the system clock.
 #[derive(Debug)]
 struct Trusted {
     at: Instant,
     ms: i64,
-    /// Since when the system's clock has been too far ahead of this time to be trusted.
-    doubted: Option<Instant>,
+    /// When the system clock was first seen too far ahead to be trusted.
+    untrusted_since: Option<Instant>,
 }
 
 impl Trusted {
@@ -51,22 +52,22 @@ impl Trusted {
     fn observe(&mut self, system_ms: i64, now: Instant) {
         let expected_ms = self.now_ms(now);
         let step_ms = system_ms.saturating_sub(expected_ms);
-        if step_ms < LARGE_STEP_MS || self.doubted.is_some_and(|since| now - since >= DOUBT) {
-            *self = Self { at: now, ms: system_ms, doubted: None };
-        } else if self.doubted.is_none() {
-            self.doubted = Some(now);
+        if step_ms < LARGE_STEP_MS || self.untrusted_since.is_some_and(|since| now - since >= TRUST_DELAY) {
+            *self = Self { at: now, ms: system_ms, untrusted_since: None };
+        } else if self.untrusted_since.is_none() {
+            self.untrusted_since = Some(now);
             tracing::warn!(
                 hours = step_ms / LARGE_STEP_MS,
-                "the system's clock went forward: nothing is deleted for its age by the new time until it has stood for a day"
+                "the system clock jumped forward; time-based retention will ignore the jump until it has persisted for a day"
             );
         }
     }
 }
 
-/// A forward step of the system's clock of at least this size is not trusted at first.
+/// A forward jump of the system clock by at least this much is not trusted at first.
 const LARGE_STEP_MS: i64 = 3_600_000;
-/// How long such a step is not trusted.
-const DOUBT: Duration = Duration::from_secs(24 * 3600);
+/// How long a large forward jump must persist before retention trusts it.
+const TRUST_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// How often to call [`Clock::correct`].
 pub const CORRECTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +79,7 @@ impl Clock {
         move || clock.now_ms()
     }
 
-    /// Starts at the system's time.
+    /// Starts at the current system time.
     pub fn system() -> Self {
         Self::starting_at(system_ms())
     }
@@ -86,25 +87,25 @@ impl Clock {
     /// Starts at `start_ms`, milliseconds since the epoch; for simulations.
     pub fn starting_at(start_ms: i64) -> Self {
         let start = Instant::now();
-        let trusted = Mutex::new(Trusted { at: start, ms: start_ms, doubted: None });
+        let trusted = Mutex::new(Trusted { at: start, ms: start_ms, untrusted_since: None });
         Self { shared: Arc::new(Shared { start, start_ms, correction_ms: AtomicI64::new(0), trusted }) }
     }
 
-    /// Wall time, milliseconds since the epoch; never goes back.
+    /// Wall time in milliseconds since the epoch. Never decreases.
     pub fn now_ms(&self) -> i64 {
         self.now_and_correction_ms().0
     }
 
-    /// [`Clock::now_ms`], and how much of it comes from corrections by the system's clock: so much more (or less) has the wall
-    /// time advanced than time has passed.
+    /// Returns `now_ms` and the total correction included in it, that is, how far wall time has drifted from monotonic
+    /// time since startup.
     pub fn now_and_correction_ms(&self) -> (i64, i64) {
         let elapsed = i64::try_from(self.shared.start.elapsed().as_millis()).unwrap_or(i64::MAX);
         let correction = self.shared.correction_ms.load(Ordering::Relaxed);
         (self.shared.start_ms + elapsed + correction, correction)
     }
 
-    /// By how much [`Clock::now_ms`] is ahead of the time by which old data may be deleted.
-    pub fn doubt_ms(&self) -> i64 {
+    /// How far `now_ms` is ahead of the trusted time that retention uses.
+    pub fn untrusted_skew_ms(&self) -> i64 {
         let trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
         (self.now_ms() - trusted.now_ms(Instant::now())).max(0)
     }
@@ -114,14 +115,14 @@ impl Clock {
         Instant::now()
     }
 
-    /// Follows the system's clock; call it every [`CORRECTION_INTERVAL`].
+    /// Adjusts wall time toward the system clock. Call it every `CORRECTION_INTERVAL`.
     pub fn correct(&self) {
         self.correct_to(system_ms());
     }
 
     pub fn correct_to(&self, system_ms: i64) {
         let behind = system_ms - self.now_ms();
-        // At most 1 ms back in each call. More than that passes between two calls, so the wall time still rises.
+        // Step back at most 1 ms per call. Calls are further apart than that, so wall time keeps increasing.
         let step = behind.max(-1);
         self.shared.correction_ms.fetch_add(step, Ordering::Relaxed);
         let mut trusted = self.shared.trusted.lock().unwrap_or_else(PoisonError::into_inner);
@@ -137,7 +138,8 @@ fn system_ms() -> i64 {
 /// A fresh random number.
 pub fn entropy() -> u64 {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    // Each half of a UUID has a few constant bits, at different places after the rotation: every bit of the result is random.
+    // Each half of a UUID has a few fixed bits. The rotation keeps them from overlapping, so every bit of the result is
+    // random.
     high ^ low.rotate_left(29)
 }
 
@@ -150,7 +152,7 @@ mod tests {
         let clock = Clock::starting_at(1_000_000);
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(clock.now_ms(), 1_005_000);
-        // The system's clock was set back by an hour: we lose 1 ms a second.
+        // The system clock is set back an hour: wall time slows by 1 ms per second.
         let mut last = clock.now_ms();
         for _ in 0..10 {
             tokio::time::advance(CORRECTION_INTERVAL).await;
@@ -159,27 +161,28 @@ mod tests {
             last = clock.now_ms();
         }
         assert_eq!(last, 1_005_000 + 10 * 999);
-        // And set forward: we follow at once.
+        // A forward jump is applied immediately.
         clock.correct_to(9_000_000);
         assert_eq!(clock.now_ms(), 9_000_000);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_step_forward_is_doubted_for_a_day() {
+    async fn a_large_forward_jump_is_untrusted_for_a_day() {
         const HOUR: i64 = 3_600_000;
         let system = |clock: &Clock, ms| {
             clock.correct_to(ms);
-            clock.doubt_ms()
+            clock.untrusted_skew_ms()
         };
         let clock = Clock::starting_at(0);
         tokio::time::advance(CORRECTION_INTERVAL).await;
         assert_eq!(system(&clock, HOUR / 2), 0, "a small step");
         assert_eq!(system(&clock, 100 * HOUR), 100 * HOUR - HOUR / 2);
-        // The system's clock is set right again: deletions go by the right time at once, even where timestamps of records do not.
+        // The system clock is corrected. Retention uses the correct time immediately, although record timestamps are
+        // still ahead.
         tokio::time::advance(Duration::from_secs(3600)).await;
         let doubt = system(&clock, 3 * HOUR / 2);
         assert_eq!(clock.now_ms() - doubt, 3 * HOUR / 2);
-        // It steps forward again, and stays there.
+        // The system clock jumps forward again, and this time the jump persists.
         let mut at = 1_000 * HOUR;
         for _ in 0..24 {
             assert!(system(&clock, at) > 800 * HOUR);

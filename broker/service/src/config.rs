@@ -1,16 +1,16 @@
-//! Every setting of a server: Kafka's name, meaning, unit, default.
+//! Loads and validates the server configuration.
 //!
 //! ```text
 //! flag > --set key=value > ALLUVIUM_<KEY> > file > default
 //!
-//! file: the one named by -c, else those of config_files() that exist, each before the ones after it
+//! file: the one given with -c, or else every existing file in config_files(); earlier files win
 //! ```
-//! [`SETTINGS`] is the table from which everything else follows: the parser, the "did you mean", DescribeConfigs of
-//! broker resources, and `deploy/alluvium.toml`, which is [`annotated`] written out (a test keeps them equal). The same
-//! files may hold settings of the commands that talk to brokers, in the table `[client]`. Kafka's `server.properties` is taken as
-//! well (`config/file.rs`). Nothing else of the broker reads the environment.
+//! The `SETTINGS` table drives the parser, "did you mean" suggestions, DescribeConfigs for brokers, and
+//! `deploy/alluvium.toml` (the output of `annotated`; a test keeps it current). A configuration file may also
+//! have a `[client]` table for the CLI's client commands. Kafka's `server.properties` format is accepted too.
+//! No other part of the broker reads environment variables.
 //!
-//! Everything that is wrong is reported at once: a person who corrects a file wants one list, not one message a start.
+//! All errors are reported together, so that a file can be fixed in one pass.
 
 mod file;
 mod listeners;
@@ -44,7 +44,7 @@ use tracing_subscriber::EnvFilter;
 
 use self::{
     listeners::listeners,
-    security::{OfListeners, of_listener},
+    security::{ListenerOverrides, parse_listener_override},
 };
 
 /// Where a value came from.
@@ -52,13 +52,12 @@ use self::{
 pub enum Origin {
     /// The default in [`SETTINGS`].
     Default,
-    /// A file.
     File(PathBuf),
-    /// An environment variable of this name.
+    /// The named environment variable.
     Environment(String),
     /// `--set`.
     Set,
-    /// A flag of this name.
+    /// The named command-line flag.
     Flag(&'static str),
 }
 
@@ -77,50 +76,41 @@ impl fmt::Display for Origin {
 /// Values by setting, and where each came from.
 type Values = BTreeMap<&'static str, (String, Origin)>;
 
-/// Why a configuration is refused.
+/// An invalid configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// There is no such setting.
     #[error("{origin}: there is no setting '{name}'{}", match suggestion { Some(meant) => format!("; {}", log_store::config::did_you_mean(name, meant)), None => String::new() })]
     Unknown {
-        /// Where it stands.
         origin: Origin,
-        /// The name.
         name: String,
-        /// The nearest name that exists.
+        /// The closest valid setting name.
         suggestion: Option<&'static str>,
     },
-    /// The value is not what the setting takes.
+    /// The value is invalid for the setting.
     #[error("{origin}: {name} = '{value}': {reason}")]
     Invalid {
-        /// Where it stands.
         origin: Origin,
-        /// The setting.
         name: String,
-        /// The value.
         value: String,
-        /// What it takes instead.
+        /// Why the value is invalid, or what was expected.
         reason: String,
     },
     /// A file could not be read, or is not TOML.
     #[error("{path}: {reason}")]
     File {
-        /// The file.
         path: PathBuf,
-        /// The error of the system or of the parser.
+        /// The I/O or parse error.
         reason: String,
     },
-    /// The value of one of our environment variables is not UTF-8.
+    /// The value of an `ALLUVIUM_` environment variable is not UTF-8.
     #[error("environment variable {name}: its value is not UTF-8")]
-    NotUtf8 {
-        /// The variable.
-        name: String,
-    },
+    NotUtf8 { name: String },
     /// Settings that contradict each other.
     #[error("{0}")]
     Contradiction(String),
-    /// More than one thing is wrong.
-    #[error("{} settings are wrong:{}", .0.len(), .0.iter().map(|error| format!("\n  {error}")).collect::<String>())]
+    /// Multiple errors.
+    #[error("{} settings are invalid:{}", .0.len(), .0.iter().map(|error| format!("\n  {error}")).collect::<String>())]
     Several(Vec<ConfigError>),
 }
 
@@ -135,28 +125,28 @@ impl ConfigError {
     }
 }
 
-/// Where the values come from, besides the defaults.
+/// The configuration sources that override the defaults.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// `-c FILE`: this file and no other.
+    /// `-c FILE`. If set, no other file is read.
     pub file: Option<PathBuf>,
     /// `--set key=value`, in order.
     pub set: Vec<(String, String)>,
-    /// Flags that stand for a setting: (flag, setting, value).
+    /// Command-line flags that map to a setting: (flag, setting, value).
     pub flags: Vec<(&'static str, &'static str, String)>,
-    /// Environment variables; [`Sources::from_environment`] takes the process's own.
+    /// Environment variables. `Sources::from_environment` fills this from the process environment.
     pub environment: BTreeMap<String, String>,
-    /// Variables that set a setting but are not named after it, in order: (variable, setting, value). The variable named after
-    /// the setting wins over them.
+    /// Alternative environment variables for settings, applied in order: (variable, setting, value). A setting's
+    /// standard `ALLUVIUM_<KEY>` variable takes precedence.
     pub variables: Vec<(String, &'static str, String)>,
-    /// The files to read when `file` is none, as far as they exist; if two of them set the same setting, the first wins.
+    /// The files to read if `file` is `None`. Missing files are skipped, and earlier files take precedence.
     pub files: Vec<PathBuf>,
     /// Other `ALLUVIUM_` variables that the program reads.
     pub known_variables: Vec<String>,
 }
 
 impl Sources {
-    /// The process's environment and the usual files.
+    /// Uses the process environment and the default configuration file locations.
     ///
     /// # Errors
     /// [`ConfigError::NotUtf8`].
@@ -164,7 +154,7 @@ impl Sources {
         Self::from_variables(std::env::vars_os())
     }
 
-    /// As [`Sources::from_environment`], from these variables. Variables of other programs need not be UTF-8.
+    /// Like `from_environment`, but with the given variables. Only `ALLUVIUM_` variables must be valid UTF-8.
     fn from_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Result<Self, ConfigError> {
         let mut environment = BTreeMap::new();
         for (name, value) in variables {
@@ -181,7 +171,7 @@ impl Sources {
     }
 }
 
-/// The files that may have settings, the first winning: in the current directory, the user's, the machine's.
+/// The default configuration file paths, highest precedence first: current directory, per-user, system-wide.
 pub fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf> {
     // The XDG base directory specification says to ignore an empty or relative path.
     let absolute = |name: &str| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
@@ -193,8 +183,8 @@ pub fn config_files(env: &dyn Fn(&str) -> Option<String>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The settings, checked and typed. The fields are those that the broker itself reads; all values by name are in
-/// [`Config::values`].
+/// The validated configuration. Settings that the broker reads directly have typed fields; `values` has every setting
+/// by name.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `node.id`.
@@ -207,9 +197,9 @@ pub struct Config {
     pub wal_dir: Option<PathBuf>,
     /// `wal.file.bytes`.
     pub wal_file_bytes: u64,
-    /// `listeners` joined with `advertised.listeners`.
+    /// `listeners` combined with `advertised.listeners`.
     pub listeners: Vec<Listener>,
-    /// ACLs, quotas, and TLS of the other ports.
+    /// ACL and quota settings, and TLS for the peer and admin ports.
     pub security: Security,
     /// `peer.listen` with `peer.advertise` and `peer.seeds`.
     pub peers: Option<Peers>,
@@ -233,7 +223,7 @@ pub struct Config {
     pub fetch_session_slots: usize,
     /// `connections.max.idle.ms`.
     pub connections_max_idle: Duration,
-    /// `socket.send.buffer.bytes`; none: the system decides.
+    /// `socket.send.buffer.bytes`; `None` uses the OS default.
     pub socket_send_buffer_bytes: Option<u32>,
     /// `max.connections`.
     pub max_connections: usize,
@@ -273,40 +263,39 @@ pub struct Config {
     pub log_level: String,
     /// `log.format` is `json`.
     pub log_json: bool,
-    /// Settings of topics that set nothing themselves.
+    /// Default topic configuration.
     pub log_defaults: LogConfig,
     /// Every setting's value as text, and where it came from.
     pub values: Values,
-    of_listeners: OfListeners,
-    /// Warnings for the person who wrote the settings, although they are valid.
+    listener_overrides: ListenerOverrides,
+    /// Non-fatal configuration problems to show to the operator.
     pub warnings: Vec<String>,
 }
 
-/// How a node reaches the others of its cluster.
+/// Addresses for communication between the nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peers {
-    /// Where it listens for them.
+    /// The address to bind for peer connections.
     pub listen: String,
-    /// Where they reach it; its port is 0 where it is that which was bound.
+    /// The address advertised to peers. Port 0 means the port that was actually bound.
     pub advertise: String,
-    /// The founders' addresses.
+    /// The addresses of the initial voters.
     pub seeds: Vec<String>,
 }
 
-/// Which partitions have metrics of their own.
+/// Which partitions get per-partition metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionLevel {
     /// As many as `metrics.partition.series.max` allows.
     Auto,
     /// Every replica on this node.
     All,
-    /// Those that this node leads.
+    /// Only the partitions that this node leads.
     Leaders,
-    /// None.
     Off,
 }
 
-/// The setting of this name.
+/// Looks up a setting by name.
 pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
@@ -316,32 +305,32 @@ pub fn is_secret(name: &str) -> bool {
     name == "sasl.jaas.config"
 }
 
-/// A setting's value as output and errors have it.
+/// The value to display in output and errors, with secrets redacted.
 fn shown<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) && !value.is_empty() { "[hidden]" } else { value }
 }
 
-/// Names under which Kafka has a setting of ours as well, and what it is called here.
+/// Alternative setting names that Kafka accepts: (alias, canonical name).
 pub const ALIASES: [(&str, &str); 2] = [("broker.id", "node.id"), ("log.dirs", "log.dir")];
 
-/// The name that a setting has here.
+/// Resolves an alias to the canonical setting name.
 fn canonical(name: &str) -> &str {
     ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, own)| own)
 }
 
-/// The setting that a user probably meant by an unknown name: the broker's default for the topic setting of that name, or else the setting
-/// with the nearest spelling. None if Kafka has another setting of that name, because then it is not misspelt.
+/// Suggests a setting for an unknown name. For a topic setting or one of its synonyms, this is the corresponding broker
+/// setting, if there is one. Otherwise it is the setting with the closest spelling.
 fn suggestion(name: &str) -> Option<&'static str> {
-    let is_its = |topic: &&TopicSetting| {
+    let has_name = |topic: &&TopicSetting| {
         topic.name == name || topic.synonyms.iter().any(|(synonym, _)| *synonym == name)
     };
-    match TOPIC_SETTINGS.iter().find(is_its) {
+    match TOPIC_SETTINGS.iter().find(has_name) {
         Some(topic) => topic.synonyms.iter().find_map(|(synonym, _)| find(synonym)).map(|found| found.name),
         None => closest(name, SETTINGS.iter().map(|setting| setting.name)),
     }
 }
 
-/// The environment variable that stands for a setting: `log.retention.ms` is `ALLUVIUM_LOG_RETENTION_MS`.
+/// The environment variable for a setting: `log.retention.ms` is `ALLUVIUM_LOG_RETENTION_MS`.
 pub fn environment_name(setting: &str) -> String {
     let mut name = String::from("ALLUVIUM_");
     name.extend(
@@ -351,17 +340,17 @@ pub fn environment_name(setting: &str) -> String {
 }
 
 impl Config {
-    /// Joins the sources by precedence, checks every value.
+    /// Merges the sources in order of precedence and validates every value.
     ///
     /// # Errors
-    /// Every mistake in the settings, each with its place.
+    /// Reports every invalid setting, with its origin.
     pub fn load(sources: &Sources) -> Result<Self, ConfigError> {
         let mut values: Values = SETTINGS
             .iter()
             .map(|setting| (setting.name, (setting.default.to_owned(), Origin::Default)))
             .collect();
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
-        let (mut given, mut errors_if_guarded) = (Vec::new(), Vec::new());
+        let (mut given, mut errors_if_secured) = (Vec::new(), Vec::new());
         let files: Vec<&PathBuf> = match &sources.file {
             Some(file) => vec![file],
             None => sources.files.iter().rev().filter(|path| path.is_file()).collect(),
@@ -373,7 +362,7 @@ impl Config {
                     given.extend(contents.values.into_iter().map(origin));
                     warnings.extend(contents.warnings);
                     errors.extend(contents.errors);
-                    errors_if_guarded.extend(contents.errors_if_guarded);
+                    errors_if_secured.extend(contents.errors_if_secured);
                 }
                 Err(error) => errors.push(error),
             }
@@ -392,15 +381,15 @@ impl Config {
         let flags = sources.flags.iter();
         given
             .extend(flags.map(|(flag, name, value)| ((*name).to_owned(), value.clone(), Origin::Flag(flag))));
-        let mut of_listeners = OfListeners::new();
+        let mut listener_overrides = ListenerOverrides::new();
         for (name, value, origin) in given {
-            let (values, name) = match of_listener(&name) {
+            let (values, name) = match parse_listener_override(&name) {
                 Some((listener, setting)) => {
-                    let own = of_listeners.entry(listener).or_default();
+                    let own = listener_overrides.entry(listener).or_default();
                     if own.get(setting).is_some_and(|(other, from)| *from == origin && other != value.trim())
                     {
                         errors.push(ConfigError::Contradiction(format!(
-                            "{origin}: {name}: a listener has one {setting} for all its mechanisms"
+                            "{origin}: {name}: all mechanisms of a listener must use the same {setting}"
                         )));
                     }
                     (own, setting)
@@ -410,9 +399,9 @@ impl Config {
             errors.extend(put(values, name, &value, origin).err());
         }
         warnings.extend(unknown_variables(sources));
-        let config = Self::from_values(values, of_listeners);
+        let config = Self::from_values(values, listener_overrides);
         if config.as_ref().is_ok_and(Self::is_guarded) {
-            errors.extend(errors_if_guarded);
+            errors.extend(errors_if_secured);
         }
         match config {
             Ok(config) => ConfigError::join(errors)
@@ -423,12 +412,12 @@ impl Config {
             }
             Err(other) => {
                 errors.push(other);
-                Err(ConfigError::join(errors).expect_err("there is one"))
+                Err(ConfigError::join(errors).expect_err("an error was just pushed"))
             }
         }
     }
 
-    /// The defaults, with these settings changed; for tests and for brokers inside another process.
+    /// The default configuration with the given overrides, for tests and embedded brokers.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -439,7 +428,7 @@ impl Config {
         })
     }
 
-    /// This configuration with other values.
+    /// Applies `changes` and validates the result.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -448,10 +437,11 @@ impl Config {
         for (name, value) in changes {
             put(&mut values, name, value, origin.clone())?;
         }
-        Self::from_values(values, self.of_listeners).map(|config| Self { warnings: self.warnings, ..config })
+        Self::from_values(values, self.listener_overrides)
+            .map(|config| Self { warnings: self.warnings, ..config })
     }
 
-    /// The values that are set for the settings which `replication` reads itself.
+    /// The explicitly configured values of the settings that the `replication` crate reads.
     pub fn node_settings(&self) -> BTreeMap<String, String> {
         let set = NODE_SETTINGS.iter().filter_map(|setting| {
             let (value, _) =
@@ -466,16 +456,16 @@ impl Config {
         Some(self.values["cluster.id"].0.clone()).filter(|id| !id.is_empty())
     }
 
-    /// Whether there are ACLs, or a listener with TLS or sign-in.
+    /// Whether ACLs are enabled or any listener uses TLS or SASL.
     pub fn is_guarded(&self) -> bool {
         self.security.authorizer.is_some()
             || self.listeners.iter().any(|listener| !listener.security.is_open())
     }
 
-    /// Every setting with its value and origin, those of single listeners too, without secrets.
+    /// Lists every setting, including per-listener overrides, with its value and origin. Secrets are redacted.
     pub fn shown(&self) -> impl Iterator<Item = (String, &str, &Origin)> {
         let own = self
-            .of_listeners
+            .listener_overrides
             .iter()
             .map(|(name, values)| (format!("listener.name.{}.", name.to_ascii_lowercase()), values));
         [(String::new(), &self.values)].into_iter().chain(own).flat_map(|(prefix, values)| {
@@ -485,7 +475,7 @@ impl Config {
         })
     }
 
-    fn from_values(values: Values, of_listeners: OfListeners) -> Result<Self, ConfigError> {
+    fn from_values(values: Values, listener_overrides: ListenerOverrides) -> Result<Self, ConfigError> {
         let text = |name: &str| values[name].0.clone();
         let optional = |name: &str| Some(values[name].0.clone()).filter(|value| !value.is_empty());
         let number = |name: &str| -> i64 {
@@ -496,8 +486,8 @@ impl Config {
         let flag = |name: &str| values[name].0.eq_ignore_ascii_case("true");
         let int = |name: &str| i32::try_from(number(name)).unwrap_or(i32::MAX);
         let short = |name: &str| i16::try_from(number(name)).unwrap_or(i16::MAX);
-        let mut errors = check_rest(&values);
-        let listeners = listeners(&values, &of_listeners).unwrap_or_else(|error| {
+        let mut errors = check_constraints(&values);
+        let listeners = listeners(&values, &listener_overrides).unwrap_or_else(|error| {
             errors.push(error);
             Vec::new()
         });
@@ -511,7 +501,7 @@ impl Config {
                 LogConfig::default()
             });
         let unknown =
-            of_listeners.keys().filter(|name| listeners.iter().all(|listener| listener.name != **name));
+            listener_overrides.keys().filter(|name| listeners.iter().all(|listener| listener.name != **name));
         let warnings =
             unknown.map(|name| format!("there is no listener {name}: its settings are ignored")).collect();
         let config = Self {
@@ -522,7 +512,7 @@ impl Config {
             wal_file_bytes: number("wal.file.bytes").unsigned_abs(),
             listeners,
             security,
-            of_listeners,
+            listener_overrides,
             peers: peers(&values, &mut errors),
             admin_listen: optional("admin.listen"),
             num_partitions: int("num.partitions"),
@@ -556,7 +546,7 @@ impl Config {
                 "all" => PartitionLevel::All,
                 "leaders" => PartitionLevel::Leaders,
                 "off" => PartitionLevel::Off,
-                other => unreachable!("metrics.partition.level was checked, and is '{other}'"),
+                other => unreachable!("metrics.partition.level '{other}' should have failed validation"),
             },
             metrics_partition_series_max: size("metrics.partition.series.max"),
             log_level: text("log.level"),
@@ -583,15 +573,15 @@ impl Config {
     }
 }
 
-/// The text of `deploy/alluvium.toml`: every setting with its meaning and default, commented out.
+/// Generates `deploy/alluvium.toml`: every setting with its description and default, commented out.
 pub fn annotated() -> String {
     let mut text = String::from(
-        "# Settings of `alluvium server`, under the names that Kafka gives them. Everything here is the default:\n\
-         # take the # away from what you change. Precedence: flag, --set key=value, environment variable\n\
-         # (log.retention.ms is ALLUVIUM_LOG_RETENTION_MS), this file, default. \"${NAME}\" and \"${NAME:default}\" inside a\n\
-         # text stand for an environment variable. A name that does not exist is an error. At the end, in [client], stand\n\
-         # the settings of the commands that talk to brokers.\n\
-         # Kafka's server.properties is taken in the place of this file (-c FILE).\n",
+        "# Settings for `alluvium server`, named as in Kafka. Every value shown is the default: uncomment a line to \
+         change it.\n# Precedence, highest first: flag, --set key=value, environment variable \
+         (ALLUVIUM_LOG_RETENTION_MS for\n# log.retention.ms), this file, default. In strings, \"${NAME}\" and \
+         \"${NAME:default}\" expand to an environment\n# variable. Unknown setting names are errors. The [client] \
+         table at the end configures the client commands.\n# You can use Kafka's server.properties instead of this \
+         file (-c FILE).\n",
     );
     for setting in SETTINGS {
         text.push('\n');
@@ -621,7 +611,7 @@ pub fn annotated() -> String {
             text.push_str("# `alluvium cluster config set` overrides it at run time.\n");
         }
         if !setting.has_effect {
-            text.push_str("# Checked and shown for tools; it has no effect.\n");
+            text.push_str("# Validated and reported for compatibility with tools, but has no effect.\n");
         }
         let bare = matches!(setting.kind, Kind::Integer { .. } | Kind::Double { .. } | Kind::Bool);
         let quoted = !bare || setting.default.is_empty();
@@ -629,7 +619,7 @@ pub fn annotated() -> String {
         let _ = writeln!(text, "#\"{}\" = {quote}{}{quote}", setting.name, setting.default);
     }
     text.push_str(
-        "\n# States of the cluster. They are not read from this file: alluvium cluster config set NAME=VALUE\n",
+        "\n# Dynamic cluster settings. These are not read from this file; use: alluvium cluster config set NAME=VALUE\n",
     );
     for setting in NODE_SETTINGS.iter().filter(|it| find(it.name).is_none()) {
         let _ = writeln!(text, "# - {} (default: {})", setting.name, setting.default);
@@ -659,14 +649,15 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Every name of a setting, Kafka's aliases first, so that our own name wins if both are set.
+/// All setting names. Aliases come first, so that the canonical name wins if both are set.
 fn setting_names() -> impl Iterator<Item = &'static str> {
     ALIASES.iter().map(|(alias, _)| *alias).chain(SETTINGS.iter().map(|setting| setting.name))
 }
 
-/// Environment variables that look like ours but set nothing, each with the variable that was probably meant.
+/// Returns a warning for each unrecognized `ALLUVIUM_` environment variable, with a suggestion where possible.
 pub fn unknown_variables(sources: &Sources) -> Vec<String> {
-    // Variables that Docker and Kubernetes set in containers beside one called alluvium, and those of this project's tests.
+    // Ignore the variables that Docker and Kubernetes inject for a container or service named alluvium, and those used
+    // by this project's tests.
     const OTHERS: [&str; 11] = [
         "PORT",
         "SERVICE_",
@@ -680,7 +671,7 @@ pub fn unknown_variables(sources: &Sources) -> Vec<String> {
         "BLESS",
         "UPDATE_SCRIPTS",
     ];
-    let is_anothers = |name: &str| {
+    let is_unrelated = |name: &str| {
         let rest = name.trim_start_matches("ALLUVIUM_");
         OTHERS.iter().any(|prefix| rest.starts_with(prefix))
     };
@@ -691,10 +682,10 @@ pub fn unknown_variables(sources: &Sources) -> Vec<String> {
         .chain(sources.known_variables.iter().cloned())
         .collect();
     let ours = sources.environment.keys().filter(|name| name.starts_with("ALLUVIUM_"));
-    ours.filter(|name| !known.contains(name) && !is_anothers(name))
+    ours.filter(|name| !known.contains(name) && !is_unrelated(name))
         .map(|name| {
             let meant = SETTINGS.iter().map(|setting| setting.name).find(|setting| {
-                // `ALLUVIUM_RETENTION_MS` uses the topic's name of the setting.
+                // Recognize variables named after the topic-level setting, such as `ALLUVIUM_RETENTION_MS`.
                 TOPIC_SETTINGS.iter().any(|topic| {
                     environment_name(topic.name) == **name
                         && topic.synonyms.first().is_some_and(|(synonym, _)| synonym == setting)
@@ -704,7 +695,7 @@ pub fn unknown_variables(sources: &Sources) -> Vec<String> {
                 .map(environment_name)
                 .or_else(|| closest(name, known.iter().map(String::as_str)).map(str::to_owned));
             let meant = meant.map(|meant| format!("; did you mean {meant}?")).unwrap_or_default();
-            format!("environment variable {name} stands for no setting and is ignored{meant}")
+            format!("environment variable {name} matches no setting and is ignored{meant}")
         })
         .collect()
 }
@@ -727,7 +718,7 @@ fn put(values: &mut Values, name: &str, value: &str, origin: Origin) -> Result<(
     }
 }
 
-/// Whether a setting takes a value, which has no blanks around it.
+/// Validates an already trimmed value against the setting's type and range.
 fn check(setting: &Setting, value: &str) -> Result<(), String> {
     if value.is_empty() && setting.default.is_empty() {
         return Ok(());
@@ -754,30 +745,33 @@ fn check(setting: &Setting, value: &str) -> Result<(), String> {
         (None, Kind::Bool) => "true or false".to_owned(),
         (None, Kind::Integer { min, max: i64::MAX }) => format!("a number of at least {min}"),
         (None, Kind::Integer { min, max }) => format!("a number from {min} to {max}"),
-        (None, Kind::Double { .. } | Kind::Text | Kind::List) => unreachable!("every text is taken"),
+        (None, Kind::Double { .. } | Kind::Text | Kind::List) => {
+            unreachable!("any string is valid for these kinds")
+        }
     };
-    Err(format!("it takes {takes}"))
+    Err(format!("expected {takes}"))
 }
 
-/// Checks what [`check`] cannot see from the kind of a setting. After this only the system can refuse a setting at a start.
-fn check_rest(values: &Values) -> Vec<ConfigError> {
+/// Validates the constraints that a setting's `Kind` cannot express. After this, a setting can only fail at startup
+/// through an OS error.
+fn check_constraints(values: &Values) -> Vec<ConfigError> {
     let text = |name: &str| values[name].0.as_str();
     let has_port =
         |address: &str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let mut wrong = Vec::new();
     if text("log.dir").is_empty() {
-        wrong.push(("log.dir", "it takes the path of a directory".to_owned()));
+        wrong.push(("log.dir", "expected the path of a directory".to_owned()));
     }
     if text("log.dir").contains(',') {
-        let reason = "it takes one directory: there is no way yet to spread partitions over several disks";
+        let reason = "expected one directory: spreading partitions over several disks is not supported yet";
         wrong.push(("log.dir", reason.to_owned()));
     }
     if text("wal.file.bytes").parse::<usize>().is_ok_and(|bytes| bytes % DIRECT_ALIGNMENT != 0) {
-        wrong.push(("wal.file.bytes", format!("it takes a multiple of {DIRECT_ALIGNMENT}")));
+        wrong.push(("wal.file.bytes", format!("expected a multiple of {DIRECT_ALIGNMENT}")));
     }
     for name in ["admin.listen", "http.listen"] {
         if !text(name).is_empty() && !has_port(text(name)) {
-            wrong.push((name, "it takes HOST:PORT, or nothing".to_owned()));
+            wrong.push((name, "expected HOST:PORT or an empty value".to_owned()));
         }
     }
     let like = text("http.listener.name");
@@ -788,7 +782,7 @@ fn check_rest(values: &Values) -> Vec<ConfigError> {
     let (policy, policies) =
         ("group.consumer.migration.policy", ["bidirectional", "upgrade", "downgrade", "disabled"]);
     if !policies.iter().any(|known| known.eq_ignore_ascii_case(text(policy))) {
-        wrong.push((policy, format!("it takes one of {}", policies.join(", "))));
+        wrong.push((policy, format!("expected one of {}", policies.join(", "))));
     }
     wrong.extend(log_filter(text("log.level")).err().map(|reason| ("log.level", reason)));
     wrong.into_iter().map(|(name, reason)| invalid(values, name, text(name), reason)).collect()
@@ -797,10 +791,10 @@ fn check_rest(values: &Values) -> Vec<ConfigError> {
 pub fn check_cluster_id(id: &str) -> Result<(), &'static str> {
     let is_valid =
         id.len() <= 255 && id.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-    is_valid.then_some(()).ok_or("it takes up to 255 letters, digits, '.', '_' and '-'")
+    is_valid.then_some(()).ok_or("expected up to 255 letters, digits, '.', '_' and '-'")
 }
 
-/// The settings of the node's peers, if it has any.
+/// Parses the `peer.*` settings. Returns `None` if `peer.listen` is not set.
 fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     let text = |name: &str| values[name].0.clone();
     let id = text("cluster.id");
@@ -813,7 +807,7 @@ fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     if listen.is_empty() {
         for name in ["peer.seeds", "peer.advertise"].into_iter().filter(|name| !text(name).is_empty()) {
             let reason =
-                "it needs peer.listen (--peer-listen), where the other nodes reach this one".to_owned();
+                "requires peer.listen (--peer-listen), the address that other nodes connect to".to_owned();
             errors.push(invalid(values, name, &text(name), reason));
         }
         return None;
@@ -823,31 +817,35 @@ fn peers(values: &Values, errors: &mut Vec<ConfigError>) -> Option<Peers> {
     let seeds_too = seeds.iter().map(|seed| ("peer.seeds", seed));
     for (name, address) in addresses.into_iter().chain(seeds_too) {
         let reason = match address.rsplit_once(':') {
-            Some((_, port)) if port.parse::<u16>().is_err() => "it takes HOST:PORT",
+            Some((_, port)) if port.parse::<u16>().is_err() => "expected HOST:PORT",
             Some((host, _)) if name != "peer.listen" && ["", "0.0.0.0", "[::]", "::"].contains(&host) => {
-                "no node can connect to every address: name this node's own with --peer-advertise HOST:PORT"
+                "peers cannot connect to a wildcard address: set this node's address with --peer-advertise HOST:PORT"
             }
             Some(_) => continue,
-            None => "it takes HOST:PORT",
+            None => "expected HOST:PORT",
         };
         errors.push(invalid(values, name, address, reason.to_owned()));
     }
     Some(Peers { listen, advertise, seeds })
 }
 
-/// The filter that `log.level` stands for. openraft's own lines are left out unless the setting names openraft: it reports a clean stop and a
-/// slow peer as errors, and `replication` logs the real ones.
+/// Parses `log.level` into a filter. openraft's logs are disabled unless the setting names it, because it reports clean
+/// shutdowns and slow peers as errors. The `replication` crate logs the real errors.
 ///
 /// # Errors
-/// The values that `log.level` takes.
+/// Returns a message that explains why `level` is invalid.
 pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
-    // The filter would take a misspelt level for the name of a module, and log nothing else.
+    // `EnvFilter` would treat a misspelled level as a module name and suppress all other logs.
     let is_level = |word: &str| LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
     let words = level.split(',').map(str::trim);
     if let Some(word) = words.into_iter().find(|word| !is_level(word) && !word.contains(['=', '['])) {
         let suggestion = closest(word, LEVELS).map(|level| format!("; did you mean '{level}'?"));
-        return Err(format!("'{word}' is none of {}{}", LEVELS.join(", "), suggestion.unwrap_or_default()));
+        return Err(format!(
+            "'{word}' is not one of {}{}",
+            LEVELS.join(", "),
+            suggestion.unwrap_or_default()
+        ));
     }
     let is_compiled_out = |word: &str| {
         let level = word.rsplit('=').next().and_then(|level| level.trim().parse::<LevelFilter>().ok());
@@ -855,16 +853,16 @@ pub fn log_filter(level: &str) -> Result<EnvFilter, String> {
     };
     if let Some(word) = level.split(',').find(|word| is_compiled_out(word)) {
         return Err(format!(
-            "'{}' asks for more than this build can say: {STATIC_MAX_LEVEL} at most",
+            "'{}' is more verbose than this build supports: {STATIC_MAX_LEVEL} at most",
             word.trim()
         ));
     }
     let openraft = if level.contains("openraft") { "" } else { ",openraft=off" };
-    EnvFilter::try_new(format!("{level}{openraft}")).map_err(|error| format!("it is no log filter: {error}"))
+    EnvFilter::try_new(format!("{level}{openraft}")).map_err(|error| format!("invalid log filter: {error}"))
 }
 
 /// Flattens a TOML document to (dotted name, value): `log.retention.ms = 1`, `"log.retention.ms" = 1` and a table
-/// `[log.retention]` all say the same.
+/// `[log.retention]` are equivalent.
 fn parse_file(
     path: &Path,
     text: &str,
@@ -872,7 +870,7 @@ fn parse_file(
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let mut document: toml::Table = text.parse().map_err(|error| fail(toml_error(text, &error)))?;
-    // The table `[client]` is for the commands that talk to brokers.
+    // The `[client]` table is only for the CLI's client commands.
     document.remove("client");
     let mut flat = Vec::new();
     let mut open = vec![(String::new(), toml::Value::Table(document))];
@@ -885,7 +883,8 @@ fn parse_file(
                 }
                 continue;
             }
-            // Kafka's `${env:NAME}` would read as a default here, and NAME would be the password. Left as it is, it is refused.
+            // Expansion would parse Kafka's `${env:NAME}` as variable `env` with default `NAME`, making "NAME" the
+            // password. Leave it unexpanded so that validation rejects it.
             toml::Value::String(text)
                 if name.ends_with("jaas.config")
                     && ["${env:", "${file:", "${dir"].iter().any(|it| text.contains(it)) =>
@@ -910,7 +909,7 @@ fn parse_file(
                         }
                         other => {
                             return Err(fail(format!(
-                                "{name}: a list takes texts, not {}",
+                                "{name}: list items must be strings, not {}",
                                 other.type_str()
                             )));
                         }
@@ -950,7 +949,7 @@ fn expand(text: &str, environment: &BTreeMap<String, String>) -> Result<String, 
     Ok(out)
 }
 
-/// The error for a value, or a part of one, that turned out to be wrong.
+/// Builds the error for an invalid setting. `value` may be just the offending part.
 fn invalid(values: &Values, name: &'static str, value: &str, reason: String) -> ConfigError {
     ConfigError::Invalid {
         origin: values[name].1.clone(),

@@ -1,26 +1,26 @@
-//! Hosts coordinators: one replicated state machine over each partition of an internal topic.
+//! The coordinator runtime: runs one replicated state machine for each partition of an internal topic.
 //!
 //! ```text
-//! request -> StateMachine::handle (memory, at once) -> records -> Partition::append ---> committed
-//!                    |                                                                      |
-//!                    +--> answers, kept with the newest append that is not committed ------+--> sent
+//! request -> StateMachine::handle (in memory) -> records -> Partition::append ---> committed
+//!                    |                                                                 |
+//!                    +--> responses, attached to the newest uncommitted append --------+--> sent
 //! ```
-//! Operations are pipelined: one takes effect when its records are appended, and every answer, also to a read, waits until
-//! all records appended before it are committed. When an append fails, the state in memory is ahead of the log. It is then
-//! thrown away, all waiting requests are answered that this is not their coordinator (so that clients look for it again),
-//! and the partition is loaded again. The same happens after a panic, which may have left the state half changed.
-//! An append that is not committed within `COMMIT_TIMEOUT` gives its requests the same answer. The state is kept then, because the
-//! append may still be committed.
+//! Operations are pipelined. Each takes effect when its records are appended, and every response, even to a
+//! read, waits until all earlier records are committed. If an append fails, the in-memory state is ahead of the
+//! log, so the state is discarded, waiting requests fail with NOT_COORDINATOR (clients then rediscover the
+//! coordinator), and the partition is reloaded. The same happens after a panic, which may have left the state
+//! inconsistent. Requests also fail with NOT_COORDINATOR if their append is not committed within
+//! `COMMIT_TIMEOUT`, but the state is kept, because the append may still commit.
 //!
-//! The state belongs to one leader epoch of its partition. When another replica leads, the coordinator ends; the node of the new
-//! leader begins one.
+//! The state is valid for one leader epoch. When leadership moves, this coordinator stops and the new leader starts its
+//! own.
 //!
-//! The log stays bounded without compaction: when it is longer than `rewrite_above` allows, the whole live state is
-//! appended as ordinary records and, once all of them are committed, everything before them is trimmed. So the time of a failover
-//! depends on the size of the state, and not on the age of the cluster.
+//! The log is bounded by *rewrites* instead of compaction. When it exceeds `rewrite_above`, a snapshot of the live
+//! state is appended as ordinary records. Once all of them are committed, everything before them is trimmed. Failover
+//! time therefore depends on the size of the state, not on the age of the cluster.
 //!
-//! Invariants: records are appended in the order of the operations (both under one lock); no answer shows state that is not
-//! committed; only one task at a time loads a partition.
+//! Invariants: records are appended in operation order (under the same lock); no response exposes uncommitted state;
+//! only one task at a time loads a partition.
 
 pub mod memory;
 
@@ -57,38 +57,38 @@ use crate::{
     partitions::Lookup,
 };
 
-/// Most bytes of records in one batch; one record may be larger.
+/// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: usize = 512 << 10;
-/// Bytes of one read while loading.
+/// Read size when loading a partition.
 const LOAD_BYTES: usize = 1 << 20;
-/// A log smaller than this is not rewritten. A node that takes over replays this much for each partition before it serves it.
+/// Logs below this size are not rewritten, so a new coordinator may have to replay this much per partition even if the
+/// state is small.
 const REWRITE_ABOVE: u64 = 256 << 10;
-/// Time between a rewrite and its trim. It limits how often a busy partition is rewritten, and lets followers and consumers of the topic
-/// pass the trimmed records.
+/// Delay between writing a state snapshot and trimming the log before it. This limits how often a busy partition is
+/// rewritten, and gives followers and consumers time to read past the records to be trimmed.
 const TRIM_DELAY: Duration = Duration::from_secs(1);
 /// A load that takes longer than this is logged.
 const SLOW_LOAD: Duration = Duration::from_secs(1);
 /// How long requests wait for the commit of an append; the default of Kafka's `offsets.commit.timeout.ms`.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often waiting requests check whether another node may have taken over, which ends them sooner.
+/// How often to check whether another node may have become coordinator, so that waiting requests can fail before
+/// `COMMIT_TIMEOUT`.
 const REPLACEMENT_CHECK: Duration = Duration::from_millis(500);
-/// How soon a partition that could not be loaded is tried again.
+/// Delay before retrying a failed load.
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
-/// The same after a panic in the task that loads or serves it, because each panic is logged.
+/// Delay before reloading after the coordinator's task panics. It is long because every panic is logged.
 const PANIC_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
 
-/// The state of one partition, as the host needs it. A state machine reads no clock and changes only memory, at once; the
-/// host makes the changes durable. Replaying the records that it returned leads to the same state.
+/// The coordinator state of one partition. Implementations are synchronous, read no clock and only modify memory; the
+/// `Host` makes their changes durable. Replaying the records they return must reproduce the same state.
 pub trait StateMachine: Send + 'static {
-    /// Requests that it handles.
     type Request: Send;
-    /// Its answers to them.
     type Response: Send + 'static;
 
     /// Applies one record of the partition; called in order of offset.
     ///
     /// # Errors
-    /// Why the record cannot be read; it has no effect then.
+    /// The record cannot be decoded. The state is left unchanged.
     fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), String>;
 
     /// Applies one record of a producer's transaction, which may be aborted.
@@ -104,13 +104,13 @@ pub trait StateMachine: Send + 'static {
         Err("this topic has no transactions".to_owned())
     }
 
-    /// The transaction of a producer has ended; also called while the partition is replayed.
+    /// Called when a producer's transaction commits or aborts, including during replay.
     fn end_transaction(&mut self, _producer_id: i64, _commits: bool, _now_ms: i64) {}
 
-    /// Called when the whole partition was replayed; requests and ticks follow.
+    /// Called after the whole partition has been replayed, before any request or tick.
     fn loaded(&mut self, now_ms: i64) -> Outcome<Self::Response>;
 
-    /// Handles a request. The answer carries the request's token, and may come in a later outcome.
+    /// Handles a request. The response is tagged with `token` and may be returned in a later `Outcome`.
     fn handle(&mut self, request: Self::Request, token: Token, now_ms: i64) -> Outcome<Self::Response>;
 
     /// When [`StateMachine::tick`] is due next; may change with every call of the other methods.
@@ -119,20 +119,20 @@ pub trait StateMachine: Send + 'static {
     /// Does the work that is due at `now_ms`.
     fn tick(&mut self, now_ms: i64) -> Outcome<Self::Response>;
 
-    /// The system's clock was set: moves all deadlines by `by_ms`, so that timeouts keep their length.
+    /// Shifts all deadlines by `by_ms` after a system clock adjustment, so that timeouts keep their duration.
     fn clock_was_set(&mut self, by_ms: i64);
 
-    /// Bytes of keys and values of [`StateMachine::snapshot_records`].
+    /// The total size of the keys and values that `snapshot_records` would return.
     fn live_bytes(&self) -> usize;
 
     /// The whole state as records.
     fn snapshot_records(&self) -> Vec<Record>;
 }
 
-/// Why a coordinator does not answer.
+/// Why a coordinator cannot serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// This node does not coordinate the id that was asked for, or no longer.
+    /// This node is not, or is no longer, the coordinator for the requested ID.
     Elsewhere,
     /// The coordinator is still reading its partition.
     Loading,
@@ -140,7 +140,7 @@ pub enum Refusal {
     Unavailable,
 }
 
-/// The coordinators of this node over the partitions of one internal topic.
+/// This node's coordinators for the partitions of one internal topic.
 pub struct Coordinators<M: StateMachine> {
     topic: &'static str,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
@@ -151,8 +151,7 @@ pub struct Coordinators<M: StateMachine> {
 type Hosts<M> = HashMap<(Uuid, i32), Arc<Host<M>>>;
 
 impl<M: StateMachine> Coordinators<M> {
-    /// Coordinators over `topic`. Each starts with the first request for it, or with [`Self::all`], from the state that `empty`
-    /// makes.
+    /// Each coordinator starts lazily, on its first request or on a call to `all`. `empty` creates its initial state.
     pub fn new(topic: &'static str, empty: impl Fn() -> M + Send + Sync + 'static) -> Self {
         Self { topic, empty: Arc::new(empty), hosts: Arc::default() }
     }
@@ -183,7 +182,7 @@ impl<M: StateMachine> Coordinators<M> {
         }
     }
 
-    /// Every coordinator of this node. Those that do not run yet begin to load.
+    /// Returns all coordinators on this node, starting those that are not running yet.
     pub fn all(&self, broker: &Broker) -> Vec<Arc<Host<M>>> {
         let Some(topic) = broker.partitions.topic(self.topic) else { return Vec::new() };
         let count = i32::try_from(topic.info.partitions.len()).unwrap_or(i32::MAX);
@@ -197,14 +196,15 @@ impl<M: StateMachine> Coordinators<M> {
             .collect()
     }
 
-    /// Adds up a figure over the coordinators that are loaded.
+    /// Sums a value over all loaded coordinators.
     pub fn sum(&self, figure: fn(&M) -> usize) -> usize {
         let (hosts, mut sum) = (Vec::from_iter(lock(&self.hosts).values().cloned()), 0);
         hosts.iter().for_each(|host| host.read(|machine| sum += figure(machine)));
         sum
     }
 
-    /// Decides whether a client may add to the state of an ID's coordinator as much as `growth` estimates.
+    /// Checks the coordinator memory limit for a request on `id`. `growth` estimates how many bytes of state the
+    /// request adds.
     pub fn admit(
         &self,
         broker: &Broker,
@@ -219,7 +219,7 @@ impl<M: StateMachine> Coordinators<M> {
         memory::admit(broker, context, bytes)
     }
 
-    /// Ends the coordinators of the topic with this id, which was deleted.
+    /// Stops the coordinators of a deleted topic.
     pub fn end_of(&self, topic: Uuid) {
         let hosts = lock(&self.hosts);
         let ending: Vec<_> =
@@ -238,7 +238,8 @@ impl<M: StateMachine> Coordinators<M> {
 
     fn host(&self, broker: &Broker, topic: Uuid, index: i32, partition: Arc<Partition>) -> Arc<Host<M>> {
         let mut hosts = lock(&self.hosts);
-        // A partition that moved away and came back is a new replica, and the old one's coordinator can only refuse.
+        // A partition that was reassigned away and back has a new replica. The old replica's coordinator can no longer
+        // serve requests.
         if let Entry::Occupied(old) = hosts.entry((topic, index))
             && !Arc::ptr_eq(&old.get().partition, &partition)
         {
@@ -263,7 +264,7 @@ impl<M: StateMachine> Coordinators<M> {
                 while let Err(error) = tokio::spawn(Arc::clone(&running).run()).await
                     && error.is_panic()
                 {
-                    tracing::error!(partition = ?running.partition, "the coordinator is loaded again: {error}");
+                    tracing::error!(partition = ?running.partition, "reloading the coordinator: {error}");
                     running.end();
                     tokio::time::sleep(PANIC_DELAY).await;
                 }
@@ -288,12 +289,13 @@ pub struct Host<M: StateMachine> {
     clock: Clock,
     empty: Arc<dyn Fn() -> M + Send + Sync>,
     state: Mutex<State<M>>,
-    /// The token of the next append. Tokens never repeat, because the result of an append may come after its state was thrown away.
+    /// The token for the next append. Tokens are never reused, because an append may complete after its state was
+    /// discarded.
     next_append: AtomicU64,
     completions: Arc<CompletionQueue>,
-    /// Wakes the serving task when the state was thrown away or the next deadline may have changed.
+    /// Wakes the serving task when the state was discarded or the next deadline may have changed.
     changed: Notify,
-    /// Wakes the requests that wait for the end of a load.
+    /// Wakes the requests that are waiting for the partition to load.
     loaded: Notify,
     /// Makes the serving task panic, for a test.
     #[cfg(test)]
@@ -301,11 +303,11 @@ pub struct Host<M: StateMachine> {
 }
 
 enum State<M: StateMachine> {
-    /// The partition is being read, or will be in a moment.
+    /// The partition is loading, or is about to.
     Loading { since: Instant },
-    /// The partition cannot be read. Loading is tried again and again, unless the topic was deleted.
+    /// The partition cannot be read. Loading is retried indefinitely, unless the topic was deleted.
     Unreadable,
-    /// Requests are handled.
+    /// Loaded and serving requests.
     Serving(Active<M>),
 }
 
@@ -322,41 +324,41 @@ impl<M: StateMachine> State<M> {
     }
 }
 
-/// Deadlines follow corrections of the clock in steps of this size, too small for a session to notice.
+/// Deadlines are shifted once clock corrections add up to this much, which is too little to affect a session timeout.
 const CLOCK_STEP_MS: i64 = 100;
 
 /// A loaded state machine.
 struct Active<M: StateMachine> {
     machine: M,
-    /// The leader epoch in which it was loaded.
+    /// The leader epoch in which the state was loaded.
     epoch: i32,
-    askers: HashMap<Token, oneshot::Sender<M::Response>>,
+    responders: HashMap<Token, oneshot::Sender<M::Response>>,
     next_token: u64,
     /// Appends that are not committed, oldest first.
     appends: VecDeque<Append<M::Response>>,
     /// Bytes that a load would replay.
     log_bytes: u64,
     rewrite: Option<Rewrite>,
-    /// The correction of the clock that all deadlines include already.
+    /// The clock correction that has already been applied to all deadlines.
     correction_ms: i64,
 }
 
-/// An append that is not committed yet, and the answers that wait for it.
+/// An uncommitted append and the responses that are waiting for it.
 struct Append<R> {
     token: u64,
     begun: Instant,
     answers: Vec<(oneshot::Sender<R>, R)>,
-    /// Callers that have their result, and wait for its commit.
+    /// Callers that already have their result and only need to be notified of the commit.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// A rewrite of the log that has not been trimmed to yet.
+/// A state snapshot that has been appended to the log, while the records before it are not trimmed yet.
 struct Rewrite {
-    /// The tokens of its first and last append.
+    /// The tokens of the snapshot's first and last append.
     tokens: (u64, u64),
-    /// Its first offset, once the first append is committed.
+    /// The snapshot's first offset, known once its first append is committed.
     offset: Option<i64>,
-    /// The part of `log_bytes` before it.
+    /// The part of `log_bytes` that precedes the snapshot.
     superseded_bytes: u64,
 }
 
@@ -365,7 +367,7 @@ impl<M: StateMachine> Active<M> {
         Self {
             machine,
             epoch,
-            askers: HashMap::new(),
+            responders: HashMap::new(),
             next_token: 0,
             appends: VecDeque::new(),
             log_bytes,
@@ -374,8 +376,8 @@ impl<M: StateMachine> Active<M> {
         }
     }
 
-    /// The time to pass to the state machine. First moves its deadlines by new corrections of the clock, so that setting the clock
-    /// changes no timeout.
+    /// Returns the current time for the state machine. First shifts its deadlines by any new clock correction, so that
+    /// clock adjustments do not affect timeouts.
     fn now_ms(&mut self, clock: &Clock) -> i64 {
         let (now_ms, correction_ms) = clock.now_and_correction_ms();
         let moved_ms = correction_ms - self.correction_ms;
@@ -404,16 +406,17 @@ impl<M: StateMachine> Active<M> {
     fn take(&mut self, host: &Host<M>, outcome: Outcome<M::Response>, asked: Option<Question>) {
         self.append(host, &outcome.records, asked);
         for (token, response) in outcome.replies {
-            let Some(asker) = self.askers.remove(&token) else { continue };
+            let Some(responder) = self.responders.remove(&token) else { continue };
             match self.appends.back_mut() {
-                Some(append) => append.answers.push((asker, response)),
+                Some(append) => append.answers.push((responder, response)),
                 // This fails if the client has closed its connection.
-                None => drop(asker.send(response)),
+                None => drop(responder.send(response)),
             }
         }
     }
 
-    /// Fails the requests whose append is overdue, as on a leader that reaches no majority. Returns the time until the next check.
+    /// Fails the requests whose append has not committed in time, for example because the leader lost its quorum.
+    /// Returns the time until the next check.
     fn fail_overdue(&mut self, may_be_replaced: impl Fn() -> bool) -> Option<Duration> {
         for append in &mut self.appends {
             let waited = append.begun.elapsed();
@@ -425,13 +428,14 @@ impl<M: StateMachine> Active<M> {
         None
     }
 
-    /// Appends the whole live state if the log is far larger than it.
+    /// Appends a snapshot of the live state if the log has grown much larger than the state.
     fn rewrite_if_long(&mut self, host: &Host<M>) {
         if self.rewrite.is_some() || self.log_bytes <= rewrite_above(self.machine.live_bytes()) {
             return;
         }
         let records = self.machine.snapshot_records();
-        // while offsets of a transaction are under way, the partition does not know yet that it is open
+        // Wait while transactional offset commits may be in flight: the partition does not know yet that their
+        // transaction is open.
         if records.is_empty()
             || !self.appends.is_empty() && records.iter().any(|record| record.transaction.is_some())
         {
@@ -445,7 +449,7 @@ impl<M: StateMachine> Active<M> {
         }
     }
 
-    /// Notes a committed append. If it completes a rewrite, returns the offset to which the log can be trimmed.
+    /// Records that an append committed. If it was the last of a state snapshot, returns the offset to trim the log to.
     fn completes_rewrite(&mut self, token: u64, base_offset: i64) -> Option<i64> {
         let rewrite = self.rewrite.as_mut()?;
         if token == rewrite.tokens.0 {
@@ -455,14 +459,14 @@ impl<M: StateMachine> Active<M> {
     }
 }
 
-/// The log is rewritten when it is larger than this.
+/// The log size above which the log is replaced by a snapshot of the state.
 fn rewrite_above(live_bytes: usize) -> u64 {
     REWRITE_ABOVE.max(live_bytes as u64 * 4)
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Waits while the partition is being loaded, at most until `patience` after the load began. A load takes milliseconds where
-    /// little is stored, so a tool that asks only once gets its answer.
+    /// Waits for the partition to load, until the timeout has passed since loading began. Small partitions load in
+    /// milliseconds, so waiting spares tools that do not retry a COORDINATOR_LOAD_IN_PROGRESS error.
     pub async fn wait_until_loaded(&self, patience: Duration) {
         loop {
             let loaded = self.loaded.notified();
@@ -476,8 +480,8 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Passes a request to the state machine. The answer comes once the records before it are committed; if the state is thrown
-    /// away before that, or the commit is overdue, the receiver ends without one.
+    /// Submits a request to the state machine. The response arrives once all earlier records are committed. The channel
+    /// closes without a response if the state is discarded first or the commit times out.
     ///
     /// # Errors
     /// [`Refusal::Loading`] and [`Refusal::Unavailable`].
@@ -485,8 +489,8 @@ impl<M: StateMachine> Host<M> {
         self.ask_in_transaction(request, None)
     }
 
-    /// [`Host::ask`] for a request whose records belong to a transaction, after its coordinator was asked; `asked` is from
-    /// [`Host::question`].
+    /// Like `Host::ask`, for a request that writes transactional records. Get `asked` from `Host::question` before
+    /// verifying the transaction with its coordinator.
     ///
     /// # Errors
     /// As [`Host::ask`].
@@ -498,8 +502,9 @@ impl<M: StateMachine> Host<M> {
         self.submit(request, asked).map(|(answer, _)| answer)
     }
 
-    /// [`Host::ask`] for responses that must not come from a coordinator that was replaced. Committed records prove that it was not. If the
-    /// request appends none, the other replicas confirm the leadership, unless the response `is_retriable`.
+    /// Like `Host::ask`, but guarantees that the response does not come from a deposed coordinator. Committing records
+    /// proves leadership. If the request appends none, leadership is confirmed with the other replicas, unless
+    /// `is_retriable` is true for the response.
     ///
     /// # Errors
     /// As [`Host::ask`]; [`Refusal::Elsewhere`] if another coordinator may have taken over.
@@ -510,7 +515,7 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<M::Response, Refusal> {
         let epoch = || self.partition.offsets().ok().map(|offsets| offsets.epoch);
         let (before, (answer, has_appended)) = (epoch(), self.submit(request, None)?);
-        // the sender is dropped when the state is thrown away
+        // The sender is dropped when the state is discarded.
         let response = answer.await.map_err(|_| Refusal::Elsewhere)?;
         if has_appended || is_retriable(&response) {
             return Ok(response);
@@ -519,7 +524,7 @@ impl<M: StateMachine> Host<M> {
         if epoch() == before { Ok(response) } else { Err(Refusal::Elsewhere) }
     }
 
-    /// Also returns whether the request has appended records.
+    /// Submits a request. Returns the response channel, and whether the request appended any records.
     fn submit(
         &self,
         request: M::Request,
@@ -529,8 +534,8 @@ impl<M: StateMachine> Host<M> {
         let active = self.serving(&mut state)?;
         let token = Token(active.next_token);
         active.next_token += 1;
-        let (asker, answer) = oneshot::channel();
-        active.askers.insert(token, asker);
+        let (responder, answer) = oneshot::channel();
+        active.responders.insert(token, responder);
         let now_ms = active.now_ms(&self.clock);
         let outcome = active.machine.handle(request, token, now_ms);
         let has_appended = !outcome.records.is_empty();
@@ -540,7 +545,8 @@ impl<M: StateMachine> Host<M> {
         Ok((answer, has_appended))
     }
 
-    /// Calls `act` with the state and the time. Returns its result once all records up to its own are committed.
+    /// Calls `act` with the state and the current time. Returns the result once its records and all earlier ones are
+    /// committed.
     ///
     /// # Errors
     /// As [`Host::ask`]; [`Refusal::Elsewhere`] if the records may be lost.
@@ -574,7 +580,7 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Which partition of the topic it coordinates.
+    /// The index of this coordinator's partition.
     pub fn index(&self) -> i32 {
         self.partition.index()
     }
@@ -584,13 +590,13 @@ impl<M: StateMachine> Host<M> {
         self.partition.question(producer_id, epoch)
     }
 
-    /// The leader epoch in which the state was loaded; none while it is not loaded, or after the lead was lost.
+    /// The leader epoch in which the state was loaded. `None` if it is not loaded or leadership has been lost.
     pub fn epoch(&self) -> Option<i32> {
         self.current_state().active().map(|active| active.epoch)
     }
 
-    /// Ends the transaction of a producer, in the state and in the log. The receiver gets something once that is committed, and ends without
-    /// if it may be lost.
+    /// Appends a transaction marker and applies it to the state. The receiver resolves once the marker is committed, or
+    /// fails if the marker may have been lost.
     ///
     /// # Errors
     /// [`ReplicationError::NotLeader`] while the state is not loaded; as [`Partition::end_transaction`].
@@ -615,7 +621,7 @@ impl<M: StateMachine> Host<M> {
         Ok(ended)
     }
 
-    /// Changes the state other than by a request. Does nothing while the partition is being loaded.
+    /// Modifies the state outside of a request. Does nothing while the partition is loading.
     pub fn change(&self, change: impl FnOnce(&mut M, i64) -> Outcome<M::Response>) {
         if let Some(active) = self.current_state().active() {
             let now_ms = active.now_ms(&self.clock);
@@ -632,8 +638,7 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Waits until the other replicas have confirmed that this one leads, so that no state is shown that another coordinator has
-    /// changed since.
+    /// Confirms leadership with the other replicas, so that a deposed coordinator cannot serve stale state.
     ///
     /// # Errors
     /// [`Refusal::Elsewhere`].
@@ -641,7 +646,7 @@ impl<M: StateMachine> Host<M> {
         self.partition.confirm_leadership().await.map_err(|_| Refusal::Elsewhere)
     }
 
-    /// Locks the state, and throws it away first if it is of an earlier leader epoch.
+    /// Locks the state, first discarding it if it is from an earlier leader epoch.
     fn current_state(&self) -> MutexGuard<'_, State<M>> {
         let mut state = self.state();
         if let Some(active) = state.active()
@@ -653,19 +658,20 @@ impl<M: StateMachine> Host<M> {
         state
     }
 
-    /// Locks the state. If the thread that changed it last panicked, the state is thrown away first.
+    /// Locks the state, first discarding it if a panic poisoned the lock.
     fn state(&self) -> MutexGuard<'_, State<M>> {
         self.state.lock().unwrap_or_else(|poisoned| {
             self.state.clear_poison();
             let mut state = poisoned.into_inner();
-            tracing::error!(partition = ?self.partition, "the coordinator is loaded again after a panic");
+            tracing::error!(partition = ?self.partition, "reloading the coordinator after a panic");
             *state = State::loading();
             self.changed.notify_one();
             state
         })
     }
 
-    /// Throws the state away. Waiting requests fail, and [`Host::run`] loads the partition again or finds the topic deleted.
+    /// Discards the state. Waiting requests fail, and `Host::run` reloads the partition, or exits if the topic was
+    /// deleted.
     pub fn end(&self) {
         *self.state() = State::loading();
         self.changed.notify_one();
@@ -685,26 +691,26 @@ impl<M: StateMachine> Host<M> {
                     self.serve().await;
                 }
                 Ok(Err(ReplicationError::NotLeader)) if self.partition.is_led_elsewhere() => {
-                    tracing::debug!(partition = ?self.partition, "another node coordinates");
+                    tracing::debug!(partition = ?self.partition, "another node is the coordinator");
                     self.loaded.notify_waiters();
                     return;
                 }
                 Ok(Err(ReplicationError::TopicDeleted)) => {
-                    tracing::debug!(partition = ?self.partition, "the coordinator ends with its topic");
-                    self.give_up();
+                    tracing::debug!(partition = ?self.partition, "stopping the coordinator: its topic was deleted");
+                    self.mark_unreadable();
                     return;
                 }
                 Ok(Err(ReplicationError::Stopping)) => {
-                    self.give_up();
+                    self.mark_unreadable();
                     return;
                 }
                 Ok(Err(error @ ReplicationError::Storage(_))) => {
-                    if !matches!(self.give_up(), State::Unreadable) {
-                        tracing::warn!(partition = ?self.partition, "the coordinator of this partition does not serve: {error}");
+                    if !matches!(self.mark_unreadable(), State::Unreadable) {
+                        tracing::warn!(partition = ?self.partition, "the coordinator of this partition is unavailable: {error}");
                     }
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(partition = ?self.partition, "the coordinator is loaded again later: {error}")
+                    tracing::debug!(partition = ?self.partition, "failed to load the coordinator; will retry: {error}")
                 }
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
@@ -716,15 +722,15 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Marks the partition as unreadable and wakes the requests that wait for its load. Returns the state before.
-    fn give_up(&self) -> State<M> {
+    /// Marks the partition as unreadable and wakes the requests waiting for it to load. Returns the previous state.
+    fn mark_unreadable(&self) -> State<M> {
         let before = std::mem::replace(&mut *self.state(), State::Unreadable);
         self.loaded.notify_waiters();
         before
     }
 
-    /// Serves a loaded state machine. Takes the lock first: the state machine looks at the broker's topics in `loaded`, and
-    /// must not miss a [`Host::change`] that comes after that look.
+    /// Starts serving a loaded state machine. The lock is taken before calling `loaded`, which reads the topic
+    /// metadata, so that no `Host::change` after that read is missed.
     fn begin(&self, machine: M, epoch: i32, log_bytes: u64) {
         let mut state = self.state();
         let mut active = Active::new(machine, epoch, log_bytes, &self.clock);
@@ -757,7 +763,7 @@ impl<M: StateMachine> Host<M> {
             };
             let mut bytes = joined(&read.slices).map_err(|error| corrupt(error.to_string()))?;
             while let Ok(Some(batch)) = RecordBatch::take_first(&mut bytes) {
-                // without the records of this batch, groups would continue from older offsets
+                // Fail instead of skipping the batch, or groups would resume from older offsets.
                 if !batch.crc_holds() {
                     return Err(corrupt(format!("the batch at offset {offset} is damaged")));
                 }
@@ -784,7 +790,7 @@ impl<M: StateMachine> Host<M> {
         let records = match batch.records_in(inflater) {
             Ok(records) => records,
             Err(error) => {
-                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "a batch is passed over: {error}");
+                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "skipping an unreadable batch: {error}");
                 return;
             }
         };
@@ -797,12 +803,12 @@ impl<M: StateMachine> Host<M> {
                 Err(error) => Err(error.to_string()),
             };
             if let Err(error) = replayed {
-                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "a record is passed over: {error}");
+                tracing::warn!(partition = ?self.partition, offset = batch.base_offset(), "skipping an unreadable record: {error}");
             }
         }
     }
 
-    /// Sends answers as appends are committed, and ticks the state machine when it is due, until the state is thrown away.
+    /// Sends responses as appends commit and runs the state machine's timers, until the state is discarded.
     async fn serve(self: &Arc<Self>) {
         let mut finished: Vec<(u64, AppendResult)> = Vec::new();
         loop {
@@ -834,21 +840,21 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Handles the result of one append. If it failed, the state is thrown away.
+    /// Handles the result of one append. If it failed, the state is discarded.
     fn finish(self: &Arc<Self>, token: u64, result: AppendResult) {
         let mut state = self.state();
         let Some(active) = state.active() else { return };
-        // An unknown token is of a state that was thrown away.
-        let Some(place) = active.appends.iter().position(|append| append.token == token) else { return };
+        // An unknown token belongs to a state that has been discarded.
+        let Some(slot) = active.appends.iter().position(|append| append.token == token) else { return };
         let failed = match result {
-            Ok(appended) if place == 0 => {
+            Ok(appended) if slot == 0 => {
                 let Some(append) = active.appends.pop_front() else { return };
                 for waiting in append.waiting {
-                    // nobody may wait for it any more
+                    // The caller may have stopped waiting.
                     let _ = waiting.send(());
                 }
-                for (asker, response) in append.answers {
-                    drop(asker.send(response));
+                for (responder, response) in append.answers {
+                    drop(responder.send(response));
                 }
                 match active.completes_rewrite(token, appended.base_offset) {
                     Some(offset) => drop(tokio::spawn(Arc::clone(self).trim(offset))),
@@ -857,21 +863,21 @@ impl<M: StateMachine> Host<M> {
                 return;
             }
             Ok(_) => "an append was committed before an earlier one".to_owned(),
-            // This need not be the oldest append: one that is refused at once ends before those still in flight.
+            // This may not be the oldest append: an immediate rejection completes before the appends still in flight.
             Err(error) => error.to_string(),
         };
-        tracing::warn!(partition = ?self.partition, "the coordinator is loaded again: {failed}");
+        tracing::warn!(partition = ?self.partition, "reloading the coordinator: {failed}");
         *state = State::loading();
     }
 
-    /// Trims the log to a rewrite that is committed as a whole. That is safe in any later leader epoch, too.
+    /// Trims the log up to a fully committed state snapshot. This is safe even in a later leader epoch.
     async fn trim(self: Arc<Self>, offset: i64) {
         tokio::time::sleep(TRIM_DELAY).await;
         let trimmed = self.partition.trim(offset).await;
         if let Err(error @ ReplicationError::Storage(_)) = &trimmed {
-            tracing::warn!(partition = ?self.partition, "the coordinator's log is not trimmed: {error}");
+            tracing::warn!(partition = ?self.partition, "failed to trim the coordinator's log: {error}");
         }
-        // the state may have been loaded again meanwhile
+        // The state may have been reloaded in the meantime.
         if let Some(active) = self.state().active()
             && let Some(rewrite) = active.rewrite.take_if(|it| it.offset == Some(offset))
             && trimmed.is_ok()
@@ -882,7 +888,7 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Records as batches of no more than [`BATCH_BYTES`], those of a transaction in batches of their own.
+/// Packs records into batches of at most `BATCH_BYTES`. Each transaction's records get separate batches.
 fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
     let mut batches = Vec::new();
     let mut builder = BatchBuilder::default();
@@ -954,7 +960,7 @@ mod tests {
         }
     }
 
-    /// A step of the system's clock moves deadlines along.
+    /// A system clock jump shifts deadlines by the same amount.
     #[tokio::test(start_paused = true)]
     async fn deadlines_follow_the_clock() {
         let clock = Clock::starting_at(0);
@@ -980,7 +986,8 @@ mod tests {
         assert!(made.iter().all(|batch| batch.header().is_transactional() == (batch.producer_id() >= 0)));
     }
 
-    /// A trim before the last batch is committed could outlive that batch, and lose its part of the state.
+    /// If the log were trimmed before the snapshot's last batch committed, losing that batch would lose part of the
+    /// state.
     #[test]
     fn a_log_is_trimmed_only_after_the_whole_rewrite() {
         let mut active = Active::new(Alarm(0), 0, 0, &Clock::starting_at(0));

@@ -1,4 +1,4 @@
-//! An error code with its reason in words.
+//! A Kafka error code with a human-readable message.
 
 mod codes;
 
@@ -7,24 +7,24 @@ pub use codes::HasErrorCode;
 use consumer_groups::GroupError;
 use replication::{ReplicationError, metadata::MetadataError};
 
-/// Why a request, or a part of one, fails.
+/// The error for a failed request, or for one item in a request.
 #[derive(Clone, Debug)]
-pub struct Refused {
+pub struct ServiceError {
     pub error: ErrorCode,
     pub reason: String,
 }
 
-impl Refused {
+impl ServiceError {
     pub fn new(error: ErrorCode, reason: impl Into<String>) -> Self {
         Self { error, reason: reason.into() }
     }
 
-    /// A malformed request.
+    /// Creates an INVALID_REQUEST error.
     pub fn invalid(reason: impl Into<String>) -> Self {
         Self::new(ErrorCode::InvalidRequest, reason)
     }
 
-    /// Reads the two fields of an answer.
+    /// Converts the `error_code` and `error_message` fields of a response to a `Result`.
     pub fn check(code: i16, message: Option<&str>) -> Result<(), Self> {
         match (ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), message) {
             (ErrorCode::None, _) => Ok(()),
@@ -33,18 +33,18 @@ impl Refused {
         }
     }
 
-    /// The two fields of an answer.
+    /// Converts the error to the `error_code` and `error_message` fields of a response.
     pub fn fields(self) -> (i16, Option<Str>) {
         (self.error.number(), Some(self.reason.into()))
     }
 
-    /// The same, with what it is about before its reason.
+    /// Prefixes the error message with `subject`.
     pub fn of(self, subject: impl std::fmt::Display) -> Self {
         Self::new(self.error, format!("{subject}: {}", self.reason))
     }
 }
 
-impl From<ErrorCode> for Refused {
+impl From<ErrorCode> for ServiceError {
     fn from(error: ErrorCode) -> Self {
         Self::new(error, error.name().to_lowercase().replace('_', " "))
     }
@@ -52,7 +52,7 @@ impl From<ErrorCode> for Refused {
 
 macro_rules! from_errors {
     ($($error:ty),*) => {$(
-        impl From<$error> for Refused {
+        impl From<$error> for ServiceError {
             fn from(error: $error) -> Self {
                 Self::new(error.code(), error.to_string())
             }

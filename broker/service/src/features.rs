@@ -8,28 +8,29 @@ use alluvium_protocol::{
 };
 use replication::features::FeatureChange;
 
-use crate::{broker::Broker, error::Refused, routing::ask_decider};
+use crate::{broker::Broker, error::ServiceError, routing::send_to_controller};
 
-/// How long the broker that decides may take.
+/// Timeout for the request to the controller.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Makes sure that the cluster has a level. The error is 35 where a node has to be upgraded first, else one after which clients try again.
-pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), Refused> {
+/// Ensures that a cluster feature is at least at `level`. Fails with UNSUPPORTED_VERSION if a node must be upgraded
+/// first, and otherwise with the retriable COORDINATOR_NOT_AVAILABLE.
+pub async fn raise(broker: &Broker, (name, level): (&'static str, i16)) -> Result<(), ServiceError> {
     let image = broker.node.metadata();
     if image.features.levels.get(name).is_some_and(|known| *known >= level) {
         return Ok(());
     }
-    Box::pin(ask_for(broker, name, level)).await.map_err(|Refused { error, reason }| {
+    Box::pin(ask_for(broker, name, level)).await.map_err(|ServiceError { error, reason }| {
         let is_final =
             error == ErrorCode::InvalidUpdateVersion && !reason.ends_with(replication::features::SILENT);
-        Refused::new(
+        ServiceError::new(
             if is_final { ErrorCode::UnsupportedVersion } else { ErrorCode::CoordinatorNotAvailable },
             reason,
         )
     })
 }
 
-async fn ask_for(broker: &Broker, name: &'static str, level: i16) -> Result<(), Refused> {
+async fn ask_for(broker: &Broker, name: &'static str, level: i16) -> Result<(), ServiceError> {
     if broker.node.decides() {
         let change = FeatureChange { name: name.to_owned(), level, lowers: false };
         return Ok(broker.node.change_features(vec![change], false).await?);
@@ -40,6 +41,6 @@ async fn ask_for(broker: &Broker, name: &'static str, level: i16) -> Result<(), 
         ..FeatureUpdate::default()
     };
     let request = UpdateFeaturesRequest { feature_updates: vec![update], ..UpdateFeaturesRequest::default() };
-    let answer = ask_decider(broker, &request, 2, PATIENCE).await?;
-    Refused::check(answer.error_code, answer.error_message.as_deref())
+    let answer = send_to_controller(broker, &request, 2, PATIENCE).await?;
+    ServiceError::check(answer.error_code, answer.error_message.as_deref())
 }

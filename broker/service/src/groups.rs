@@ -1,8 +1,8 @@
-//! Consumer groups: hosts their state machine over each partition of `__consumer_offsets`, and answers the broker's questions
-//! about all groups.
+//! The group coordinator: runs a state machine for each partition of `__consumer_offsets`, and provides queries across
+//! all groups.
 //!
-//! The state machine of `consumer-groups` knows neither the broker's topics nor its settings. This file adds what depends on
-//! them: it removes the offsets of deleted topics, and refuses a commit for a topic that was deleted in the meantime.
+//! The state machine in `consumer-groups` knows nothing of the broker's topics or settings. This module adds the logic
+//! that needs them: removing the offsets of deleted topics, and rejecting commits that race with a topic deletion.
 
 pub mod settings;
 
@@ -33,35 +33,34 @@ use crate::{
     config::Config,
     coordinators::{Coordinators, Refusal, StateMachine},
     error::HasErrorCode,
-    lag::{Ends, GroupLag},
+    lag::{EndOffsetHistory, GroupLag},
     topics::CONSUMER_OFFSETS,
     transactions::markers::End,
 };
 
-/// How long after the beginning of a load requests wait for its end; after that they are answered that the coordinator is loading.
-/// Shorter than any client waits for an answer.
+/// How long requests wait for a coordinator to load, measured from the start of loading, before they fail with
+/// COORDINATOR_LOAD_IN_PROGRESS. Shorter than any client's request timeout.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Most bytes that a batch adds to the key and value of its only record.
-const AROUND_A_RECORD: usize = 80;
-/// Most bytes that a file of the write-ahead log adds to a batch.
-const AROUND_A_BATCH: u64 = 8 << 10;
+/// Maximum overhead of a single-record batch, beyond the record's key and value.
+const RECORD_OVERHEAD: usize = 80;
+/// Maximum overhead of storing one batch in a write-ahead log file.
+const WAL_BATCH_OVERHEAD: u64 = 8 << 10;
 
 /// The consumer groups that this node coordinates.
 #[derive(Debug)]
 pub struct Groups {
     config: GroupConfig,
     patience: Duration,
-    /// Whether it was logged already that the offsets topic cannot be created.
-    cannot_begin: AtomicBool,
+    /// Whether the failure to create the offsets topic has already been logged.
+    creation_failed: AtomicBool,
     coordinators: Coordinators<PartitionGroups>,
-    /// For the age of what groups have not read.
-    pub ends: Ends,
+    /// A history of partition end offsets, used to estimate consumer lag in time.
+    pub ends: EndOffsetHistory,
 }
 
 impl Groups {
-    /// The groups of a broker with these settings, over the topics of `node`.
     pub fn new(config: &Config, clock: &Clock, node: &Arc<Node>) -> Self {
-        let max_batch_bytes = config.wal_file_bytes.saturating_sub(AROUND_A_BATCH);
+        let max_batch_bytes = config.wal_file_bytes.saturating_sub(WAL_BATCH_OVERHEAD);
         let (node_id, log_defaults) = (config.node_id, config.log_defaults.clone());
         let catalog = Arc::new(settings::NodeCatalog { node: Arc::downgrade(node), config: config.clone() });
         let config = group_config(config);
@@ -78,13 +77,13 @@ impl Groups {
         Self {
             config,
             patience: PATIENCE,
-            cannot_begin: AtomicBool::new(false),
+            creation_failed: AtomicBool::new(false),
             coordinators: Coordinators::new(CONSUMER_OFFSETS, empty),
-            ends: Ends::default(),
+            ends: EndOffsetHistory::default(),
         }
     }
 
-    /// Asks the coordinator of a group.
+    /// Submits a request to the group's coordinator on this node.
     ///
     /// # Errors
     /// This node does not coordinate the group, or is still loading it.
@@ -100,15 +99,16 @@ impl Groups {
         let host = self.coordinators.of(broker, group_id)?;
         host.wait_until_loaded(self.patience).await;
         if matches!(request, Request::OffsetFetch(_)) {
-            // A consumer that got an older offset would read records twice.
+            // Confirm leadership first: a stale offset would make the consumer read records twice.
             host.confirm().await?;
         }
         let answer = host.ask(request)?;
-        // The sender is dropped when the state is thrown away.
+        // The sender is dropped when the state is discarded.
         answer.await.map_err(|_| GroupError::NotCoordinator)
     }
 
-    /// [`Groups::ask`] for a request that may add members or offsets.
+    /// Like `Groups::ask`, but first checks the coordinator memory limit. Use it for requests that may add members or
+    /// offsets.
     pub async fn ask_for(
         &self,
         broker: &Broker,
@@ -120,7 +120,7 @@ impl Groups {
         self.ask(broker, group_id, request).await
     }
 
-    /// Decides whether a client may position a group's queue in so many partitions.
+    /// Checks the coordinator memory limit before a client sets a share group's start offsets in this many partitions.
     pub fn admit_queue(
         &self,
         broker: &Broker,
@@ -134,12 +134,13 @@ impl Groups {
         Ok(self.coordinators.admit(broker, context, group_id, |_| bytes)?)
     }
 
-    /// About how much memory all groups take.
+    /// The estimated memory used by all groups, in bytes.
     pub fn memory(&self) -> usize {
         self.coordinators.sum(|it| it.coordinator.memory())
     }
 
-    /// Calls `act` with the coordinator of a group and the time. Returns its result once that is committed.
+    /// Calls `act` with the group's coordinator and the current time. Returns the result once the changes are
+    /// committed.
     pub async fn act<T>(
         &self,
         broker: &Broker,
@@ -151,11 +152,11 @@ impl Groups {
         host.act(|groups, now_ms, outcome| act(&mut groups.coordinator, now_ms, outcome)).await?
     }
 
-    /// Has a group store offsets with the transaction of a producer. `join` asks the transaction's coordinator about the partition of
-    /// `__consumer_offsets`.
+    /// Commits offsets as part of a producer's transaction. If needed, `join` is called with the `__consumer_offsets`
+    /// partition index to have the transaction coordinator verify or add that partition.
     ///
     /// # Errors
-    /// This node does not coordinate the group, or is still loading it; the error of `join`.
+    /// This node does not coordinate the group or is still loading it, or `join` fails.
     pub async fn commit_in_transaction(
         &self,
         broker: &Broker,
@@ -182,14 +183,15 @@ impl Groups {
         let answer = host.ask_in_transaction(request, asked).map_err(|refusal| code(refusal.into()))?;
         match answer.await.map_err(|_| ErrorCode::NotCoordinator)? {
             Response::OffsetCommit(results) => results.map_err(code),
-            other => unreachable!("{other:?} to TransactionalCommit"),
+            other => unreachable!("unexpected response to TransactionalCommit: {other:?}"),
         }
     }
 
-    /// Ends the transaction of a producer in a partition of `__consumer_offsets`, if `check` passes right before the append.
+    /// Writes a transaction marker to a partition of `__consumer_offsets`, provided that `check` passes immediately
+    /// before the append.
     ///
     /// # Errors
-    /// Why there is no marker yet, or none is needed.
+    /// The marker could not be committed, or is not needed.
     pub async fn end_transaction(
         &self,
         broker: &Broker,
@@ -204,8 +206,8 @@ impl Groups {
         ended.map_err(|error| error.code())?.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }
 
-    /// Asks all coordinators of this node, except those whose partition cannot be read. An error stands for a partition that is being
-    /// loaded.
+    /// Submits a request to every coordinator on this node. Unreadable partitions are skipped; those still loading
+    /// yield an error.
     pub async fn ask_all(&self, broker: &Broker, request: Request) -> Vec<Result<Response, GroupError>> {
         let mut asked = Vec::new();
         for host in self.coordinators.all(broker) {
@@ -225,24 +227,24 @@ impl Groups {
         answers
     }
 
-    /// Logs that the offsets topic cannot be created, and so no consumer group is served. It is logged once, because clients ask again
-    /// several times a second.
-    pub fn cannot_begin(&self, error: &MetadataError) {
-        if !self.cannot_begin.swap(true, Ordering::Relaxed) {
+    /// Logs that consumer groups are unavailable because the offsets topic cannot be created. Logs only once, because
+    /// clients retry several times per second.
+    pub fn creation_failed(&self, error: &MetadataError) {
+        if !self.creation_failed.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "no consumer group can be served, for {CONSUMER_OFFSETS} cannot be created: {error}"
+                "consumer groups are unavailable because {CONSUMER_OFFSETS} cannot be created: {error}"
             );
         }
     }
 
     /// Begins to load every partition of the offsets topic, so that the first request of a group need not wait for it.
     pub fn load(&self, broker: &Broker) {
-        self.cannot_begin.store(false, Ordering::Relaxed);
+        self.creation_failed.store(false, Ordering::Relaxed);
         drop(self.coordinators.all(broker));
     }
 
-    /// Removes the offsets committed for a deleted topic. A partition that is still being loaded does so at the end of its load. If the
-    /// offsets topic itself was deleted, its coordinators end.
+    /// Removes the offsets committed for a deleted topic. A partition that is still being loaded does so at the end of
+    /// its load. If the offsets topic itself was deleted, its coordinators stop.
     pub fn topic_deleted(&self, broker: &Broker, name: &str, id: Uuid) {
         self.coordinators.end_of(id);
         for host in self.coordinators.all(broker) {
@@ -250,7 +252,7 @@ impl Groups {
         }
     }
 
-    /// What every group committed for every partition, without its lag.
+    /// The committed offsets of all groups. The lag fields are left at zero.
     pub fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
         let mut commits = Vec::new();
         for host in self.coordinators.all(broker) {
@@ -277,7 +279,7 @@ impl Groups {
         names
     }
 
-    /// The last rebalances of every group.
+    /// The recent rebalances of every group.
     pub fn rebalances(&self, broker: &Broker) -> Vec<(Arc<str>, Rebalance)> {
         let mut rebalances = Vec::new();
         for host in self.coordinators.all(broker) {
@@ -302,15 +304,16 @@ impl Groups {
     }
 }
 
-/// A client's reason for a rebalance, which its group keeps. It is cut where Kafka's clients cut it (KIP-800).
-pub fn kept_reason(reason: &str) -> Arc<str> {
+/// Truncates a client's rebalance reason for storage, to the same 255 characters as Kafka's clients (KIP-800).
+pub fn truncate_reason(reason: &str) -> Arc<str> {
     format!("{reason:.255}").into()
 }
 
-/// How soon coordinators follow what other brokers decide.
-const FOLLOW: Duration = Duration::from_millis(200);
+/// How often to check for leadership changes and deleted topics.
+const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Begins the coordinators of partitions that this broker comes to lead, and removes the offsets of topics that another broker deletes.
+/// Starts coordinators for the partitions that this broker becomes leader of, and removes the offsets of topics deleted
+/// through other brokers.
 pub async fn follow_cluster(broker: Weak<Broker>) {
     let mut seen = (0, Arc::<MetadataImage>::default());
     while let Some(broker) = broker.upgrade() {
@@ -329,11 +332,12 @@ pub async fn follow_cluster(broker: Weak<Broker>) {
         }
         seen = now;
         drop(broker);
-        tokio::time::sleep(FOLLOW).await;
+        tokio::time::sleep(METADATA_POLL_INTERVAL).await;
     }
 }
 
-/// Removes the offsets of topics that coordinators did not know at their load, once the controller has confirmed that they are deleted.
+/// Removes the offsets of topics that were unknown when a coordinator loaded, once the controller confirms that they
+/// were deleted.
 pub async fn forget_deleted_topics(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -388,20 +392,20 @@ impl From<Refusal> for GroupError {
 struct PartitionGroups {
     coordinator: Coordinator,
     clock: Clock,
-    /// Weak, so that a coordinator does not keep a node that has stopped.
+    /// Weak, so that a coordinator does not keep a stopped node alive.
     node: Weak<Node>,
     node_id: i32,
-    /// The settings that this broker was started with for topics that set nothing themselves.
+    /// The default topic configuration from this broker's static settings.
     log_defaults: LogConfig,
-    /// No file of the write-ahead log can hold a larger batch.
+    /// The largest batch that fits in a write-ahead log file.
     max_batch_bytes: usize,
-    /// Topics with offsets here that this node did not know when the state was loaded.
+    /// Topics that have committed offsets but were missing from the local metadata when the state was loaded.
     unknown_topics: BTreeSet<Uuid>,
 }
 
 impl PartitionGroups {
-    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster a topic that this node does not know may
-    /// be new instead, so it is only noted, for [`forget_deleted_topics`].
+    /// Removes the offsets of topics that were deleted before this state was loaded. In a cluster, a topic missing from
+    /// the local metadata may simply be new, so it is left for `forget_deleted_topics` to verify.
     fn forget_deleted(&mut self) -> Outcome<Response> {
         let Some(node) = self.node.upgrade() else { return Outcome::default() };
         if let Some(image) = node.complete_metadata() {
@@ -421,11 +425,11 @@ impl PartitionGroups {
         let topic = image.topics.get(CONSUMER_OFFSETS);
         let own = topic.and_then(|topic| LogConfig::from_settings(&topic.configs, &defaults).ok());
         let max_message_bytes = own.unwrap_or(defaults).max_message_bytes as usize;
-        max_message_bytes.min(self.max_batch_bytes).saturating_sub(AROUND_A_RECORD)
+        max_message_bytes.min(self.max_batch_bytes).saturating_sub(RECORD_OVERHEAD)
     }
 
-    /// Whether a request commits offsets of a topic that was deleted while the request was on its way here.
-    fn is_late(&self, request: &Request) -> bool {
+    /// Whether the request commits offsets for a topic that was deleted while the request was in flight.
+    fn commits_deleted_topic(&self, request: &Request) -> bool {
         let (Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _), Some(node)) =
             (request, self.node.upgrade())
         else {
@@ -466,8 +470,8 @@ impl StateMachine for PartitionGroups {
     }
 
     fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
-        if self.is_late(&request) {
-            // `Loading` makes the client try again. Then the handler finds no such topic, and the answer says so.
+        if self.commits_deleted_topic(&request) {
+            // `Loading` makes the client retry, and the retry then reports the topic as unknown.
             let refused = Response::OffsetCommit(Err(GroupError::Loading));
             return Outcome { replies: vec![(token, refused)], ..Outcome::default() };
         }
@@ -486,7 +490,7 @@ impl StateMachine for PartitionGroups {
     }
 
     fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
-        self.coordinator.doubt_clock(self.clock.doubt_ms());
+        self.coordinator.doubt_clock(self.clock.untrusted_skew_ms());
         self.coordinator.tick(now_ms)
     }
 
@@ -513,7 +517,7 @@ pub async fn make_topic(broker: &Broker) -> Result<(), (ErrorCode, String)> {
             Ok(())
         }
         Err(error) => {
-            broker.groups.cannot_begin(&error);
+            broker.groups.creation_failed(&error);
             Err((ErrorCode::CoordinatorNotAvailable, error.to_string()))
         }
     }

@@ -1,4 +1,5 @@
-//! Puts the node's assessment of the cluster into named checks, for `cluster health`, `/healthz`, the metrics and the console.
+//! Turns the node's cluster assessment into named health checks for `cluster health`, `/healthz`, metrics and the
+//! console.
 
 use std::sync::Arc;
 
@@ -6,22 +7,22 @@ use replication::{Assessment, PartitionName, metadata::MetadataImage, placement:
 
 use crate::broker::Broker;
 
-/// How many of its failures a check names.
-pub const NAMED: usize = 5;
+/// Maximum number of failures that a check lists by name.
+pub const MAX_LISTED: usize = 5;
 
 pub struct Check {
-    /// What holds if it passes. Scripts read this in the output of `cluster health`.
+    /// Describes the healthy condition. Scripts match on this text in the output of `cluster health`.
     pub name: &'static str,
-    /// In metrics.
+    /// The check's metric label.
     pub label: &'static str,
-    /// What fails it.
+    /// Describes the failure condition.
     problem: &'static str,
     pub failures: usize,
     pub first: Vec<String>,
 }
 
 impl Check {
-    /// What fails, in words; `None` if it passes.
+    /// The failure message, or `None` if the check passes.
     pub fn failure(&self) -> Option<String> {
         let more = self.failures.saturating_sub(self.first.len());
         match (&self.first[..], more) {
@@ -33,24 +34,23 @@ impl Check {
     }
 }
 
-/// Assesses the cluster on a thread that may wait for the disk.
+/// Assesses the cluster on the blocking thread pool, since it may do disk I/O.
 pub async fn assess(broker: &Broker) -> Assessment {
     let node = Arc::clone(&broker.node);
-    // the default has no controller, so it is not healthy
+    // The default `Assessment` has no controller, so a failed task is reported as unhealthy.
     tokio::task::spawn_blocking(move || node.assess()).await.unwrap_or_default()
 }
 
-/// The name of the check for a controller.
 pub const CONTROLLER_CHECK: &str = "active controller";
 
-/// All checks. They count every partition, and name those of the topics that are `visible`.
+/// Builds all checks. Counts include every partition, but only partitions of `visible` topics are listed by name.
 pub fn checks(found: &Assessment, visible: impl Fn(&str) -> bool) -> [Check; 6] {
     let partitions = |lists: &[&Vec<PartitionName>]| {
         let all = || lists.iter().copied().flatten();
-        let shown = all().filter(|(topic, _)| visible(topic)).take(NAMED);
+        let shown = all().filter(|(topic, _)| visible(topic)).take(MAX_LISTED);
         (all().count(), shown.map(|(topic, index)| format!("{topic}-{index}")).collect())
     };
-    let all = |names: Vec<String>| (names.len(), names.into_iter().take(NAMED).collect());
+    let all = |names: Vec<String>| (names.len(), names.into_iter().take(MAX_LISTED).collect());
     let voter =
         |node: &Option<i32>| node.map_or("one that is not registered".to_owned(), |it| it.to_string());
     [

@@ -1,4 +1,4 @@
-//! How far consumer groups are behind, in messages and in time.
+//! Computes consumer group lag, in records and in time.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,43 +10,40 @@ use replication::Partition;
 
 use crate::{broker::Broker, partitions::Lookup};
 
-/// The lag of one group on one partition, from one reading.
+/// A snapshot of one group's lag on one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLag {
-    /// The group.
     pub group: Arc<str>,
-    /// The topic.
     pub topic: Arc<str>,
-    /// The partition.
     pub partition: i32,
     /// The committed offset.
     pub committed: i64,
-    /// Messages between it and the high watermark; never negative.
+    /// The number of records between the committed offset and the high watermark; never negative.
     pub lag: i64,
-    /// For how long the first of these messages has been there, at least.
+    /// A lower bound on the age of the oldest unconsumed record.
     pub behind_ms: i64,
 }
 
-/// The ends that readings of the lag saw: each time with the end of the partition at that time, oldest first.
+/// A history of each partition's end offset, sampled whenever lag is computed.
 #[derive(Debug, Default)]
-pub struct Ends(Mutex<HashMap<Place, Seen>>);
+pub struct EndOffsetHistory(Mutex<HashMap<PartitionKey, Samples>>);
 
-/// A topic and one of its partitions.
-type Place = (Arc<str>, i32);
+/// (topic name, partition index).
+type PartitionKey = (Arc<str>, i32);
 
-/// Times in milliseconds, each with the end then.
-type Seen = Vec<(i64, i64)>;
+/// (time in milliseconds, end offset) samples, oldest first.
+type Samples = Vec<(i64, i64)>;
 
-/// How many ends are remembered for a partition.
-const REMEMBERED: usize = 64;
+/// Maximum number of samples kept per partition.
+const MAX_SAMPLES: usize = 64;
 
-/// Adds an end. When there are too many, the one goes whose neighbours are nearest to each other, measured by how long ago they were: an age
-/// that is found later is short by a part of itself, not by a fixed time.
-fn remember(seen: &mut Seen, now_ms: i64, end: i64) {
+/// Adds an end offset sample. If there are too many, drops the one whose neighbours are closest together relative to
+/// their age. The error of an age estimate is thus proportional to the age.
+fn add_sample(seen: &mut Samples, now_ms: i64, end: i64) {
     if seen.last().is_none_or(|last| last.1 != end) {
         seen.push((now_ms, end));
     }
-    if seen.len() > REMEMBERED {
+    if seen.len() > MAX_SAMPLES {
         let missed = |at: &usize| {
             let (before, after) = (seen[at - 1].0, seen[at + 1].0);
             (after - before).saturating_mul(1_000_000) / (now_ms - before).max(1)
@@ -57,16 +54,17 @@ fn remember(seen: &mut Seen, now_ms: i64, end: i64) {
     }
 }
 
-/// Since when there has been a message at `offset`, as far as it was seen.
+/// The time of the first sample in which `offset` had been written.
 fn since(seen: &[(i64, i64)], offset: i64) -> Option<i64> {
     let behind = seen.partition_point(|(_, end)| *end <= offset);
     seen.get(behind).map(|(time, _)| *time)
 }
 
-/// The lag of every group on every partition it committed for. Requests of groups wait only while the commits are copied.
+/// The lag of every group on every partition with a committed offset. Coordinators are locked only while their offsets
+/// are copied.
 pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
     let mut lags = broker.groups.commits(broker);
-    // The ends are read after the commits, so they can only be further on.
+    // Read the end offsets after the committed offsets, so that they are at least as recent.
     let ends =
         ends_of(broker, lags.iter().map(|lag| (Arc::clone(&lag.topic), lag.partition)).collect()).await;
     let now_ms = broker.clock.now_ms();
@@ -77,15 +75,15 @@ pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
         let Some((offsets, replica)) = ends.get(&place) else { return false };
         let seen = seen.entry(place).or_insert_with_key(|place| {
             let mut seen = before.remove(place).unwrap_or_default();
-            remember(&mut seen, now_ms, offsets.end);
+            add_sample(&mut seen, now_ms, offsets.end);
             seen
         });
-        // A client may commit any number, but no group is behind by records below the log's start, which are deleted.
+        // A client may commit any offset, but deleted records below the log start offset do not count as lag.
         let committed = lag.committed.max(offsets.start);
         lag.lag = (offsets.end - committed).max(0);
         if lag.lag > 0 {
-            // The message is as old as the last one of its segment, or older. In the segment that grows this says little, but for that
-            // the ends were seen.
+            // The record is at least as old as the last append to its segment. That bound is weak for the active
+            // segment, where the sampled end offsets give a better one.
             let appended_ms = replica.as_ref().map_or(now_ms, |replica| replica.appended_ms(committed));
             let since = since(seen, committed).unwrap_or(now_ms).min(appended_ms);
             lag.behind_ms = (now_ms - since).max(0);
@@ -95,12 +93,12 @@ pub async fn lags(broker: &Broker) -> Vec<GroupLag> {
     lags
 }
 
-/// The committed offsets of a partition, and its replica here if that reaches as far back.
+/// A partition's `log_start..high_watermark` range, and the local replica if its log goes back as far.
 type End = (Range<i64>, Option<Arc<Partition>>);
 
-/// Asks the leaders of partitions for their ends. If a leader does not answer, the replica here counts; without one, the partition is
-/// left out.
-async fn ends_of(broker: &Broker, places: BTreeSet<Place>) -> HashMap<Place, End> {
+/// Fetches the partitions' offset ranges from their leaders. If a leader does not respond, falls back to the local
+/// replica, or omits the partition if there is none.
+async fn ends_of(broker: &Broker, places: BTreeSet<PartitionKey>) -> HashMap<PartitionKey, End> {
     let known: Vec<_> =
         places.into_iter().filter_map(|it| Some((broker.partitions.topic(&it.0)?, it))).collect();
     let asked: Vec<_> = known.iter().map(|(topic, (_, index))| (&*topic.info, *index)).collect();
@@ -122,19 +120,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_age_of_a_message_is_known_from_the_ends() {
+    fn record_age_is_estimated_from_end_offset_samples() {
         let mut seen = Vec::new();
         for minute in 0..1000 {
-            remember(&mut seen, minute * 60_000, minute * 10);
+            add_sample(&mut seen, minute * 60_000, minute * 10);
         }
-        assert!(seen.len() <= REMEMBERED);
+        assert!(seen.len() <= MAX_SAMPLES);
         assert_eq!(since(&seen, 9990), None, "there is no such message yet");
         assert_eq!(since(&seen, 9985), Some(999 * 60_000));
         for offset in 0..9900 {
             let (age, truth) = (999 - since(&seen, offset).unwrap() / 60_000, 999 - (offset / 10 + 1));
             assert!((truth * 3 / 4..=truth).contains(&age), "{offset}: {age} minutes, in truth {truth}");
         }
-        remember(&mut seen, 60_000_000, 9990);
+        add_sample(&mut seen, 60_000_000, 9990);
         assert_eq!(since(&seen, 9989), Some(999 * 60_000), "a partition at rest keeps its times");
     }
 }

@@ -1,5 +1,5 @@
-//! What the operating system allows this process. At start the limits are raised as far as possible and divided up, so that
-//! creating a topic fails with a clear message, and nothing fails for a limit at run time.
+//! Operating system resource limits. At startup they are raised as far as possible and divided into budgets, so that
+//! topic creation fails with a clear message instead of the broker hitting a limit later.
 
 use std::path::Path;
 
@@ -10,25 +10,25 @@ use crate::config::{Config, Origin};
 
 /// A smaller memory budget would reject the largest HTTP body.
 const LEAST_BUDGET: usize = 64 << 20;
-/// Descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written, segments that are being
-/// closed, the admin port. A quarter of all descriptors, within these bounds.
-const OWN_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
-/// Maps reserved for the process itself.
-const OWN_MAPS: u64 = 4_096;
-/// Most closed segments that are kept open for reading, where there are many descriptors.
+/// File descriptors reserved for everything but segments and clients: the write-ahead log, indexes being written,
+/// segments being closed and the admin port. The reserve is a quarter of the limit, clamped to this range.
+const RESERVED_DESCRIPTORS: std::ops::RangeInclusive<u64> = 96..=512;
+/// Memory mappings reserved for uses other than segments.
+const RESERVED_MAPS: u64 = 4_096;
+/// Cap on the number of inactive segments kept open for reading, however high the descriptor limit is.
 const OPEN_SEGMENTS: u64 = 4_096;
 
-/// What one process may have open.
+/// The process's resource limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Open descriptors.
+    /// Maximum number of open file descriptors.
     pub descriptors: u64,
-    /// Maps.
+    /// Maximum number of memory mappings (`vm.max_map_count`).
     pub maps: u64,
 }
 
 impl Limits {
-    /// Raises the soft limit of descriptors as far as the platform allows, and reads what results.
+    /// Raises the soft file descriptor limit as far as the platform allows, and returns the resulting limits.
     pub fn raise() -> Self {
         let limit = getrlimit(Resource::Nofile);
         let raised = Rlimit { current: sys::descriptor_ceiling(limit), maximum: limit.maximum };
@@ -40,57 +40,58 @@ impl Limits {
         Self { descriptors: current.unwrap_or(u64::from(u32::MAX)), maps }
     }
 
-    /// Most partitions that may be open. Each has one segment open for writing, beside the closed segments that are read; a quarter of
-    /// the descriptors is reserved for clients.
+    /// The maximum number of open partitions. Each keeps its active segment open. A quarter of the descriptors is
+    /// reserved for clients, and more for reading inactive segments.
     pub fn partitions(&self) -> u64 {
-        let by_descriptors = (self.descriptors / 4 * 3).saturating_sub(self.own_descriptors());
-        let by_maps = self.maps.saturating_sub(OWN_MAPS) / MAP_WINDOWS as u64;
+        let by_descriptors = (self.descriptors / 4 * 3).saturating_sub(self.reserved_descriptors());
+        let by_maps = self.maps.saturating_sub(RESERVED_MAPS) / MAP_WINDOWS as u64;
         by_descriptors.min(by_maps).saturating_sub(self.open_segments())
     }
 
-    fn own_descriptors(&self) -> u64 {
-        (self.descriptors / 4).clamp(*OWN_DESCRIPTORS.start(), *OWN_DESCRIPTORS.end())
+    fn reserved_descriptors(&self) -> u64 {
+        (self.descriptors / 4).clamp(*RESERVED_DESCRIPTORS.start(), *RESERVED_DESCRIPTORS.end())
     }
 
-    /// How many partitions users' topics must leave free for the offsets topic, which has `partitions` of them and is created when the
-    /// first group comes. 0 if the offsets topic could never be created.
-    pub fn kept_for_offsets(&self, partitions: u64) -> u64 {
+    /// How much partition capacity to reserve for the offsets topic, which has `partitions` partitions and is created
+    /// on first use. Returns 0 if that topic could never fit.
+    pub fn reserved_for_offsets(&self, partitions: u64) -> u64 {
         if partitions <= self.partitions() { partitions } else { 0 }
     }
 
-    /// Closed segments that are kept open for reading, at most.
+    /// The maximum number of inactive segments kept open for reading.
     pub fn open_segments(&self) -> u64 {
         (self.descriptors / 8).min(OPEN_SEGMENTS)
     }
 
-    /// Most connections of clients.
+    /// The maximum number of client connections.
     pub fn connections(&self) -> u64 {
         (self.descriptors / 4).max(16)
     }
 
-    /// Most connections of the admin port.
+    /// The maximum number of admin port connections.
     pub fn admin_connections(&self) -> usize {
-        (self.own_descriptors() / 4) as usize
+        (self.reserved_descriptors() / 4) as usize
     }
 
-    /// Whether `more` partitions may join `open` ones; if not, why, and what to raise.
+    /// Checks that `more` partitions can be opened in addition to `open`.
     ///
     /// # Errors
-    /// The message for the user.
+    /// Returns a user-facing message that names the limits to raise.
     pub fn allow_partitions(&self, open: u64, more: u64) -> Result<(), String> {
         let most = self.partitions();
         if open.saturating_add(more) <= most {
             return Ok(());
         }
         Err(format!(
-            "{more} more partitions beside {open} would need more than the {} descriptors and {} maps of this process \
-             ({most} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
+            "adding {more} partitions to the existing {open} would exceed this process's limits of {} descriptors and \
+             {} memory maps ({most} partitions at most); raise `ulimit -n` and `vm.max_map_count`, or add a node",
             self.descriptors, self.maps
         ))
     }
 }
 
-/// The memory budget for clients: `queued.max.request.bytes` if that is set, else at most a quarter of what the process may use.
+/// The memory budget for clients: `queued.max.request.bytes`. Unless set explicitly, it is capped at a quarter of the
+/// process's memory limit.
 pub fn memory_budget(config: &Config) -> usize {
     match quarter_of_memory().filter(|_| config.values["queued.max.request.bytes"].1 == Origin::Default) {
         Some(quarter) => quarter.max(LEAST_BUDGET).min(config.queued_max_bytes),
@@ -98,7 +99,8 @@ pub fn memory_budget(config: &Config) -> usize {
     }
 }
 
-/// The limit for the state of groups and transactional IDs: 16 times the budget, and at most a quarter of what the process may use.
+/// The memory limit for group and transaction state: 16 times the client budget, capped at a quarter of the process's
+/// memory limit.
 pub fn coordinator_memory(config: &Config) -> usize {
     memory_budget(config).saturating_mul(16).min(quarter_of_memory().unwrap_or(usize::MAX)).max(LEAST_BUDGET)
 }
@@ -111,7 +113,8 @@ fn quarter_of_memory() -> Option<usize> {
     limits.min().and_then(|limit| usize::try_from(limit / 4).ok())
 }
 
-/// The lowest memory limit of this process's cgroups and their parents, in version 1 or 2. `own` is `/proc/self/cgroup`.
+/// The lowest memory limit among this process's cgroups (v1 or v2) and their ancestors. `own` is the contents of
+/// `/proc/self/cgroup`.
 fn cgroup_memory(root: &Path, own: &str) -> Option<u64> {
     let limit_of = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
@@ -145,10 +148,10 @@ mod tests {
 
     /// Proves: fault D23.
     #[test]
-    fn the_offsets_topic_finds_room_behind_topics_of_users() {
+    fn user_topics_leave_capacity_for_the_offsets_topic() {
         for descriptors in [256, 512, 1_024, 4_096] {
             let limits = Limits { descriptors, maps: 65_530 };
-            let kept = limits.kept_for_offsets(50);
+            let kept = limits.reserved_for_offsets(50);
             assert_eq!(kept, 50, "{limits:?}");
             let most = limits.partitions() - kept;
             assert!(most >= 10, "{limits:?} leaves {most} partitions to users");
@@ -157,7 +160,11 @@ mod tests {
             assert!(limits.allow_partitions(most, 50).is_ok(), "the first group comes");
         }
         assert!(Limits { descriptors: 1_024, maps: 65_530 }.partitions() >= 12 * 10 + 50);
-        assert_eq!(Limits { descriptors: 1_024, maps: 65_530 }.kept_for_offsets(5_000), 0, "it never fits");
+        assert_eq!(
+            Limits { descriptors: 1_024, maps: 65_530 }.reserved_for_offsets(5_000),
+            0,
+            "it never fits"
+        );
     }
 
     #[test]
@@ -177,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn all_that_may_be_open_keeps_within_the_limits() {
+    fn budgets_fit_within_the_os_limits() {
         for descriptors in [64, 256, 1_024, 20_000, 1 << 20] {
             for maps in [1_000, 65_530, 1 << 20] {
                 let limits = Limits { descriptors, maps };
                 let files = limits.partitions() + limits.open_segments();
-                let own = if limits.partitions() > 0 { limits.own_descriptors() } else { 0 };
+                let own = if limits.partitions() > 0 { limits.reserved_descriptors() } else { 0 };
                 assert!(files + limits.connections() + own <= descriptors, "{limits:?}");
-                assert!(limits.partitions() == 0 || 2 * files + OWN_MAPS <= maps, "{limits:?}");
+                assert!(limits.partitions() == 0 || 2 * files + RESERVED_MAPS <= maps, "{limits:?}");
             }
         }
     }

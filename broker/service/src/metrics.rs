@@ -1,9 +1,8 @@
-//! What the broker counts about itself.
+//! The broker's Prometheus metrics.
 //!
-//! Scalars and histograms live in a `prometheus` registry. Metrics of topics and partitions are written straight from the
-//! counters and watermarks at the time of the scrape, so that counting costs one relaxed atomic. A scrape of ten thousand
-//! partitions locks each one while its watermarks are copied, and each coordinator while its commits are copied; nothing is
-//! computed or written under any of these locks.
+//! Scalars and histograms live in a `prometheus` registry. Topic and partition metrics are rendered at scrape time from
+//! counters and watermarks, so an update costs one relaxed atomic operation. A scrape locks each partition only to copy
+//! its watermarks, and each coordinator only to copy its committed offsets.
 
 mod queues;
 
@@ -32,43 +31,43 @@ use crate::{
 /// How long requests spend in each phase.
 #[derive(Clone, Debug)]
 pub struct Phases {
-    /// From the frame's last byte to the start of its handler: the wait for earlier requests of the connection.
+    /// Time from receiving the request's last byte until its handler starts, spent waiting for earlier requests on the
+    /// connection.
     pub queue: Histogram,
-    /// In the handler, waiting for watermarks included.
+    /// Time in the handler, including waits for the high watermark.
     pub local: Histogram,
-    /// Of Produce and Fetch: the part of `local` in which the request waited for disks, replicas or records.
+    /// Produce and Fetch only: the part of `local` spent waiting for disks, replicas or records.
     pub remote: Option<Histogram>,
-    /// From the finished answer to its last byte handed to the kernel.
+    /// Time from the response being ready until its last byte is written to the socket.
     pub send: Histogram,
 }
 
-/// The broker's own metrics.
+/// The metrics that are updated as events occur, rather than computed at scrape time.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
     phases: Vec<Phases>,
     requests: HistogramVec,
-    /// Open connections of clients.
+    /// Open client connections.
     pub connections: IntGauge,
-    /// Connections accepted.
     pub connections_accepted: IntCounter,
-    /// Records given to members of share groups.
+    /// Records delivered to share group members.
     pub queue_deliveries: IntCounter,
-    /// Dead letters written.
+    /// Records written to dead-letter topics.
     pub dead_letters: IntCounter,
-    /// Offsets that retention removed before a share group had finished them.
+    /// Offsets deleted by retention before a share group had finished processing them.
     pub queue_expired: IntCounter,
-    /// Records that failed for good in a share group without a dead-letter topic.
+    /// Permanently failed records that were dropped because their share group has no dead-letter topic.
     pub queue_dropped: IntCounter,
-    /// Requests by HTTP, by the status of their answers.
+    /// HTTP requests, by response status.
     pub http_requests: IntCounterVec,
-    /// Connections closed by us, by reason.
+    /// Closed connections, by reason.
     pub connections_closed: IntCounterVec,
-    /// Sign-ins, by mechanism and result.
-    pub sign_ins: IntCounterVec,
-    /// Operations that the ACLs denied, by the kind of resource.
+    /// Authentication attempts, by mechanism and result.
+    pub authentications: IntCounterVec,
+    /// Operations denied by ACLs, by resource type.
     pub denied: IntCounterVec,
-    /// Seconds for which quotas delayed clients, by API.
+    /// Total quota throttle time in seconds, by API.
     throttled: CounterVec,
     /// When the certificate of each port expires.
     pub certificate_expiry: IntGaugeVec,
@@ -76,9 +75,9 @@ pub struct Metrics {
     pub bytes_received: IntCounter,
     /// Bytes written to clients.
     pub bytes_sent: IntCounter,
-    /// Bytes of requests in memory.
+    /// Bytes reserved from the memory budget.
     pub budget_bytes: IntGauge,
-    /// When the last scrape was, and how long the thread that serves clients had been busy until then.
+    /// The time of the last scrape, and the request thread's cumulative busy time at that point.
     last_scrape: Mutex<(Instant, Duration)>,
 }
 
@@ -87,33 +86,33 @@ const SECONDS: &[f64] = &[
     5.0, 10.0, 30.0,
 ];
 
-/// The histogram of how long syncs of the write-ahead log take.
+/// Creates the histogram of write-ahead log sync latency.
 ///
 /// # Errors
-/// Only by a mistake in this file.
+/// Only if the metric definition is invalid, which is a bug.
 pub fn fsync_seconds() -> prometheus::Result<Histogram> {
     Histogram::with_opts(
         HistogramOpts::new(
             "alluvium_fsync_seconds",
-            "Time of each sync of the write-ahead log, or of a segment for it",
+            "Duration of each sync of the write-ahead log, or of a segment on its behalf",
         )
         .buckets(SECONDS.to_vec()),
     )
 }
 
 impl Metrics {
-    /// All metrics at zero. `apis` are the names under which requests are counted; [`Metrics::phases`] takes their position.
-    /// `fsync_seconds` comes from the function of that name.
+    /// Registers all metrics. `apis` lists the API names used as labels; `Metrics::phases` takes an index into it.
+    /// Create the histogram with `fsync_seconds`.
     ///
     /// # Errors
-    /// Two metrics of one name: a mistake in this file.
+    /// Only if two metrics have the same name, which is a bug.
     pub fn new(apis: &[&'static str], fsync_seconds: Histogram) -> prometheus::Result<Self> {
         let registry = Registry::new();
         // The prometheus crate has this collector only on Linux.
         #[cfg(target_os = "linux")]
         registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))?;
         let requests = HistogramVec::new(
-            HistogramOpts::new("alluvium_request_seconds", "Time of requests by API and phase")
+            HistogramOpts::new("alluvium_request_seconds", "Request duration by API and phase")
                 .buckets(SECONDS.to_vec()),
             &["api", "phase"],
         )?;
@@ -145,7 +144,10 @@ impl Metrics {
             Ok(counters)
         };
         let throttled = CounterVec::new(
-            Opts::new("alluvium_quota_throttle_seconds_total", "Time for which quotas delayed clients"),
+            Opts::new(
+                "alluvium_quota_throttle_seconds_total",
+                "Total time that clients were throttled by quotas",
+            ),
             &["api"],
         )?;
         registry.register(Box::new(throttled.clone()))?;
@@ -156,7 +158,7 @@ impl Metrics {
         registry.register(Box::new(certificate_expiry.clone()))?;
         registry.register(Box::new(fsync_seconds))?;
         let build_info = IntGauge::with_opts(
-            Opts::new("alluvium_build_info", "Always 1; the labels tell the build")
+            Opts::new("alluvium_build_info", "Always 1; the labels identify the build")
                 .const_label("version", env!("CARGO_PKG_VERSION")),
         )?;
         build_info.set(1);
@@ -166,7 +168,7 @@ impl Metrics {
             requests,
             connections: gauge(
                 "kafka_server_socket_server_metrics_connection_count",
-                "Open connections of clients",
+                "Open client connections",
             )?,
             connections_accepted: counter(
                 "alluvium_connections_accepted_total",
@@ -174,48 +176,53 @@ impl Metrics {
             )?,
             queue_deliveries: counter(
                 "alluvium_queue_deliveries_total",
-                "Records given to members of share groups",
+                "Records delivered to share group members",
             )?,
-            dead_letters: counter(
-                "alluvium_dead_letters_total",
-                "Records that share groups wrote to their dead letters",
-            )?,
+            dead_letters: counter("alluvium_dead_letters_total", "Records written to dead-letter topics")?,
             queue_expired: counter(
                 "alluvium_queue_expired_total",
-                "Offsets that retention removed before a share group had finished them",
+                "Offsets deleted by retention before a share group had finished processing them",
             )?,
             queue_dropped: counter(
                 "alluvium_queue_dropped_total",
                 "Records that were rejected or reached the delivery limit in a share group without a dead-letter topic",
             )?,
-            http_requests: counters("alluvium_http_requests_total", "Requests at http.listen", &["status"])?,
+            http_requests: counters(
+                "alluvium_http_requests_total",
+                "HTTP requests received on http.listen",
+                &["status"],
+            )?,
             connections_closed: counters(
                 "alluvium_connections_closed_total",
                 "Connections closed by the broker",
                 &["reason"],
             )?,
-            sign_ins: counters("alluvium_sign_ins_total", "Sign-ins of clients", &["mechanism", "result"])?,
-            denied: counters("alluvium_denied_total", "Operations that the ACLs denied", &["resource"])?,
+            authentications: counters(
+                "alluvium_sign_ins_total",
+                "Client authentication attempts",
+                &["mechanism", "result"],
+            )?,
+            denied: counters("alluvium_denied_total", "Operations denied by ACLs", &["resource"])?,
             throttled,
             certificate_expiry,
             bytes_received: counter("alluvium_received_bytes_total", "Bytes read from clients")?,
             bytes_sent: counter("alluvium_sent_bytes_total", "Bytes written to clients")?,
             budget_bytes: gauge(
                 "alluvium_request_memory_bytes",
-                "Bytes of the memory budget that requests and responses take",
+                "Bytes of the memory budget in use by requests and responses",
             )?,
             last_scrape: Mutex::new((Instant::now(), Duration::ZERO)),
             registry,
         })
     }
 
-    /// Counts that a quota delays a client after a request of this API.
+    /// Records the throttle time imposed after a request to `api`.
     pub fn throttle(&self, api: &str, delay: std::time::Duration) {
         self.throttled.with_label_values(&[api]).inc_by(delay.as_secs_f64());
         self.requests.with_label_values(&[api, "throttle"]).observe(delay.as_secs_f64());
     }
 
-    /// The phases of the API at this position.
+    /// The latency histograms of the API with this index.
     pub fn phases(&self, api: usize) -> &Phases {
         &self.phases[api]
     }
@@ -268,25 +275,26 @@ impl Families {
     }
 }
 
-/// The format has no escapes for control characters but the line feed, so a label has them as the text `\u{1b}`. A name that has that text
-/// itself gets its backslash written alike, which keeps the two series apart.
+/// Escapes a label value. The Prometheus format can escape no control character but line feed, so the others are
+/// written as literal text such as `\u{1b}`. If a value already contains such text, its backslash is escaped in the
+/// same way, so that distinct values stay distinct.
 fn escape(value: &str) -> String {
     let value = value.replace("\\u{", "\\u{5c}u{").replace('\r', "\\u{d}");
     alluvium_formats::printable::lines(&value).replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-/// How many more series of partitions may be written. A topic or a group gets all of its series or none: sums over half of them
-/// would be wrong.
-struct Room {
+/// The remaining budget for per-partition series. A topic or group gets all of its series or none, because sums over a
+/// subset would be wrong.
+struct SeriesBudget {
     left: usize,
     left_out: usize,
 }
 
-impl Room {
+impl SeriesBudget {
     fn new(config: &Config) -> Self {
         let left = match config.metrics_partition_level {
             PartitionLevel::Auto => config.metrics_partition_series_max,
-            // With a single node every replica here leads, so `leaders` means the same as `all`.
+            // Per-partition series are only exported by leaders, so `all` is the same as `leaders`.
             PartitionLevel::All | PartitionLevel::Leaders => usize::MAX,
             PartitionLevel::Off => 0,
         };
@@ -307,7 +315,7 @@ impl Room {
     }
 }
 
-/// The whole text of `/metrics`.
+/// Renders the `/metrics` response.
 pub async fn render(broker: &Arc<Broker>) -> String {
     let (lags, assessment) = (lags(broker).await, health::assess(broker).await);
     broker.metrics.budget_bytes.set(i64::try_from(broker.budget.used()).unwrap_or(i64::MAX));
@@ -319,8 +327,8 @@ pub async fn render(broker: &Arc<Broker>) -> String {
     metadata(broker, &mut families);
     moves(broker, &mut families);
     cluster_health(broker, &assessment, &mut families);
-    let mut room = Room::new(&broker.config);
-    // Groups come first, so that their lag, which people watch, is the last thing left out.
+    let mut room = SeriesBudget::new(&broker.config);
+    // Groups use the series budget first, because consumer lag matters most to operators.
     groups(broker, &lags, &mut families, &mut room);
     queues::add(broker, &mut families).await;
     topics(broker, &mut families, &mut room);
@@ -328,7 +336,7 @@ pub async fn render(broker: &Arc<Broker>) -> String {
         families.add(
             "alluvium_metrics_series_left_out",
             "gauge",
-            "Series of partitions that are not here because of metrics.partition.series.max",
+            "Per-partition series omitted because of metrics.partition.series.max",
             &[],
             room.left_out,
         );
@@ -346,7 +354,7 @@ fn storage(broker: &Broker, families: &mut Families) {
         &[],
         bytes,
     );
-    let help = "How much of its limit producer state takes; from 0.75 new producers can be rejected";
+    let help = "Producer state memory as a fraction of its limit; above 0.75, new producers may be rejected";
     families.add(
         "alluvium_producer_state_usage_ratio",
         "gauge",
@@ -356,30 +364,22 @@ fn storage(broker: &Broker, families: &mut Families) {
     );
     let compacted = broker.node.compaction_stats();
     for (name, help, value) in [
-        ("alluvium_compaction_runs_total", "Compactions of a log", compacted.runs),
-        (
-            "alluvium_compaction_read_bytes_total",
-            "Bytes of segments that compactions went through",
-            compacted.read_bytes,
-        ),
-        (
-            "alluvium_compaction_removed_bytes_total",
-            "Bytes that compactions left out",
-            compacted.removed_bytes,
-        ),
+        ("alluvium_compaction_runs_total", "Log compaction runs", compacted.runs),
+        ("alluvium_compaction_read_bytes_total", "Segment bytes read by compaction", compacted.read_bytes),
+        ("alluvium_compaction_removed_bytes_total", "Bytes removed by compaction", compacted.removed_bytes),
     ] {
         families.add(name, "counter", help, &[], value);
     }
     let help = "Logs whose last compaction failed";
     families.add("alluvium_compaction_failing_logs", "gauge", help, &[], compacted.failing_logs);
-    // If the disk does not answer, its metrics are left out.
+    // Omit the free space metric if the disk cannot be queried.
     let space = broker.node.disk_space();
     if let Ok(space) = &space {
-        let help = "Bytes that may still be written to the data disk";
+        let help = "Bytes available on the data disk";
         families.add("alluvium_storage_free_bytes", "gauge", help, &[], space.free_bytes);
     }
     let name = "kafka_log_logmanager_offlinelogdirectorycount";
-    families.add(name, "gauge", "Data directories that do not answer", &[], u8::from(space.is_err()));
+    families.add(name, "gauge", "Offline data directories", &[], u8::from(space.is_err()));
     if let Some((read, written)) = log_store::sys::disk_bytes() {
         let name = "kafka_server_kafkaserver_linux_disk_read_bytes";
         families.add(name, "gauge", "Bytes read from disks by this process", &[], read);
@@ -388,8 +388,8 @@ fn storage(broker: &Broker, families: &mut Families) {
     }
 }
 
-/// How idle the thread that reads and handles requests was since the last scrape. Kafka has a pool of threads for each, and a metric
-/// for each pool.
+/// Reports the request thread's idle ratio since the last scrape. One thread does the work of Kafka's network and
+/// request handler pools, so both of Kafka's metrics get the same value.
 fn idleness(broker: &Broker, families: &mut Families) {
     let now = broker.clock.instant();
     let runtime = broker.runtime.metrics();
@@ -405,25 +405,24 @@ fn idleness(broker: &Broker, families: &mut Families) {
         "kafka_network_socketserver_networkprocessoravgidle_percent",
         "kafka_server_kafkarequesthandlerpool_requesthandleravgidle_percent",
     ] {
-        let help =
-            "Part of the time since the last scrape in which the thread that serves clients was idle, 0 to 1";
+        let help = "Fraction of time that the request thread was idle since the last scrape, from 0 to 1";
         families.add(name, "gauge", help, &[], idle);
     }
 }
 
 /// Number of series for each offset that a group committed.
-const OF_AN_OFFSET: usize = 2;
+const SERIES_PER_OFFSET: usize = 2;
 
-fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mut Room) {
+fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mut SeriesBudget) {
     for of_group in lags.chunk_by(|a, b| a.group == b.group) {
         let group = &*of_group[0].group;
-        if room.take(of_group.len() * OF_AN_OFFSET) {
+        if room.take(of_group.len() * SERIES_PER_OFFSET) {
             for lag in of_group {
                 let number = lag.partition.to_string();
                 let labels = [("consumergroup", group), ("topic", &*lag.topic), ("partition", &*number)];
                 let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
                 add("kafka_consumergroup_current_offset", "Committed offset", lag.committed);
-                add("kafka_consumergroup_lag", "Messages not read so far", lag.lag);
+                add("kafka_consumergroup_lag", "Consumer lag in records", lag.lag);
             }
         }
         let sum =
@@ -432,18 +431,26 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mu
             let labels = [("consumergroup", group), ("topic", &*of_topic[0].topic)];
             let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
             let committed = sum(of_topic, |lag| lag.committed);
-            add("kafka_consumergroup_current_offset_sum", "Committed offsets of a topic", committed);
+            add(
+                "kafka_consumergroup_current_offset_sum",
+                "Sum of the committed offsets over a topic's partitions",
+                committed,
+            );
             let lag = sum(of_topic, |lag| lag.lag);
-            add("kafka_consumergroup_lag_sum", "Messages of a topic not read so far", lag);
+            add(
+                "kafka_consumergroup_lag_sum",
+                "Consumer lag in records, summed over a topic's partitions",
+                lag,
+            );
         }
         let labels = [("group", group)];
         let mut add = |name, help, value| families.add(name, "gauge", help, &labels, value);
         let max = of_group.iter().map(|lag| lag.lag).max().unwrap_or(0);
-        add("alluvium_consumer_group_lag_max", "Largest lag of a partition, messages", max);
+        add("alluvium_consumer_group_lag_max", "Largest lag on any partition, in records", max);
         let lag = sum(of_group, |lag| lag.lag);
-        add("alluvium_consumer_group_lag_sum", "Lag over all partitions, messages", lag);
+        add("alluvium_consumer_group_lag_sum", "Total lag over all partitions, in records", lag);
         let behind_ms = of_group.iter().map(|lag| lag.behind_ms).max().unwrap_or(0);
-        let help = "For how long the oldest message that the group has not read has been there, at least";
+        let help = "Lower bound on the age of the group's oldest unconsumed record";
         families.add("alluvium_consumer_group_lag_seconds", "gauge", help, &labels, behind_ms / 1000);
     }
     for (group, members) in broker.groups.members(broker) {
@@ -452,29 +459,45 @@ fn groups(broker: &Broker, lags: &[GroupLag], families: &mut Families, room: &mu
     }
 }
 
-/// Metrics of the metadata's log, which dashboards made for KRaft show.
+/// Metadata log metrics, under the names that KRaft dashboards expect.
 fn metadata(broker: &Broker, families: &mut Families) {
     let mut add = |name, help, value: i64| families.add(name, "gauge", help, &[], value);
     let leader = i64::from(broker.node.active_controller().unwrap_or(-1));
-    add("kafka_server_raftmetrics_current_leader", "Node that leads the metadata", leader);
+    add("kafka_server_raftmetrics_current_leader", "Node ID of the active controller", leader);
     let Ok(offsets) = broker.node.metadata_offsets() else { return };
-    add("kafka_server_raftmetrics_current_epoch", "Its leader epoch", i64::from(offsets.epoch));
-    add("kafka_server_raftmetrics_high_watermark", "Committed end of its log", offsets.high_watermark);
-    add("kafka_server_raftmetrics_log_end_offset", "End of its log", offsets.log_end);
+    add(
+        "kafka_server_raftmetrics_current_epoch",
+        "Leader epoch of the metadata log",
+        i64::from(offsets.epoch),
+    );
+    add(
+        "kafka_server_raftmetrics_high_watermark",
+        "High watermark of the metadata log",
+        offsets.high_watermark,
+    );
+    add("kafka_server_raftmetrics_log_end_offset", "End offset of the metadata log", offsets.log_end);
     let latency = broker.node.commit_latency().as_secs_f64() * 1000.0;
     let help =
-        "Time until a change that this broker decided was committed, milliseconds, average of the last ones";
+        "Average commit latency of this broker's recent metadata changes as controller, in milliseconds";
     families.add("kafka_server_raftmetrics_commit_latency_avg", "gauge", help, &[], latency);
 }
 
 fn moves(broker: &Broker, families: &mut Families) {
     let stats = broker.node.group_stats();
     let mut add = |name, help, value| families.add(name, "gauge", help, &[], value);
-    add("alluvium_raft_moving_groups", "Partitions led here whose replicas come or go", stats.moving);
-    add("alluvium_raft_joint_groups", "Partitions led here that are between two sets of voters", stats.joint);
+    add(
+        "alluvium_raft_moving_groups",
+        "Partitions led by this broker that are adding or removing replicas",
+        stats.moving,
+    );
+    add(
+        "alluvium_raft_joint_groups",
+        "Partitions led by this broker that are in joint consensus",
+        stats.joint,
+    );
     add(
         "alluvium_raft_resting_followers",
-        "Followers of idle partitions, which take less memory",
+        "Followers of idle partitions that are hibernating to save memory",
         stats.resting,
     );
     let help = "Corrupt replicas that were replaced, reported by the controller";
@@ -486,7 +509,7 @@ fn moves(broker: &Broker, families: &mut Families) {
 
 fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Families) {
     for check in health::checks(assessment, |_| false) {
-        let help = "What fails a check of `alluvium cluster health`, as this broker sees it";
+        let help = "Number of failures in each `alluvium cluster health` check, as seen by this broker";
         families.add(
             "alluvium_cluster_check_failures",
             "gauge",
@@ -499,26 +522,27 @@ fn cluster_health(broker: &Broker, assessment: &Assessment, families: &mut Famil
     add("alluvium_cluster_healthy", "Whether the cluster passes all checks", assessment.is_healthy().into());
     let is_controller = broker.node.is_active_controller();
     let name = "kafka_controller_kafkacontroller_activecontrollercount";
-    add(name, "Whether this broker is the controller, and has its quorum", is_controller.into());
-    // As in Kafka, only the controller reports, so that sums are right. Without one, every broker does.
+    add(name, "Whether this broker is the controller and has a quorum", is_controller.into());
+    // As in Kafka, only the controller reports these, so that sums across brokers are correct. If there is no
+    // controller, every broker does.
     let reports = usize::from(is_controller || assessment.controller.is_none());
     let name = "kafka_controller_kafkacontroller_offlinepartitionscount";
     add(
         name,
-        "Partitions without a leader, reported by the controller, or by all if there is none",
+        "Partitions without a leader, reported by the controller, or by every broker if there is none",
         assessment.offline.len() * reports,
     );
     let name = "kafka_controller_kafkacontroller_fencedbrokercount";
     add(
         name,
-        "Brokers that are down, reported by the controller, or by all if there is none",
+        "Brokers that are down, reported by the controller, or by every broker if there is none",
         assessment.down_nodes.len() * reports,
     );
 }
 
 fn brokers(broker: &Broker, families: &mut Families) {
     let image = broker.node.metadata();
-    families.add("kafka_brokers", "gauge", "Brokers of the cluster", &[], image.brokers.len());
+    families.add("kafka_brokers", "gauge", "Brokers in the cluster", &[], image.brokers.len());
     for info in image.brokers.values() {
         let address =
             info.endpoints.first().map(|(_, host, port)| format!("{host}:{port}")).unwrap_or_default();
@@ -529,9 +553,9 @@ fn brokers(broker: &Broker, families: &mut Families) {
 }
 
 /// Number of series for each partition.
-const OF_A_PARTITION: usize = 8;
+const SERIES_PER_PARTITION: usize = 8;
 
-fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
+fn topics(broker: &Broker, families: &mut Families, room: &mut SeriesBudget) {
     let (mut held, mut led, mut behind, mut too_few) = (0, 0, 0, 0);
     let own = broker.config.node_id;
     let image = broker.node.metadata();
@@ -543,17 +567,17 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
         let labels = [("topic", &*topic.info.name)];
         let count = topic.info.partitions.len();
         families.add("kafka_topic_partitions", "gauge", "Partitions of a topic", &labels, count);
-        let by_partition = room.take(count * OF_A_PARTITION);
-        let (mut under_fewest, mut at_fewest) = (0, 0);
+        let by_partition = room.take(count * SERIES_PER_PARTITION);
+        let (mut under_min_isr, mut at_min_isr) = (0, 0);
         for (index, replicas) in (0..).zip(&topic.info.partitions) {
             let leader = broker.node.leader(&topic.info, index);
             let Lookup::Here(partition) = broker.partitions.partition(&topic, index) else { continue };
             held += 1;
             let (Ok(offsets), Some(leader)) = (partition.offsets(), leader) else {
-                // A replica that can neither lead nor follow.
+                // A replica that is neither leader nor follower counts as under-replicated.
                 let is_broken = !partition.is_led_elsewhere();
                 behind += i64::from(is_broken);
-                under_fewest += i64::from(is_broken);
+                under_min_isr += i64::from(is_broken);
                 continue;
             };
             led += 1;
@@ -562,22 +586,23 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
             }
             let in_sync = leader.in_sync.len();
             let factor = replicas.len().max(topic.info.former_factor(index));
-            let fewest = (topic.config.min_insync_replicas as usize).min(factor);
-            behind += i64::from(in_sync < topic.info.full_replication(index, image.brokers.len(), || fewest));
-            under_fewest += i64::from(in_sync < fewest);
-            at_fewest += i64::from(in_sync == fewest);
+            let min_isr = (topic.config.min_insync_replicas as usize).min(factor);
+            behind +=
+                i64::from(in_sync < topic.info.full_replication(index, image.brokers.len(), || min_isr));
+            under_min_isr += i64::from(in_sync < min_isr);
+            at_min_isr += i64::from(in_sync == min_isr);
             if by_partition {
                 let place = (&*topic.info.name, index);
-                of_partition(broker, families, place, (replicas, in_sync), &offsets, partition.size());
+                partition_series(broker, families, place, (replicas, in_sync), &offsets, partition.size());
             }
         }
-        too_few += under_fewest;
-        // Kafka has a series for each partition; sums are the same.
+        too_few += under_min_isr;
+        // Kafka exports these per partition. Here they are per topic, which gives the same sums.
         let name = "kafka_cluster_partition_underminisr";
-        let help = "Partitions led here with fewer replicas in sync than min.insync.replicas";
-        families.add(name, "gauge", help, &labels, under_fewest);
-        let help = "Partitions led here with just min.insync.replicas in sync";
-        families.add("kafka_cluster_partition_atminisr", "gauge", help, &labels, at_fewest);
+        let help = "Partitions led by this broker with fewer in-sync replicas than min.insync.replicas";
+        families.add(name, "gauge", help, &labels, under_min_isr);
+        let help = "Partitions led by this broker with exactly min.insync.replicas in-sync replicas";
+        families.add("kafka_cluster_partition_atminisr", "gauge", help, &labels, at_min_isr);
         let counters = &topic.counters;
         for (name, help, counter) in [
             ("kafka_server_brokertopicmetrics_messagesin_total", "Records appended", &counters.messages_in),
@@ -598,7 +623,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
             ),
             (
                 "kafka_server_brokertopicmetrics_failedproducerequests_total",
-                "Partitions in produce requests answered by an error",
+                "Partitions in produce requests that returned an error",
                 &counters.failed_produce_requests,
             ),
             (
@@ -608,7 +633,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
             ),
             (
                 "kafka_server_brokertopicmetrics_failedfetchrequests_total",
-                "Partitions in fetch requests answered by an error",
+                "Partitions in fetch requests that returned an error",
                 &counters.failed_fetch_requests,
             ),
         ] {
@@ -616,7 +641,7 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
         }
     }
     for (node, bytes) in missing {
-        let help = "Bytes that the replicas on another node lack of the partitions that this one leads";
+        let help = "Replication lag in bytes of a follower node, over the partitions led by this broker";
         let labels = [("node", &*node.to_string())];
         families.add("alluvium_replication_bytes_behind", "gauge", help, &labels, bytes);
     }
@@ -624,12 +649,12 @@ fn topics(broker: &Broker, families: &mut Families, room: &mut Room) {
     add("kafka_server_replicamanager_partitioncount", "Replicas held by this broker", held);
     add("kafka_server_replicamanager_leadercount", "Partitions led by this broker", led);
     let name = "kafka_server_replicamanager_underreplicatedpartitions";
-    add(name, "Partitions led here with replicas that are not in sync", behind);
+    add(name, "Under-replicated partitions led by this broker", behind);
     let name = "kafka_server_replicamanager_underminisrpartitioncount";
-    add(name, "Partitions led here with fewer replicas in sync than min.insync.replicas", too_few);
+    add(name, "Partitions led by this broker with fewer in-sync replicas than min.insync.replicas", too_few);
 }
 
-fn of_partition(
+fn partition_series(
     broker: &Broker,
     families: &mut Families,
     (topic, index): (&str, i32),
@@ -644,14 +669,18 @@ fn of_partition(
     let [replicas, in_sync] = [replicas.len(), in_sync].map(|count| i64::try_from(count).unwrap_or(i64::MAX));
     let mut add = |name, help, value: i64| families.add(name, "gauge", help, &labels, value);
     add("kafka_topic_partition_current_offset", "High watermark", offsets.high_watermark);
-    add("kafka_topic_partition_oldest_offset", "Log start", offsets.log_start);
+    add("kafka_topic_partition_oldest_offset", "Log start offset", offsets.log_start);
     add("kafka_topic_partition_leader", "Node id of the leader", i64::from(node_id));
-    add("kafka_topic_partition_leader_is_preferred", "Whether the first replica leads", is_preferred);
+    add(
+        "kafka_topic_partition_leader_is_preferred",
+        "Whether the preferred replica is the leader",
+        is_preferred,
+    );
     add("kafka_topic_partition_replicas", "Replicas", replicas);
     add("kafka_topic_partition_in_sync_replica", "In-sync replicas", in_sync);
     add(
         "kafka_topic_partition_under_replicated_partition",
-        "Whether replicas are missing",
+        "Whether the partition is under-replicated",
         i64::from(in_sync < replicas),
     );
     add("kafka_log_log_size", "Bytes in segments", i64::try_from(size).unwrap_or(i64::MAX));
@@ -668,7 +697,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_by_a_quota_is_a_phase_of_its_request() {
+    fn throttle_time_is_a_request_phase() {
         let metrics = Metrics::new(&["Produce"], fsync_seconds().unwrap()).unwrap();
         metrics.throttle("Produce", std::time::Duration::from_millis(250));
         assert_eq!(metrics.requests.with_label_values(&["Produce", "throttle"]).get_sample_sum(), 0.25);

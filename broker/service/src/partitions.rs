@@ -1,7 +1,7 @@
-//! Finds a partition by topic name or id with one hash lookup, in a table that is kept beside the metadata image.
+//! A table derived from the metadata image that finds a partition by topic name or ID with one hash lookup.
 //!
-//! When the image changes, only the topics that differ are updated in the table, so that a new topic costs the same beside ten topics and
-//! ten thousand. The handle of a topic also owns its counters, so that counting needs no second lookup.
+//! When the image changes, only the changed topics are updated, so the cost of adding a topic does not depend on how
+//! many exist. Each topic's entry also holds its metric counters, which avoids a second lookup.
 
 use std::sync::{
     Arc, OnceLock,
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use crate::topics::{self, MAX_NAME};
 
-/// What is counted per topic.
+/// Per-topic metric counters.
 #[derive(Debug, Default)]
 pub struct TopicCounters {
     /// Records appended.
@@ -30,46 +30,43 @@ pub struct TopicCounters {
     pub bytes_out: AtomicU64,
     /// Partitions in produce requests.
     pub produce_requests: AtomicU64,
-    /// Of these, answered by an error.
+    /// Partitions in produce requests that returned an error.
     pub failed_produce_requests: AtomicU64,
     /// Partitions in fetch requests.
     pub fetch_requests: AtomicU64,
-    /// Of these, answered by an error.
+    /// Partitions in fetch requests that returned an error.
     pub failed_fetch_requests: AtomicU64,
 }
 
 impl TopicCounters {
-    /// Adds to a counter.
     pub fn add(counter: &AtomicU64, amount: u64) {
         counter.fetch_add(amount, Ordering::Relaxed);
     }
 }
 
-/// A topic as request handlers use it.
+/// The request handlers' view of a topic.
 #[derive(Debug)]
 pub struct Topic {
-    /// Its metadata.
     pub info: Arc<TopicInfo>,
-    /// Its settings: the broker's defaults, changed by what is set on it.
+    /// The effective configuration: broker defaults plus topic overrides.
     pub config: LogConfig,
-    /// What is counted about it.
     pub counters: Arc<TopicCounters>,
     partitions: Vec<OnceLock<Arc<Partition>>>,
 }
 
 impl Topic {
-    /// Whether it belongs to the brokers: clients read it, and do not write to it.
+    /// Whether this is an internal topic, which clients may read but not write.
     pub fn is_internal(&self) -> bool {
         topics::is_internal(&self.info.name)
     }
 }
 
-/// The result of a lookup.
+/// The result of a partition lookup.
 #[derive(Clone, Debug)]
 pub enum Lookup {
-    /// This node has the partition.
+    /// This node has a replica of the partition.
     Here(Arc<Partition>),
-    /// It exists, but not on this node (or not yet).
+    /// The partition exists, but this node has no replica of it (or none yet).
     Elsewhere,
     /// The topic has no such partition.
     Unknown,
@@ -83,37 +80,35 @@ pub struct Partitions {
     table: ArcSwap<Table>,
 }
 
-/// The topics of one metadata image. A copy shares the topics that it does not change.
+/// The topics of one metadata image. Clones share their unchanged entries.
 #[derive(Clone, Debug, Default)]
 struct Table {
     image: Arc<MetadataImage>,
-    /// The settings of topics that set nothing themselves.
+    /// The default topic configuration.
     defaults: LogConfig,
     by_name: HashMap<Arc<str>, Arc<Topic>>,
     by_id: HashMap<Uuid, Arc<Topic>>,
 }
 
 impl Partitions {
-    /// A table over the metadata of `node`, whose topics get `defaults` where they set nothing.
+    /// Creates a table that tracks the metadata of `node`. `defaults` is the default topic configuration.
     pub fn new(node: Arc<Node>, node_id: i32, defaults: LogConfig) -> Self {
         Self { node, node_id, defaults, table: ArcSwap::default() }
     }
 
-    /// The topic of this name.
     pub fn topic(&self, name: &str) -> Option<Arc<Topic>> {
         if name.len() > MAX_NAME {
-            // No topic has such a name, and the time to hash it would grow with its length, which the client chooses.
+            // No topic name is this long. Return early to avoid hashing arbitrarily long client input.
             return None;
         }
         self.current().by_name.get(name).cloned()
     }
 
-    /// The topic of this id.
     pub fn topic_by_id(&self, id: Uuid) -> Option<Arc<Topic>> {
         self.current().by_id.get(&id).cloned()
     }
 
-    /// The partition of a topic.
+    /// Looks up the local replica of a partition.
     pub fn partition(&self, topic: &Topic, index: i32) -> Lookup {
         let Some(slot) = usize::try_from(index).ok().and_then(|index| topic.partitions.get(index)) else {
             return Lookup::Unknown;
@@ -127,12 +122,12 @@ impl Partitions {
         }
     }
 
-    /// The leader of a partition and its epoch, where one is known.
+    /// The partition's leader node ID and leader epoch, if known.
     pub fn leader(&self, topic: &Topic, index: i32) -> Option<(i32, i32)> {
         self.node.leader(&topic.info, index).map(|leader| (leader.node, leader.epoch))
     }
 
-    /// Every topic, in no order.
+    /// All topics, in no particular order.
     pub fn topics(&self) -> Vec<Arc<Topic>> {
         self.current().by_name.values().cloned().collect()
     }
@@ -152,7 +147,7 @@ impl Partitions {
 impl Table {
     fn next(&self, image: Arc<MetadataImage>, defaults: LogConfig) -> Self {
         if self.defaults != defaults {
-            // every topic may have other settings now
+            // New defaults can change every topic's effective configuration, so rebuild the table.
             let mut next = Self { defaults, ..Self::default() };
             for topic in image.topics.values() {
                 next.insert(topic, self.by_id.get(&topic.id));
@@ -173,7 +168,7 @@ impl Table {
         Self { image, ..next }
     }
 
-    /// Adds or replaces a topic. It keeps the counters of `known`.
+    /// Adds or replaces a topic, carrying over the counters of its previous entry `known`.
     fn insert(&mut self, info: &Arc<TopicInfo>, known: Option<&Arc<Topic>>) {
         let topic = Arc::new(Topic {
             info: Arc::clone(info),
@@ -191,10 +186,11 @@ impl Table {
     }
 }
 
-/// The settings of a topic. They were valid when they were set; if this version refuses one of them, the defaults apply.
+/// A topic's effective configuration. The overrides were valid when they were set; if this version rejects any of them,
+/// the defaults are used.
 fn settings(info: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     LogConfig::from_settings(&info.configs, defaults).unwrap_or_else(|error| {
-        tracing::warn!(topic = %info.name, "topic settings are passed over: {error}");
+        tracing::warn!(topic = %info.name, "ignoring invalid topic settings: {error}");
         defaults.clone()
     })
 }

@@ -1,10 +1,12 @@
-//! Bounds the state that replicas keep of idempotent and transactional producers: one entry for each producer and partition.
+//! Limits the memory used by idempotent and transactional producer state, which has one entry per producer and
+//! partition.
 //!
-//! Only a leader can reject a producer, but its followers keep the entry too. So each preferred leader has a quota on each node: a third of
-//! the limit on its own, and an equal part of the rest on every other. A failover changes no quota.
+//! Only a leader can reject a producer, but its followers store the entry too. Each node therefore divides its limit by
+//! preferred leader: a third for the partitions that prefer this node, and equal shares of the rest for the other
+//! nodes. Failovers do not change these quotas.
 //!
-//! When memory is short, idle producers expire early, first in the partitions that have the most. If that frees too little, new producers
-//! are rejected by the rules of `coordinators::memory`.
+//! Under memory pressure, idle producers expire early, starting with the partitions that have the most. If that is not
+//! enough, new producers are rejected by the same rules as coordinator state (see `StateMemory`).
 //!
 //! A transaction marker cannot be rejected, and leaves an entry even if its producer wrote nothing to the partition. Such entries are
 //! removed, whatever their age, once they fill a quarter of a pool that is half full.
@@ -21,18 +23,19 @@ use replication::Partition;
 
 use crate::broker::{Broker, Context};
 
-/// An entry, its part of a half-empty hash table, and its rows in a snapshot.
+/// Estimated memory per producer entry, including hash table overhead at half load and its copy in a snapshot.
 const ENTRY_BYTES: usize = 512;
-/// Producers expire after the longest of these idle times that frees enough. The last is twice the longest default delivery timeout.
+/// Idle time thresholds for early expiry, tried in order until enough memory is freed. The last is twice the longest
+/// default client delivery timeout.
 const IDLE_MINUTES: [i64; 3] = [360, 60, 10];
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub const EXHAUSTED: &str = "the broker's memory for producer state, or this user's part of it, is in use: reuse producers, or try again later";
+pub const EXHAUSTED: &str = "the broker's memory for producer state, or this user's share of it, is exhausted: reuse producers, or try again later";
 
-/// Replicas of this node that share a limit.
+/// A set of local replicas that share a producer state limit.
 struct Pool {
     replicas: Vec<Arc<Partition>>,
-    /// Most entries.
+    /// Maximum number of producer entries.
     limit: usize,
 }
 
@@ -54,13 +57,14 @@ impl Pool {
     }
 }
 
-/// The entries that the partitions of one preferred leader may have on one node.
+/// How many producer entries the partitions of one preferred leader may have on a node. `is_own`: that node is the
+/// preferred leader.
 fn quota(limit: usize, nodes: usize, is_own: bool) -> usize {
     let own = limit / nodes.clamp(1, 3);
     if is_own { own } else { (limit - own) / (nodes.max(2) - 1) }
 }
 
-/// The quotas that this node enforces as a leader, and the pool of all its replicas.
+/// Returns a pool for each quota that this node enforces as a leader, plus one pool of all local replicas.
 fn pools(broker: &Broker) -> Vec<Pool> {
     let (limit, nodes) = (broker.producer_memory.limit() / ENTRY_BYTES, broker.node.metadata().brokers.len());
     let mut partitions = broker.node.partitions();
@@ -79,19 +83,20 @@ fn pools(broker: &Broker) -> Vec<Pool> {
     quotas.chain([Pool { replicas: partitions.into_iter().map(|(.., it)| it).collect(), limit }]).collect()
 }
 
-/// How full the fullest pool is; 1 at its limit.
+/// The utilization of the fullest pool, where 1.0 is its limit.
 pub fn usage(broker: &Broker) -> f64 {
     pools(broker).iter().map(|pool| pool.entries() as f64 / pool.limit.max(1) as f64).fold(0.0, f64::max)
 }
 
-/// Decides whether a client's producer may write to a partition. One that is known there always may.
+/// Whether the memory limit lets this producer write to the partition. Producers that the partition already knows are
+/// always allowed.
 pub fn admits(broker: &Broker, context: &Context, partition: &Partition, producer: i64) -> bool {
     static LINES: LineLimit = LineLimit::new(5);
     if producer < 0 || partition.knows_producer(producer) {
         return true;
     }
     let (limit, nodes) = (broker.producer_memory.limit(), broker.node.metadata().brokers.len());
-    // until the next count, the entry is taken to be in the smallest pool
+    // Until usage is next measured, conservatively assume that the entry is in the smallest pool.
     let weight = limit / quota(limit / ENTRY_BYTES, nodes, nodes == 1).max(1);
     let count = || {
         pools(broker).iter().for_each(Pool::shed_marker_only);
@@ -108,7 +113,7 @@ pub fn admits(broker: &Broker, context: &Context, partition: &Partition, produce
             ?partition,
             fullest = ?fullest.as_deref().unwrap_or(partition),
             suppressed,
-            "a new producer is rejected: {EXHAUSTED}. To allow more, raise queued.max.request.bytes and the memory limit"
+            "rejected a new producer: {EXHAUSTED}. To allow more, raise queued.max.request.bytes and the memory limit"
         );
     }
     false
@@ -131,7 +136,7 @@ fn shed<P>(
             break;
         }
         let before = count(partition);
-        // a flood of producers in some partitions takes nothing from those within their share
+        // Spare the partitions within their fair share, so that a flood of producers elsewhere does not affect them.
         if before > limit / partitions.len() {
             expire(partition, minutes);
             expired += before.saturating_sub(count(partition));
@@ -140,12 +145,12 @@ fn shed<P>(
     expired
 }
 
-/// Expires idle producers early while they take more than half of a pool.
+/// Periodically expires idle producers early in pools that are more than half full.
 pub async fn watch(broker: Weak<Broker>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
-        let now_ms = broker.clock.now_ms() - broker.clock.doubt_ms();
+        let now_ms = broker.clock.now_ms() - broker.clock.untrusted_skew_ms();
         let expire = |it: &Arc<Partition>, minutes: i64| it.expire_producers(now_ms - minutes * 60_000);
         let expired: usize = pools(&broker)
             .into_iter()
@@ -174,7 +179,7 @@ mod tests {
         }
     }
 
-    /// Each producer is the minutes for which it has been idle.
+    /// Each producer is represented by its idle time in minutes.
     #[test]
     fn the_fullest_partition_loses_its_idlest_producers_first() {
         for (limit, left) in [(7, 6), (6, 5), (5, 4), (2, 3)] {

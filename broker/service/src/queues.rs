@@ -1,14 +1,15 @@
-//! The queues of share groups over the partitions that this node leads.
+//! Share group queues (Kafka's share-partitions) for the partitions that this node leads.
 //!
 //! ```text
 //!  ShareFetch, HTTP ── wait, take, acknowledge ──> `hosted`: one queue and its task ──> `reading`: the log
-//!     `sessions`                                                  ├──> `calls`: the group's coordinator stores the progress
-//!                                                                 └──> `dead_letters`
+//!     `sessions`                                       ├──> `calls`: the group coordinator stores the progress
+//!                                                      └──> `dead_letters`
 //! ```
-//! A queue is loaded when somebody first asks for it. It ends with its leader epoch, or when nobody has asked for a while.
+//! A queue is loaded on first use. It is unloaded when the leader epoch changes or after it has been idle for a
+//! while.
 //!
-//! Invariants: an acknowledgement succeeds only after it is stored; a record is finished only after its dead letter is committed; records are
-//! delivered only after a majority has confirmed the leader.
+//! Invariants: an acknowledgement succeeds only after it is persisted; a failed record is archived only after its
+//! dead-letter record is committed; records are delivered only after a majority has confirmed the leader.
 
 pub mod calls;
 pub mod counts;
@@ -40,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
-    hosted::{Hosted, Supply},
+    hosted::{HostedQueue, Supply},
     memory::Memory,
     sessions::Sessions,
 };
@@ -48,18 +49,19 @@ use crate::{
     broker::{Broker, Context},
     budget::Budget,
     clock::entropy,
-    error::Refused,
+    error::ServiceError,
     groups::settings::Reset,
     partitions::{Lookup, TopicCounters},
 };
 
-/// Even a reader that does not want to wait waits so long for a queue that is being loaded or has records to look at.
-pub const CATCH_UP: Duration = Duration::from_secs(2);
-/// Most bytes of one answer, but for a single larger batch.
+/// How long a fetch waits for a queue that is still loading or scanning new records, even if the consumer asked not to
+/// wait.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum response size. A single batch may exceed it.
 const MOST_BYTES: usize = 16 << 20;
 
-/// What a reader says of its records, in order of offset.
-pub type Verdicts = Vec<(RangeInclusive<i64>, Verdict)>;
+/// A consumer's acknowledgements, in offset order.
+pub type AckRanges = Vec<(RangeInclusive<i64>, Verdict)>;
 
 /// A member of a share group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -68,20 +70,20 @@ pub struct Reader {
     pub member: String,
 }
 
-/// Records that were locked for a reader.
+/// Records acquired by a consumer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Taken {
-    /// By offset, each with the number of this delivery.
+    /// The records in offset order, each with its delivery count.
     pub records: Vec<(Sighting, i16)>,
-    /// The batches that have them.
+    /// The encoded batches that contain the records.
     pub batches: Vec<u8>,
 }
 
-/// For whom a queue is loaded.
+/// The consumer on whose behalf a queue is loaded.
 #[derive(Clone, Copy)]
 pub struct Consumer<'a> {
     pub user: &'a Principal,
-    /// Where a new queue begins if its group does not say.
+    /// The start position of a new queue if its group does not set `share.auto.offset.reset`.
     pub unset: Reset,
 }
 
@@ -89,28 +91,29 @@ pub struct Consumer<'a> {
 #[derive(Clone, Copy)]
 enum Absent<'a> {
     Leave,
-    /// Load it if it has begun.
+    /// Load the queue only if it has stored state.
     Load,
-    /// Load it, or begin a new one.
+    /// Load the queue, initializing it if it is new.
     Begin(Consumer<'a>),
 }
 
-/// See the module.
+/// The queues that are loaded on this node, and their share sessions.
 #[derive(Default)]
 pub struct Queues {
-    by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<Hosted>>>>,
+    by_group: Mutex<HashMap<String, HashMap<PartitionId, Arc<HostedQueue>>>>,
     memory: Memory,
-    /// Held while a backlog is read for its counts, so that consumers keep the other threads.
+    /// Allows one backlog-counting scan at a time, leaving the other blocking threads for consumers.
     counting: Arc<tokio::sync::Mutex<()>>,
     pub sessions: Sessions,
-    /// The groups whose dead letters this node is sending back.
+    /// The groups for which this node is running a dead-letter redrive.
     pub redrives: Mutex<HashSet<String>>,
-    /// Since when, and of which groups, the coordinators were told that they have consumers by HTTP.
+    /// The start of the current reporting period, and the groups whose coordinators have since been notified of HTTP
+    /// consumers.
     pub reported: Mutex<(Option<Instant>, HashSet<String>)>,
 }
 
 impl Queues {
-    /// Loads the queues of these partitions, and waits until they have so many bytes ready or one has an error.
+    /// Loads the partitions' queues and waits until `min_bytes` are available, a queue fails, or the wait times out.
     pub async fn wait(
         &self,
         broker: &Arc<Broker>,
@@ -134,7 +137,7 @@ impl Queues {
             for queue in &queues {
                 match queue.supply(broker, min_bytes) {
                     Ok(Supply::Bytes(ready)) => bytes += ready,
-                    Ok(Supply::Unknown) => wait = wait.max(CATCH_UP),
+                    Ok(Supply::Unknown) => wait = wait.max(CATCH_UP_TIMEOUT),
                     Err(_) => return,
                 }
             }
@@ -147,7 +150,8 @@ impl Queues {
         }
     }
 
-    /// Locks ready records for a reader, and reads them. Partitions without records or an error are left out.
+    /// Acquires available records for a consumer and reads them. Partitions with neither records nor an error are
+    /// omitted.
     pub async fn take(
         &self,
         broker: &Arc<Broker>,
@@ -156,18 +160,18 @@ impl Queues {
         reader: &Reader,
         mut partitions: Vec<PartitionId>,
         mut room: Room,
-    ) -> Vec<(PartitionId, Result<Taken, Refused>)> {
+    ) -> Vec<(PartitionId, Result<Taken, ServiceError>)> {
         room.bytes = room.bytes.min(MOST_BYTES);
-        // the caller charges the batches again for its response
+        // This reservation only covers the read. The caller charges the batches again as part of its response.
         let mut memory = budget.charge(0);
-        // so that no partition always comes last
+        // Start at a random partition, so that none is starved.
         let first = entropy() as usize % partitions.len().max(1);
         partitions.rotate_left(first);
         let mut all = Vec::new();
         for id in partitions {
             let taken = match self.open(broker, &reader.group, id, Absent::Leave) {
                 Ok(Some(queue)) => queue.take(broker, budget, &reader.member, &mut room, &mut memory).await,
-                // `wait` could not load it
+                // `wait` could not load the queue. Report the memory limit if that was the cause.
                 Ok(None) => self.memory.check(broker, Some(user)).map(|()| None),
                 Err(refused) => Err(refused),
             };
@@ -179,14 +183,14 @@ impl Queues {
         all
     }
 
-    /// Applies a reader's verdicts. The future ends when they are stored.
+    /// Applies a consumer's acknowledgements. The returned future resolves once they are persisted.
     pub fn acknowledge(
         &self,
         broker: &Arc<Broker>,
         reader: &Reader,
         id: PartitionId,
-        verdicts: &Verdicts,
-    ) -> Result<impl Future<Output = Result<(), Refused>> + use<>, Refused> {
+        verdicts: &AckRanges,
+    ) -> Result<impl Future<Output = Result<(), ServiceError>> + use<>, ServiceError> {
         let queue = self.open(broker, &reader.group, id, Absent::Leave)?.ok_or(GroupError::NotLocked)?;
         let renewals = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Renew).count();
         let applied =
@@ -199,7 +203,8 @@ impl Queues {
         Ok(async move { if stores { queue.stored().await } else { Ok(()) } })
     }
 
-    /// Settles records one by one. Returns those whose locks have ended, once the others are stored.
+    /// Acknowledges records individually and waits until the change is persisted. Returns the offsets whose locks the
+    /// consumer no longer held.
     async fn settle(
         &self,
         broker: &Arc<Broker>,
@@ -207,7 +212,7 @@ impl Queues {
         id: PartitionId,
         offsets: Vec<i64>,
         settlement: &Settlement,
-    ) -> Result<Vec<i64>, Refused> {
+    ) -> Result<Vec<i64>, ServiceError> {
         let Some(queue) = self.open(broker, &reader.group, id, Absent::Leave)? else { return Ok(offsets) };
         let renews = settlement.verdict == Some(Verdict::Renew);
         let settled = queue.change(broker, |queue, settings, now_ms| match renews && !settings.may_renew {
@@ -221,31 +226,31 @@ impl Queues {
         Ok(ended)
     }
 
-    /// Frees all records of a reader.
+    /// Releases all records that a consumer has acquired.
     pub fn abandon(&self, broker: &Broker, reader: &Reader) {
         for queue in self.of_group(&reader.group) {
-            // one that has ended has no locks
+            // Ignore errors: a queue that has stopped holds no locks.
             let _ = queue.change(broker, |queue, _, now_ms| queue.abandon(&reader.member, now_ms));
         }
     }
 
-    /// Ends the sessions of a connection, and frees their records.
+    /// Closes a connection's share sessions and releases their records.
     pub fn disconnected(&self, broker: &Broker, connection: &Context) {
         self.sessions.end_of(connection).iter().for_each(|reader| self.abandon(broker, reader));
     }
 
-    fn of_group(&self, group: &str) -> Vec<Arc<Hosted>> {
+    fn of_group(&self, group: &str) -> Vec<Arc<HostedQueue>> {
         lock(&self.by_group).get(group).into_iter().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// The queue of a partition that is led here.
+    /// Returns the group's queue for a partition that this node leads. `absent` says what to do if it is not loaded.
     fn open(
         &self,
         broker: &Arc<Broker>,
         group: &str,
         id: PartitionId,
         absent: Absent<'_>,
-    ) -> Result<Option<Arc<Hosted>>, Refused> {
+    ) -> Result<Option<Arc<HostedQueue>>, ServiceError> {
         let topic = broker.partitions.topic_by_id(id.0).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = match broker.partitions.partition(&topic, id.1) {
             Lookup::Here(partition) if !broker.node.may_be_replaced(&partition) => partition,
@@ -265,12 +270,12 @@ impl Queues {
             Absent::Begin(consumer) => Some(consumer),
         };
         self.memory.check(broker, consumer.map(|it| it.user))?;
-        let queue = Hosted::start(broker, group, partition, epoch, consumer);
+        let queue = HostedQueue::start(broker, group, partition, epoch, consumer);
         by_group.entry(group.to_owned()).or_default().insert(id, Arc::clone(&queue));
         Ok(Some(queue))
     }
 
-    fn remove(&self, queue: &Arc<Hosted>) {
+    fn remove(&self, queue: &Arc<HostedQueue>) {
         let mut by_group = lock(&self.by_group);
         let Some(queues) = by_group.get_mut(&queue.group) else { return };
         if queues.get(&queue.id()).is_some_and(|known| Arc::ptr_eq(known, queue)) {
@@ -282,8 +287,8 @@ impl Queues {
     }
 }
 
-fn no_renewals() -> Refused {
-    Refused::new(ErrorCode::InvalidRecordState, "the group has share.renew.acknowledge.enable=false")
+fn no_renewals() -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidRecordState, "the group has share.renew.acknowledge.enable=false")
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,4 +1,4 @@
-//! Requests that this broker has other ones answer.
+//! Forwards requests to other brokers.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -10,21 +10,22 @@ use crate::broker::{Broker, Context};
 
 /// The client id of a broker's own requests.
 const BROKER: &str = "broker";
-/// Begins the client id of a client's request: `for ADDRESS USER-ID USER`. Earlier programs take it as any other client id.
+/// The client ID prefix of a request forwarded on behalf of a client: `for ADDRESS USER-ID USER`. Older versions treat
+/// this as an ordinary client ID.
 const FOR: &str = "for ";
 
-/// The context of a request that another broker sent with this client id; none if the id is malformed.
+/// Rebuilds a forwarded request's context from its client ID. Returns `None` if the ID is malformed.
 pub fn context_of(client_id: &str) -> Option<Context> {
-    let context = Context { is_passed_on: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
+    let context = Context { is_forwarded: true, ..Context::new(SocketAddr::from(([127, 0, 0, 1], 0)), 0) };
     let Some(client) = client_id.strip_prefix(FOR) else {
-        return Some(Context { is_of_a_broker: true, ..context });
+        return Some(Context { is_broker_request: true, ..context });
     };
     let [peer, id, name] = client.splitn(3, ' ').collect::<Vec<_>>()[..] else { return None };
     let stored_user = id.parse().ok().map(|id| StoredUser { name: name.into(), id });
     Some(Context { peer: peer.parse().ok()?, principal: Principal::user(name), stored_user, ..context })
 }
 
-/// [`ask_decider`] on behalf of a client.
+/// Forwards a client's request to the controller, under the client's identity.
 pub async fn pass_on<R: Request>(
     broker: &Broker,
     context: &Context,
@@ -35,23 +36,23 @@ pub async fn pass_on<R: Request>(
     decode::<R>(broker.node.pass_on(frame, patience).await?, context.version)
 }
 
-/// The client id from which [`context_of`] learns who asks.
+/// Encodes the caller's identity as a client ID, which `context_of` decodes on the receiving broker.
 pub fn client_id_for(context: &Context) -> Result<Str, ReplicationError> {
-    if context.is_of_a_broker {
+    if context.is_broker_request {
         return Ok(Str::from_static(BROKER));
     }
     let id = context.stored_user.as_ref().map(|user| user.id.to_string()).unwrap_or_default();
     let client_id = Str::from(format!("{FOR}{} {id} {}", context.peer, context.principal.name()));
-    // No header has room for a longer one.
+    // The request header stores the client ID's length as an i16.
     i16::try_from(client_id.len()).map_err(|_| ReplicationError::NotLeader)?;
     Ok(client_id)
 }
 
-/// Asks the broker that decides about the cluster's metadata, and waits until this one knows of the change.
+/// Sends a request to the controller, and waits until the local metadata reflects the change.
 ///
 /// # Errors
-/// None is found in time, or its answer cannot be read.
-pub async fn ask_decider<R: Request>(
+/// No controller is found in time, or its response cannot be decoded.
+pub async fn send_to_controller<R: Request>(
     broker: &Broker,
     request: &R,
     version: i16,
@@ -61,10 +62,10 @@ pub async fn ask_decider<R: Request>(
     decode::<R>(broker.node.pass_on(frame, patience).await?, version)
 }
 
-/// Asks one other broker.
+/// Sends a request to another broker.
 ///
 /// # Errors
-/// It does not answer in time, or its answer cannot be read.
+/// The request times out, or the response cannot be decoded.
 pub async fn ask_node<R: Request>(
     broker: &Broker,
     node: i32,

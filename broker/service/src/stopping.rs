@@ -1,4 +1,4 @@
-//! The signal that the server stops: given once, seen by every connection and long poll.
+//! The one-shot shutdown signal, observed by every connection and long poll.
 
 use std::sync::{
     Arc, Mutex, PoisonError, Weak,
@@ -8,7 +8,7 @@ use std::sync::{
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 
-/// The signal.
+/// The shutdown signal.
 #[derive(Debug, Default)]
 pub struct Stopping {
     set: AtomicBool,
@@ -17,12 +17,12 @@ pub struct Stopping {
 }
 
 impl Stopping {
-    /// Whether the signal was given.
+    /// Whether shutdown has been requested.
     pub fn is_set(&self) -> bool {
         self.set.load(Ordering::Acquire)
     }
 
-    /// Gives the signal.
+    /// Requests shutdown and wakes all waiters.
     pub fn set(&self) {
         self.set.store(true, Ordering::Release);
         self.notify.notify_waiters();
@@ -43,7 +43,7 @@ impl Stopping {
         }
     }
 
-    /// Returns a place for the waker of a task that the signal is to wake.
+    /// Returns a waker slot that is woken on shutdown.
     pub fn register(&self) -> Arc<AtomicWaker> {
         let waker = Arc::new(AtomicWaker::new());
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiting_ends_whether_it_is_given_before_or_after() {
+    async fn wait_returns_whether_set_before_or_after() {
         let stopping = Arc::new(Stopping::default());
         let waiter = tokio::spawn({
             let stopping = Arc::clone(&stopping);

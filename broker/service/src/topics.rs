@@ -1,4 +1,4 @@
-//! Topics as the admin and metadata APIs see them: which names are legal, which topics are internal, how one is made.
+//! Topic name validation, internal topics, replica placement and topic creation.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,9 +12,9 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{broker::Broker, routing::ask_decider};
+use crate::{broker::Broker, routing::send_to_controller};
 
-/// Kafka's limit for one request.
+/// Maximum number of partitions created by one request, as in Kafka.
 pub const MOST_PARTITIONS: i64 = 10_000;
 /// The topic that holds committed offsets and group metadata.
 pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
@@ -24,18 +24,19 @@ pub const TRANSACTION_STATE: &str = "__transaction_state";
 const SHARE_GROUP_STATE: &str = "__share_group_state";
 /// Topics that clients may not produce to.
 pub const INTERNAL: [&str; 3] = [CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_STATE];
-/// The directory of the metadata group has the form of a partition's, so no topic may take its name.
+/// Reserved, because the metadata log's directory is named like a partition of this topic.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
 
-/// The longest name of a topic: with `-` and a partition it must fit a file name, with room for a deleted one's id.
+/// Maximum topic name length. A partition's directory name must also fit `-`, the partition number and, after deletion,
+/// an ID.
 pub const MAX_NAME: usize = 249;
 
-/// Whether clients may not produce to it.
+/// Whether this is an internal topic, which clients may not produce to.
 pub fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name)
 }
 
-/// What is wrong with a topic's name, in words.
+/// Returns an error message if the topic name is invalid.
 pub fn name_error(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("a topic's name must not be empty".to_owned());
@@ -53,7 +54,7 @@ pub fn name_error(name: &str) -> Option<String> {
     Some(format!("'{name}' contains {illegal:?}: letters, digits, '.', '_' and '-' are allowed"))
 }
 
-/// [`name_error`], and names that only the broker itself may use.
+/// Like `name_error`, but also rejects reserved names.
 pub fn creation_error(name: &str) -> Option<String> {
     if name == CLUSTER_METADATA {
         return Some(format!("'{name}' is reserved"));
@@ -61,31 +62,31 @@ pub fn creation_error(name: &str) -> Option<String> {
     name_error(name)
 }
 
-/// Most replicas of a topic that is created without a number.
+/// The default replication factor, if there are enough brokers.
 const USUAL_REPLICAS: usize = 3;
 
-/// How many replicas a topic has that is created without a number.
+/// The replication factor for a topic that is created without one.
 pub fn default_factor(broker: &Broker) -> i16 {
     let brokers = broker.node.metadata().takers().len();
     broker.config.default_replication_factor.unwrap_or(brokers.clamp(1, USUAL_REPLICAS) as i16)
 }
 
-/// How many replicas a partition has, without those that leave it.
+/// A partition's replica count, excluding replicas that a reassignment is removing.
 pub fn replicas(topic: &TopicInfo, partition: i32) -> usize {
     let placed = usize::try_from(partition).ok().and_then(|index| topic.partitions.get(index));
     placed.map_or(0, Vec::len) - topic.moving(partition).1.len()
 }
 
-/// A broker and its rack.
-pub type Taker = (i32, Option<String>);
+/// A broker that can receive new replicas: (node ID, rack).
+pub type Candidate = (i32, Option<String>);
 
-/// Assigns brokers to so many partitions with so many replicas each. The first partition is led by the broker at position `first`, and the
-/// others by those after it. Followers are the next brokers in turn, those in racks without a replica before the rest.
+/// Builds a replica assignment. Leaders are assigned round-robin, starting at index `first` of `brokers`. Followers are
+/// the next brokers in order, preferring racks that have no replica yet.
 ///
 /// # Errors
 /// [`MetadataError::ReplicationFactor`].
 pub fn place(
-    brokers: &[Taker],
+    brokers: &[Candidate],
     first: usize,
     partitions: i32,
     factor: i16,
@@ -101,8 +102,9 @@ pub fn place(
     Ok((0..usize::try_from(partitions).unwrap_or(0)).map(replicas).collect())
 }
 
-/// The first broker of each rack, then the second of each, and so on. A broker without a rack is alone in one.
-fn by_racks<'a>(brokers: impl Iterator<Item = &'a Taker>) -> impl Iterator<Item = &'a Taker> {
+/// Interleaves brokers by rack: the first of each rack, then the second, and so on. A broker without a rack counts as
+/// its own rack.
+fn by_racks<'a>(brokers: impl Iterator<Item = &'a Candidate>) -> impl Iterator<Item = &'a Candidate> {
     let mut counts = BTreeMap::new();
     let mut rank = |rack| *counts.entry(rack).and_modify(|count| *count += 1).or_insert(0);
     let mut ranked: Vec<_> = brokers.map(|broker| (broker.1.as_ref().map_or(0, &mut rank), broker)).collect();
@@ -110,10 +112,10 @@ fn by_racks<'a>(brokers: impl Iterator<Item = &'a Taker>) -> impl Iterator<Item 
     ranked.into_iter().map(|(_, broker)| broker)
 }
 
-/// The brokers for new replicas, with racks taking turns: those that answer, if they are enough.
-pub fn takers(broker: &Broker, factor: i16) -> Vec<Taker> {
+/// The candidate brokers for new replicas, interleaved by rack. Only live brokers are used if there are enough of them.
+pub fn takers(broker: &Broker, factor: i16) -> Vec<Candidate> {
     let image = broker.node.metadata();
-    let all: Vec<Taker> =
+    let all: Vec<Candidate> =
         image.takers().into_iter().map(|it| (it, image.rack(it).map(str::to_owned))).collect();
     let living = || all.iter().filter(|(node, _)| broker.node.is_alive(*node));
     match usize::try_from(factor).is_ok_and(|factor| factor <= living().count()) {
@@ -122,7 +124,7 @@ pub fn takers(broker: &Broker, factor: i16) -> Vec<Taker> {
     }
 }
 
-/// Creates the topics where the system's limits leave room for all of them.
+/// Creates the topics if they all fit within the OS resource limits.
 pub async fn create_within_limits(
     broker: &Broker,
     topics: Vec<NewTopic>,
@@ -137,8 +139,8 @@ pub async fn create_within_limits(
     }
 }
 
-/// Adds partitions to a topic, which then has `total`, where the system's limits leave room for them; `added` lists the brokers of each
-/// new partition. They serve when this returns.
+/// Grows a topic to `total` partitions if the OS resource limits allow it. `added` is the replica assignment of the new
+/// partitions, which are ready when this returns.
 ///
 /// # Errors
 /// [`MetadataError::Limit`], and those of [`replication::Node::add_partitions`].
@@ -154,29 +156,32 @@ pub async fn add_partitions_within_limits(
     broker.node.add_partitions(topic, total, added, is_pinned).await
 }
 
-/// Whether the system's limits leave room for so many more partitions; users' topics must also leave room for the offsets topic.
+/// Checks that the OS resource limits allow this many more partitions. User topics must leave capacity for the offsets
+/// topic.
 fn allow(broker: &Broker, partitions: usize, is_offsets: bool) -> Result<(), MetadataError> {
     let open = broker.node.partition_count() as u64;
     let kept = match is_offsets || broker.node.metadata().topics.contains_key(CONSUMER_OFFSETS) {
         true => 0,
-        false => broker.limits.kept_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into()),
+        false => {
+            broker.limits.reserved_for_offsets(broker.config.offsets_topic_partitions.unsigned_abs().into())
+        }
     };
     broker.limits.allow_partitions(open + kept, partitions as u64).map_err(MetadataError::Limit)
 }
 
-/// How the topics of coordinators are made, as in Kafka.
+/// The configuration of the offsets and transaction state topics, as in Kafka.
 const COORDINATOR_CONFIGS: [(&str, &str); 3] =
     [("cleanup.policy", "compact"), ("compression.type", "producer"), ("segment.bytes", "104857600")];
 
-/// Creates a topic with the broker's defaults, as auto-create and the coordinators do; the offsets topic gets settings of its own. It
-/// serves when this returns.
+/// Creates a topic with the broker's defaults, for auto-creation and for the coordinators, whose topics get their own
+/// settings. The topic is ready when this returns.
 ///
 /// # Errors
-/// As [`replication::Node::create_topics`], but a topic that exists is returned.
+/// The same as `Node::create_topics`, except that an existing topic is returned instead of an error.
 pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<TopicInfo>, MetadataError> {
     let image = broker.node.metadata();
     let brokers = image.takers();
-    // Groups must work on a single broker, too, whatever Kafka's default of three says.
+    // Cap Kafka's default replication factor of 3 at the broker count, so that groups work on a single broker.
     let coordinators = brokers.len().clamp(1, USUAL_REPLICAS) as i16;
     let config = &broker.config;
     let (partitions, factor, configs) = match name {
@@ -185,7 +190,7 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
         _ => (config.num_partitions, default_factor(broker), &[][..]),
     };
     if !broker.node.decides() {
-        return create_elsewhere(broker, name, partitions, factor, configs).await;
+        return create_via_controller(broker, name, partitions, factor, configs).await;
     }
     let placed = place(&takers(broker, factor), image.topics.len(), partitions, factor)?;
     let configs: BTreeMap<_, _> =
@@ -202,11 +207,11 @@ pub async fn create_with_defaults(broker: &Broker, name: &str) -> Result<Arc<Top
     }
 }
 
-/// How long a broker waits for another one to create a topic.
+/// How long to wait for the controller to create a topic.
 const CREATION_WAIT: Duration = Duration::from_secs(30);
 
-/// Has the broker that decides about topics create one, and waits until it is known here.
-async fn create_elsewhere(
+/// Asks the controller to create a topic, and waits until it appears in the local metadata.
+async fn create_via_controller(
     broker: &Broker,
     name: &str,
     partitions: i32,
@@ -230,7 +235,7 @@ async fn create_elsewhere(
         timeout_ms: CREATION_WAIT.as_millis() as i32,
         validate_only: false,
     };
-    let response = ask_decider(broker, &request, VERSION, CREATION_WAIT).await?;
+    let response = send_to_controller(broker, &request, VERSION, CREATION_WAIT).await?;
     let lost = || MetadataError::Replication(ReplicationError::NotLeader);
     let result = response.topics.into_iter().next().ok_or_else(lost)?;
     let exists = ErrorCode::TopicAlreadyExists.number();
@@ -270,7 +275,8 @@ mod tests {
     #[test]
     fn replicas_are_spread_over_racks() {
         let placed = |racks: &str| {
-            let brokers: Vec<Taker> = (1..).zip(racks.chars().map(|rack| Some(rack.to_string()))).collect();
+            let brokers: Vec<Candidate> =
+                (1..).zip(racks.chars().map(|rack| Some(rack.to_string()))).collect();
             place(&by_racks(brokers.iter()).cloned().collect::<Vec<_>>(), 0, 4, 3).unwrap()
         };
         assert_eq!(placed("aabbcc"), [[1, 3, 5], [3, 5, 2], [5, 2, 4], [2, 4, 6]]);

@@ -1,12 +1,12 @@
-//! The transactions that this node coordinates, and those that write here.
+//! The transaction coordinator, and the partition leader's side of the transaction protocol.
 //!
 //! ```text
-//!  client ── InitProducerId, AddPartitionsToTxn, EndTxn ──> coordinator: leads the id's partition of `__transaction_state`
-//!  client ── Produce ──> leader of a partition ── "has it this partition?" ──> coordinator        (`joining.rs`)
-//!  coordinator ── decided, and committed ── markers ──> leaders of all partitions                 (`markers.rs`)
+//!  client ── InitProducerId, AddPartitionsToTxn, EndTxn ──> coordinator (leader in `__transaction_state`)
+//!  client ── Produce ──> partition leader ── verify or add the partition ──> coordinator
+//!  coordinator ── markers, once the commit or abort decision is durable ──> all partition leaders
 //! ```
-//! The answer to EndTxn does not wait for the markers: the decision is committed, and whoever coordinates the id carries it out, again and
-//! again until every partition has its marker.
+//! The EndTxn response does not wait for the markers. The decision is already durable, and whichever node is the
+//! coordinator retries until every partition has its marker.
 
 mod fence;
 mod joining;
@@ -40,26 +40,27 @@ use crate::{
 
 type Machine = consumer_groups::transactions::Transactions;
 
-/// How long after the beginning of a load requests wait for its end.
+/// How long requests wait for a coordinator to load, measured from the start of loading.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How often decisions are looked for that nobody carries out: those of an earlier coordinator, and time-outs.
-const LOOK: Duration = Duration::from_millis(500);
-/// Kafka's feature, and the level that programs of Kafka 4 use.
+/// How often to check for transactions that still need markers: those that timed out or were inherited from a previous
+/// coordinator.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Kafka's feature flag for transactions, at the level that Kafka 4 uses.
 const FEATURE: (&str, i16) = ("transaction.version", 2);
 
-/// The coordinators of transactions.
+/// This node's transaction coordinators.
 #[derive(Debug)]
 pub struct Transactions {
     coordinators: Coordinators<Machine>,
-    /// Transactional ids whose markers are being written, each with whether to look at it once more afterwards.
+    /// The transactional IDs whose markers are being written. The flag means that the ID must be checked for a new
+    /// decision afterwards.
     busy: Mutex<HashMap<Arc<str>, bool>>,
-    /// Whether it was logged already that there can be no transactions.
-    cannot_begin: AtomicBool,
+    /// Whether the failure to enable transactions has already been logged.
+    creation_failed: AtomicBool,
     fence: fence::Fence,
 }
 
 impl Transactions {
-    /// The transactions of a broker with these settings.
     pub fn new(config: &Config) -> Self {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let config = TransactionConfig {
@@ -70,11 +71,11 @@ impl Transactions {
             coordinators: Coordinators::new(TRANSACTION_STATE, move || Machine::new(config.clone())),
             busy: Mutex::default(),
             fence: fence::Fence::default(),
-            cannot_begin: AtomicBool::new(false),
+            creation_failed: AtomicBool::new(false),
         }
     }
 
-    /// Asks the coordinator of a transactional id.
+    /// Submits a request to the transactional ID's coordinator on this node.
     ///
     /// # Errors
     /// The id is empty; this node does not coordinate it, or is still loading it.
@@ -89,7 +90,8 @@ impl Transactions {
         }
         let host = self.coordinators.of(broker, id)?;
         host.wait_until_loaded(PATIENCE).await;
-        // A replaced coordinator would take the commit of a new transaction for a retry of the last one that it knows.
+        // Confirm leadership: a deposed coordinator would mistake a new transaction's commit for a retry of the last
+        // one it knows.
         let is_retriable = |response: &Response| {
             use TransactionError::Ending;
             matches!(
@@ -104,17 +106,17 @@ impl Transactions {
         Ok(host.ask_confirmed(request, is_retriable).await?)
     }
 
-    /// Decides whether a client may initialize a producer with this ID.
+    /// Checks the coordinator memory limit before initializing a producer with this transactional ID.
     pub fn admit(&self, broker: &Broker, context: &Context, id: &str) -> Result<(), TransactionError> {
         Ok(self.coordinators.admit(broker, context, id, |it| it.growth(id))?)
     }
 
-    /// About how much memory all transactional IDs take.
+    /// The estimated memory used by all transactional IDs, in bytes.
     pub fn memory(&self) -> usize {
         self.coordinators.sum(Machine::memory)
     }
 
-    /// Asks all coordinators of this node. An error stands for a partition that is being loaded.
+    /// Submits a request to every coordinator on this node. Partitions that are still loading yield an error.
     pub async fn ask_all(
         &self,
         broker: &Broker,
@@ -131,18 +133,18 @@ impl Transactions {
         answers
     }
 
-    /// Ends the coordinators of the topic with this id, which was deleted.
+    /// Stops the coordinators if the deleted topic is `__transaction_state`.
     pub fn topic_deleted(&self, id: uuid::Uuid) {
         self.coordinators.end_of(id);
     }
 
-    /// Begins to load every partition of the topic that this node leads.
+    /// Starts loading the `__transaction_state` partitions that this node leads.
     pub fn load(&self, broker: &Broker) {
         drop(self.coordinators.all(broker));
     }
 
-    /// Writes the markers of a decided transaction in the background.
-    pub fn carry_out(&self, broker: &Arc<Broker>, decision: Decision) {
+    /// Writes the markers for a commit or abort decision in the background.
+    pub fn spawn_marker_writes(&self, broker: &Arc<Broker>, decision: Decision) {
         let id = Arc::clone(&decision.id);
         {
             let mut busy = lock(&self.busy);
@@ -160,16 +162,16 @@ impl Transactions {
                 if let Ok(host) = this.coordinators.of(&broker, &id) {
                     end(&broker, &host, decision).await;
                 }
-                let looks_again = {
+                let recheck = {
                     let mut busy = lock(&this.busy);
-                    let looks_again = busy.get(&id) == Some(&true);
-                    match looks_again {
+                    let recheck = busy.get(&id) == Some(&true);
+                    match recheck {
                         true => busy.insert(Arc::clone(&id), false),
                         false => busy.remove(&id),
                     };
-                    looks_again
+                    recheck
                 };
-                if looks_again {
+                if recheck {
                     next = this.decisions(&broker, &id).await.into_iter().find(|it| it.id == id);
                     if next.is_none() {
                         lock(&this.busy).remove(&id);
@@ -179,7 +181,7 @@ impl Transactions {
         });
     }
 
-    /// The decisions of an id's coordinator that are not carried out.
+    /// The commit and abort decisions that still need markers at the coordinator for `id`.
     async fn decisions(&self, broker: &Broker, id: &str) -> Vec<Decision> {
         match self.ask(broker, id, Request::Decided).await {
             Ok(Response::Decided(decided)) => decided,
@@ -187,18 +189,19 @@ impl Transactions {
         }
     }
 
-    /// Carries out what the coordinator of this id has decided by itself.
-    pub async fn look_after(&self, broker: &Arc<Broker>, id: &str) {
+    /// Starts writing markers for the decisions that the coordinator for `id` made on its own, without an EndTxn
+    /// request.
+    pub async fn complete_pending(&self, broker: &Arc<Broker>, id: &str) {
         for decision in self.decisions(broker, id).await {
-            self.carry_out(broker, decision);
+            self.spawn_marker_writes(broker, decision);
         }
     }
 
-    /// Makes the topic of transactions, and raises the feature's level: a broker whose program does not know transactions would show readers
-    /// what was aborted.
+    /// Raises the `transaction.version` feature level and creates `__transaction_state`. The level keeps out older
+    /// brokers without transaction support, which would expose aborted records to consumers.
     ///
     /// # Errors
-    /// Why there can be no transactions now.
+    /// COORDINATOR_NOT_AVAILABLE, with the reason that transactions cannot be enabled yet.
     pub async fn begin(&self, broker: &Broker) -> Result<(), (ErrorCode, String)> {
         if broker.partitions.topic(TRANSACTION_STATE).is_some() {
             return Ok(());
@@ -212,13 +215,13 @@ impl Transactions {
         match begun {
             Ok(_) => {
                 self.load(broker);
-                self.cannot_begin.store(false, Ordering::Relaxed);
+                self.creation_failed.store(false, Ordering::Relaxed);
                 Ok(())
             }
             Err(reason) => {
-                // clients ask again several times a second
-                if !self.cannot_begin.swap(true, Ordering::Relaxed) {
-                    tracing::warn!("there can be no transactions yet: {reason}");
+                // Log only once, because clients retry several times per second.
+                if !self.creation_failed.swap(true, Ordering::Relaxed) {
+                    tracing::warn!("transactions are not available yet: {reason}");
                 }
                 Err((ErrorCode::CoordinatorNotAvailable, reason))
             }
@@ -226,10 +229,10 @@ impl Transactions {
     }
 }
 
-/// Writes the markers of a transaction, and notes that they are there.
+/// Writes a transaction's markers, then records it as complete.
 async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision) {
     let Some(epoch) = host.epoch() else { return };
-    // it may have been carried out before
+    // The transaction may have been completed already.
     let (mut is_decided, mut is_inherited) = (false, true);
     host.read(|it| (is_decided, is_inherited) = (it.is_decided(&decision), it.is_inherited(&decision.id)));
     if !is_decided
@@ -238,17 +241,17 @@ async fn end(broker: &Arc<Broker>, host: &Arc<Host<Machine>>, decision: Decision
         return;
     }
     if let Ok(noted) = host.ask(Request::Complete(decision)) {
-        // if it is lost, the next coordinator writes the markers once more
+        // If the completion record is lost, the next coordinator writes the markers again.
         let _ = noted.await;
     }
 }
 
-/// Carries out decisions that no request waits for, as long as the broker exists.
+/// Background loop that writes the markers of decided transactions that no request is driving.
 pub async fn watch(broker: Weak<Broker>) {
-    // the coordinators that owe a response
+    // The coordinators with an outstanding query.
     let mut waiting: Vec<(Weak<Host<Machine>>, JoinHandle<()>)> = Vec::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Some(broker) = broker.upgrade() else { return };
         waiting.retain(|(_, task)| !task.is_finished());
         for host in broker.transactions.coordinators.all(&broker) {
@@ -257,12 +260,15 @@ pub async fn watch(broker: Weak<Broker>) {
             if !has_decided || waiting.iter().any(|(asked, _)| asked.as_ptr() == Arc::as_ptr(&host)) {
                 continue;
             }
-            // The response waits until the decisions are committed. The other coordinators do not wait with it.
+            // The response arrives only once the decisions are committed, so await it in a task to avoid delaying the
+            // other coordinators.
             let Ok(answer) = host.ask(Request::Decided) else { continue };
             let broker = Arc::clone(&broker);
             let task = tokio::spawn(async move {
                 if let Ok(Response::Decided(decided)) = answer.await {
-                    decided.into_iter().for_each(|decision| broker.transactions.carry_out(&broker, decision));
+                    decided
+                        .into_iter()
+                        .for_each(|decision| broker.transactions.spawn_marker_writes(&broker, decision));
                 }
             });
             waiting.push((Arc::downgrade(&host), task));
@@ -270,8 +276,8 @@ pub async fn watch(broker: Weak<Broker>) {
     }
 }
 
-/// The code of an error for a client; those of before `knows_fenced` do not know that a producer is shut out for good.
-pub fn old_code(error: &TransactionError, knows_fenced: bool) -> ErrorCode {
+/// Maps an error to its code. Clients too old to know PRODUCER_FENCED get INVALID_PRODUCER_EPOCH instead.
+pub fn compatible_error_code(error: &TransactionError, knows_fenced: bool) -> ErrorCode {
     match error.code() {
         ErrorCode::ProducerFenced if !knows_fenced => ErrorCode::InvalidProducerEpoch,
         code => code,

@@ -2,7 +2,8 @@
 
 use tokio::sync::Semaphore;
 
-/// Threads for the patterns of clients. Compiling and matching one can take a second, and megabytes.
+/// Limits the number of threads that work on client-supplied patterns. Compiling and matching one can take a second and
+/// megabytes of memory.
 pub struct Workers(Semaphore);
 
 impl Workers {
@@ -10,13 +11,13 @@ impl Workers {
         Self(Semaphore::const_new(threads))
     }
 
-    /// `None` if the broker stops.
+    /// Runs `work` on a blocking thread. Returns `None` if the broker is shutting down.
     pub async fn run<T: Send + 'static>(
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let permit = self.0.acquire().await.ok()?;
-        // the work goes on if its client disconnects
+        // The task holds the permit, because it keeps running if the client disconnects.
         tokio::task::spawn_blocking(move || (work(), permit).0).await.ok()
     }
 }

@@ -1,4 +1,5 @@
-//! `alluvium acl`: who may do what. `acl check` decides with the broker's own code, from the ACLs and settings that a broker names.
+//! `alluvium acl`: manages ACLs. `acl check` runs the broker's authorizer locally, on the ACLs and settings that a
+//! broker reports.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -35,43 +36,44 @@ pub(super) enum AclCommand {
     Create(Rules),
     /// List the ACLs
     List {
-        /// Only those that name this user
+        /// List only the ACLs of this user
         #[arg(value_parser = principal)]
         user: Option<Arc<str>>,
     },
-    /// Delete what `acl create` made of the same arguments
+    /// Delete ACLs; takes the same arguments as `acl create`
     Delete {
         #[command(flatten)]
         rules: Rules,
         #[command(flatten)]
         consent: Consent,
     },
-    /// Say whether a user may do something, and by which rule; ends with 5 if not
-    Check(Question),
+    /// Check whether a user may perform an operation, and show the deciding rule; exits with status 5 if denied
+    Check(CheckArgs),
 }
 
 #[derive(Args)]
 pub(super) struct Rules {
-    /// A user's name, or * for all
+    /// User name, or * for all users
     #[arg(value_parser = principal)]
     user: Arc<str>,
-    /// Separated by commas: read, write, create, delete, alter, describe, describe-configs, alter-configs, all, ..
+    /// Comma-separated operations: read, write, create, delete, alter, describe, describe-configs, alter-configs, all,
+    /// ..
     #[arg(value_parser = operations)]
     operations: Arc<[Operation]>,
-    /// topic:NAME, group:NAME, transactional-id:NAME or cluster; NAME* stands for all names that begin so
+    /// topic:NAME, group:NAME, transactional-id:NAME or cluster; NAME* matches by prefix
     #[arg(required = true, value_name = "RESOURCE", value_parser = resource)]
     resources: Vec<(ResourceType, String)>,
-    /// Deny instead of allow; that beats every ACL that allows
+    /// Deny instead of allow; a deny ACL overrides all allow ACLs
     #[arg(long)]
     deny: bool,
-    /// Only for clients at this address
+    /// Apply only to clients that connect from this address
     #[arg(long, value_name = "IP")]
     from_host: Option<IpAddr>,
 }
 
 #[derive(Args)]
-pub(super) struct Question {
-    /// A user's name
+pub(super) struct CheckArgs {
+    /// User name
     #[arg(value_parser = principal)]
     user: Arc<str>,
     /// read, write, create, delete, alter, describe, ..
@@ -80,41 +82,43 @@ pub(super) struct Question {
     /// topic:NAME, group:NAME, transactional-id:NAME or cluster
     #[arg(value_parser = resource)]
     resource: (ResourceType, String),
-    /// The client's address; without it, only ACLs for every address count
+    /// Client address; if omitted, only ACLs for all hosts apply
     #[arg(long, value_name = "IP")]
     from_host: Option<IpAddr>,
 }
 
 fn principal(text: &str) -> Result<Arc<str>, String> {
     match text.strip_prefix("User:").unwrap_or(text) {
-        "" => Err("the user has no name".to_owned()),
+        "" => Err("the user name is empty".to_owned()),
         name => Ok(format!("User:{name}").into()),
     }
 }
 
-/// The value of this name, however it is spelt: `describe-configs`, `DescribeConfigs`, `DESCRIBE_CONFIGS`.
-fn spelt<T: Copy>(text: &str, values: &[T], name: fn(T) -> &'static str) -> Result<T, String> {
+/// Looks up a value by name, ignoring case, `-` and `_`: `describe-configs`, `DescribeConfigs`, `DESCRIBE_CONFIGS`.
+fn parse_enum_name<T: Copy>(text: &str, values: &[T], name: fn(T) -> &'static str) -> Result<T, String> {
     let plain = |text: &str| text.trim().replace(['-', '_'], "").to_ascii_lowercase();
     let found = values.iter().copied().find(|value| plain(name(*value)) == plain(text));
     found.ok_or_else(|| {
-        format!("'{text}' is none of {}", values.iter().copied().map(name).collect::<Vec<_>>().join(", "))
+        format!("'{text}' is not one of {}", values.iter().copied().map(name).collect::<Vec<_>>().join(", "))
     })
 }
 
 fn operation(text: &str) -> Result<Operation, String> {
-    spelt(text, Operation::VALUES, Operation::name)
+    parse_enum_name(text, Operation::VALUES, Operation::name)
 }
 
 fn operations(text: &str) -> Result<Arc<[Operation]>, String> {
     text.split(',').map(operation).collect()
 }
 
-/// A name without a type is a topic's.
+/// Parses `TYPE:NAME` or `cluster`. The type defaults to `topic`.
 fn resource(text: &str) -> Result<(ResourceType, String), String> {
     let alone = if text.eq_ignore_ascii_case("cluster") { (text, CLUSTER) } else { ("topic", text) };
     match text.split_once(':').unwrap_or(alone) {
-        (_, "") => Err("the resource has no name".to_owned()),
-        (kind, name) => Ok((spelt(kind, ResourceType::VALUES, ResourceType::name)?, name.to_owned())),
+        (_, "") => Err("the resource name is empty".to_owned()),
+        (kind, name) => {
+            Ok((parse_enum_name(kind, ResourceType::VALUES, ResourceType::name)?, name.to_owned()))
+        }
     }
 }
 
@@ -179,7 +183,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
         AclCommand::Create(rules) => {
             let acls = rules.acls();
             let results = client
-                .ask_admin(&CreateAclsRequest { creations: acls.iter().map(to_wire).collect() })
+                .request_admin(&CreateAclsRequest { creations: acls.iter().map(to_wire).collect() })
                 .await?
                 .results;
             (acls, results.into_iter().map(|it| (it.error_code, it.error_message)).collect(), "created")
@@ -200,7 +204,7 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
             let mut errors = vec![(0, None); acls.len()];
             if consent.deletes(acls.iter().map(Acl::to_string).collect(), "ACL").await? {
                 let results = client
-                    .ask_admin(&DeleteAclsRequest { filters: acls.iter().map(exactly).collect() })
+                    .request_admin(&DeleteAclsRequest { filters: acls.iter().map(exact_filter).collect() })
                     .await?
                     .filter_results;
                 errors = results.into_iter().map(|it| (it.error_code, it.error_message)).collect();
@@ -219,8 +223,8 @@ pub(super) async fn run(context: &Context, command: AclCommand) -> Result<Exit, 
     report.print(&context.terminal)
 }
 
-/// The filter that finds this ACL alone.
-fn exactly(acl: &Acl) -> DescribeAclsRequest {
+/// Builds a filter that matches only this ACL.
+fn exact_filter(acl: &Acl) -> DescribeAclsRequest {
     let acl = to_wire(acl);
     DescribeAclsRequest {
         resource_type_filter: acl.resource_type,
@@ -259,8 +263,8 @@ async fn all(client: &Client) -> Result<Acls, Failure> {
     Ok(acls)
 }
 
-async fn check(context: &Context, client: &Client, question: &Question) -> Result<Exit, CommandError> {
-    let Question { user, operation, resource: (resource_type, name), from_host } = question;
+async fn check(context: &Context, client: &Client, question: &CheckArgs) -> Result<Exit, CommandError> {
+    let CheckArgs { user, operation, resource: (resource_type, name), from_host } = question;
     let acls = all(client).await?;
     let node = client.metadata(Some(&[])).await?.brokers.first().map_or(-1, |broker| broker.node_id);
     let settings = client.settings_of_broker(node).await?;

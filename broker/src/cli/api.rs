@@ -1,4 +1,4 @@
-//! `alluvium api versions`: what a broker speaks.
+//! `alluvium api versions`: lists the Kafka APIs that a broker supports.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// Names of Kafka's APIs by number, as of 4.3.
+/// Kafka API names indexed by API key, as of Kafka 4.3.
 const NAMES: [&str; 93] = [
     "Produce",
     "Fetch",
@@ -116,12 +116,11 @@ const NAMES: [&str; 93] = [
 
 #[derive(Subcommand)]
 pub(super) enum ApiCommand {
-    /// List the APIs that a broker speaks, and their versions
+    /// List the APIs and versions that a broker supports
     Versions(VersionsArgs),
 }
 
 impl ApiCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Versions(_) => "api versions",
@@ -131,7 +130,7 @@ impl ApiCommand {
 
 #[derive(Args)]
 pub(super) struct VersionsArgs {
-    /// The broker; its port is 9092 where none is given [default: the first of --brokers that answers]
+    /// Broker to query; the port defaults to 9092 [default: the first reachable one in --brokers]
     #[arg(value_name = "HOST[:PORT]")]
     broker: Option<String>,
 }

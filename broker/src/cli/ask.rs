@@ -1,4 +1,4 @@
-//! Asks the user before a command deletes or aborts something.
+//! Confirmation prompts for commands that delete or abort something.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,10 +7,10 @@ use clap::Args;
 
 use super::output::count_of;
 
-// The flags of a command that deletes.
+// Flags shared by destructive commands.
 #[derive(Args)]
 pub(super) struct Consent {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Show what would be done and change nothing
@@ -19,17 +19,17 @@ pub(super) struct Consent {
 }
 
 impl Consent {
-    /// Whether to delete these things. Asks unless a flag says.
-    pub(super) async fn deletes(&self, doomed: Vec<String>, noun: &str) -> Result<bool, Failure> {
-        self.allows("Delete", doomed, noun).await
+    /// Returns whether to go ahead with the deletion. Prompts unless `--yes` or `--dry-run` is set.
+    pub(super) async fn deletes(&self, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
+        self.allows("Delete", targets, noun).await
     }
 
-    /// The same for another verb.
-    pub(super) async fn allows(&self, verb: &str, doomed: Vec<String>, noun: &str) -> Result<bool, Failure> {
-        let is_real = !self.dry_run && !doomed.is_empty();
+    /// Like `deletes`, with a custom verb in the prompt.
+    pub(super) async fn allows(&self, verb: &str, targets: Vec<String>, noun: &str) -> Result<bool, Failure> {
+        let is_real = !self.dry_run && !targets.is_empty();
         if is_real && !self.yes {
-            let question = format!("{verb} {}?", count_of(doomed.len(), noun));
-            ask(doomed, question, noun).await?;
+            let question = format!("{verb} {}?", count_of(targets.len(), noun));
+            ask(targets, question, noun).await?;
         }
         Ok(is_real)
     }
@@ -38,20 +38,19 @@ impl Consent {
         self.dry_run
     }
 
-    /// What a row says of each.
+    /// The value of the RESULT column for each deleted item.
     pub(super) fn result(&self) -> &'static str {
         if self.dry_run { "would be deleted" } else { "deleted" }
     }
 }
 
-/// Asks before something is lost: lists it on stderr, then the question. An interrupt still ends the command meanwhile.
+/// Lists the affected items on stderr and prompts for confirmation. Ctrl-C still works during the prompt.
 ///
-/// # Errors
-/// The answer is no, or standard input is no terminal, so that the user cannot answer.
+/// Fails if the user declines or standard input is not a terminal.
 pub(super) async fn ask(lost: Vec<String>, question: String, what: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         let message =
-            format!("{question} Standard input is no terminal, so nobody can answer; nothing was done.");
+            format!("{question} Cannot prompt because standard input is not a terminal; nothing was done.");
         return Err(Failure::usage(what, message).hint("--yes to do it, --dry-run to see what would be done"));
     }
     let asking = move || {
@@ -68,10 +67,7 @@ pub(super) async fn ask(lost: Vec<String>, question: String, what: &str) -> Resu
     }
 }
 
-/// Asks on stderr and reads the answer from `input`; anything but `y` or `yes`, the end of the input included, is no.
-///
-/// # Errors
-/// The input could not be read.
+/// Prompts on stderr and reads a line from `input`. Anything other than `y` or `yes`, including EOF, means no.
 fn confirm(question: &str, input: &mut dyn io::BufRead) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "{question} [y/N] ")?;

@@ -1,8 +1,8 @@
-//! `alluvium bench`: produce, consume, e2e, against any broker that speaks Kafka's protocol.
+//! `alluvium bench`: produce, consume and end-to-end benchmarks for any Kafka-compatible broker.
 //!
-//! The load is open: records are due at fixed times, whatever the broker does, and latency counts from when a record
-//! was due. A broker that stalls is charged for everything that had to wait (no coordinated omission). Without
-//! `--rate` a produce load is limited by the bytes in flight, and its latency is from the send.
+//! The load is open-loop: records are scheduled at fixed times regardless of the broker's progress, and latency is
+//! measured from the scheduled time. A broker stall therefore counts against every delayed record (no coordinated
+//! omission). Without `--rate`, producing is limited by the bytes in flight and latency is measured from the send.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,16 +29,15 @@ use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum BenchCommand {
-    /// Write records and measure throughput and the time to the acknowledgement
+    /// Produce records and measure throughput and acknowledgement latency
     Produce(BenchArgs),
     /// Read a topic from the start and measure throughput
     Consume(BenchArgs),
-    /// Write at a rate, read at the same time, and measure the time from due to read
+    /// Produce at a fixed rate while consuming, and measure latency from scheduled send to receipt
     E2e(BenchArgs),
 }
 
 impl BenchCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Produce(_) => "bench produce",
@@ -50,32 +49,32 @@ impl BenchCommand {
 
 #[derive(Args)]
 pub(super) struct BenchArgs {
-    /// The topic [default: one of its own, deleted at the end; consume fills it first]
+    /// Topic to use [default: a temporary topic, deleted at the end; consume fills it first]
     #[arg(value_name = "TOPIC")]
     topic: Option<String>,
-    /// Partitions of a topic of its own
+    /// Number of partitions of the temporary topic
     #[arg(short, long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Connections that work side by side
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// Bytes of a record's value
+    /// Record value size in bytes
     #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
     size: u32,
-    /// Records a second over all clients [default: produce as fast as it goes, e2e 1000]
+    /// Records per second across all clients [default: unlimited for produce, 1000 for e2e]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// How long to measure
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     duration: String,
-    /// Who has to have a record: all replicas in sync, the leader (1), nobody (0)
+    /// Required acknowledgements: all in-sync replicas (all), the leader (1), or none (0)
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,
-    /// Largest batch, bytes
+    /// Maximum batch size in bytes
     #[arg(long, default_value_t = 16384, value_name = "BYTES")]
     batch: usize,
-    /// Compression
+    /// Compression codec
     #[arg(short = 'z', long, default_value = "none", value_name = "CODEC", value_parser = codec_parser())]
     compression: Codec,
     /// The same as -O json
@@ -83,17 +82,17 @@ pub(super) struct BenchArgs {
     json: bool,
 }
 
-/// What one client counted.
-struct Tally {
+/// Record counts and latencies measured by one client.
+struct Stats {
     records: u64,
     failed: u64,
     first_failure: Option<Failure>,
     latency: Histogram<u64>,
 }
 
-impl Tally {
+impl Stats {
     fn new() -> Result<Self, Failure> {
-        // microseconds up to ten minutes, three digits
+        // Latency from 1 microsecond to 10 minutes, with three significant digits.
         let latency = Histogram::new_with_bounds(1, 600_000_000, 3)
             .map_err(|error| Failure::local(Exit::Failed, "BENCH", "histogram", error.to_string()))?;
         Ok(Self { records: 0, failed: 0, first_failure: None, latency })
@@ -103,7 +102,7 @@ impl Tally {
         self.records += other.records;
         self.failed += other.failed;
         self.first_failure = self.first_failure.take().or(other.first_failure);
-        // both have the same bounds
+        // Cannot fail: both histograms have the same bounds.
         let _ = self.latency.add(other.latency);
     }
 }
@@ -143,7 +142,7 @@ pub(super) async fn run(context: &Context, command: BenchCommand) -> Result<Exit
     }
 }
 
-/// Measures on the topic given, or on one that it makes and deletes; `None` if it is interrupted.
+/// Runs the benchmark on the given topic, or on a temporary one. Returns `None` if interrupted.
 async fn measure_on_topic(
     context: &Context,
     command: &BenchCommand,
@@ -154,7 +153,7 @@ async fn measure_on_topic(
         .filter(|millis| *millis > 0)
         .map(Duration::from_millis)
         .ok_or_else(|| {
-            Failure::usage("--duration", format!("--duration {}: no duration", arguments.duration))
+            Failure::usage("--duration", format!("--duration {}: invalid duration", arguments.duration))
                 .hint("10s, 2m")
         })?;
     let client = Client::connect(&context.settings).await?;
@@ -174,7 +173,7 @@ async fn measure_on_topic(
     let measured = measured.transpose();
     if arguments.topic.is_none() {
         let deleted = client.delete_topics([topic]).await;
-        // if measuring failed, report that, not what the deletion met afterwards
+        // A benchmark error takes precedence over a cleanup error.
         if measured.is_ok() {
             deleted?;
         }
@@ -206,13 +205,13 @@ fn producer_options(arguments: &BenchArgs) -> ProducerOptions {
         acks: arguments.acks,
         codec: arguments.compression,
         batch_bytes: arguments.batch,
-        // without a rate wait for full batches, with one send each record at once
+        // Without `--rate`, linger to fill batches. With it, send each record immediately.
         linger: if arguments.rate.is_none() { Duration::from_millis(5) } else { Duration::ZERO },
         ..ProducerOptions::default()
     }
 }
 
-/// A value that begins with the time when its record was due, microseconds since the load began.
+/// Builds a record value that starts with its scheduled send time, in microseconds since the start of the run.
 fn value(size: u32, due_micros: u64) -> Bytes {
     let size = usize::try_from(size).unwrap_or(16);
     let mut bytes = BytesMut::with_capacity(size);
@@ -229,8 +228,8 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// One producing client; `rate` is its own share.
-#[expect(clippy::too_many_arguments, reason = "the parts of one run, each used once")]
+/// Runs one producer. `rate` is this producer's share of the total rate.
+#[expect(clippy::too_many_arguments, reason = "parameters of one run, each used once")]
 async fn produce_with(
     settings: Settings,
     clock: alluvium_service::clock::Clock,
@@ -240,28 +239,28 @@ async fn produce_with(
     rate: Option<f64>,
     duration: Duration,
     began: Instant,
-) -> Result<Tally, Failure> {
+) -> Result<Stats, Failure> {
     let client = Client::connect(&settings).await?;
     let (producer, mut deliveries) = Producer::new(client, &topic, options, clock.timestamps()).await?;
     let mut producer = Some(producer);
-    let mut tally = Tally::new()?;
+    let mut stats = Stats::new()?;
     let mut sent = 0_u64;
     let mut settled = 0_u64;
     while producer.is_some() || settled < sent {
         while let Ok(delivery) = deliveries.try_recv() {
-            settle(&mut tally, delivery, began);
+            record_delivery(&mut stats, delivery, began);
             settled += 1;
         }
         let Some(sending) = &mut producer else {
             if let Some(delivery) = deliveries.recv().await {
-                settle(&mut tally, delivery, began);
+                record_delivery(&mut stats, delivery, began);
                 settled += 1;
             }
             continue;
         };
         let due = match rate {
             Some(rate) => {
-                #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+                #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
                 let due = Duration::from_secs_f64(sent as f64 / rate);
                 if due >= duration {
                     producer = None;
@@ -271,7 +270,7 @@ async fn produce_with(
                     tokio::select! {
                         () = tokio::time::sleep_until(began + due) => {}
                         Some(delivery) = deliveries.recv() => {
-                            settle(&mut tally, delivery, began);
+                            record_delivery(&mut stats, delivery, began);
                             settled += 1;
                             continue;
                         }
@@ -295,18 +294,18 @@ async fn produce_with(
             tokio::task::yield_now().await;
         }
     }
-    Ok(tally)
+    Ok(stats)
 }
 
-fn settle(tally: &mut Tally, delivery: alluvium_client::producer::Delivery, began: Instant) {
+fn record_delivery(stats: &mut Stats, delivery: alluvium_client::producer::Delivery, began: Instant) {
     match delivery.result {
         Ok(_) => {
-            tally.records += 1;
-            tally.latency.saturating_record(micros(began.elapsed()).saturating_sub(delivery.token).max(1));
+            stats.records += 1;
+            stats.latency.saturating_record(micros(began.elapsed()).saturating_sub(delivery.token).max(1));
         }
         Err(failure) => {
-            tally.failed += 1;
-            tally.first_failure.get_or_insert(failure);
+            stats.failed += 1;
+            stats.first_failure.get_or_insert(failure);
         }
     }
 }
@@ -317,10 +316,10 @@ async fn produce_all(
     topic: &str,
     duration: Duration,
     began: Instant,
-) -> Result<Tally, Failure> {
+) -> Result<Stats, Failure> {
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..arguments.clients {
-        #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+        #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
         let share = arguments.rate.map(|rate| rate as f64 / f64::from(arguments.clients));
         clients.spawn(produce_with(
             context.settings.clone(),
@@ -333,10 +332,10 @@ async fn produce_all(
             began,
         ));
     }
-    let mut total = Tally::new()?;
+    let mut total = Stats::new()?;
     while let Some(ended) = clients.join_next().await {
         match ended {
-            Ok(tally) => total.add(tally?),
+            Ok(stats) => total.add(stats?),
             Err(error) => return Err(Failure::local(Exit::Failed, "BENCH", "client", error.to_string())),
         }
     }
@@ -345,37 +344,37 @@ async fn produce_all(
 
 type Measured = Result<(Value, Option<Failure>), Failure>;
 
-#[expect(clippy::cast_precision_loss, reason = "figures are for reading")]
-fn figures(tally: &Tally, size: u32, seconds: f64) -> Value {
+#[expect(clippy::cast_precision_loss, reason = "for display only")]
+fn result_row(stats: &Stats, size: u32, seconds: f64) -> Value {
     let round = |value: f64| (value * 1000.0).round() / 1000.0;
-    let at = |quantile: f64| match tally.latency.is_empty() {
+    let at = |quantile: f64| match stats.latency.is_empty() {
         true => Value::Null,
-        false => json!(tally.latency.value_at_quantile(quantile) as f64 / 1000.0),
+        false => json!(stats.latency.value_at_quantile(quantile) as f64 / 1000.0),
     };
     json!({
-        "records": tally.records,
+        "records": stats.records,
         "seconds": round(seconds),
-        "records_per_second": (tally.records as f64 / seconds).round(),
-        "mb_per_second": round(tally.records as f64 * f64::from(size) / seconds / 1e6),
+        "records_per_second": (stats.records as f64 / seconds).round(),
+        "mb_per_second": round(stats.records as f64 * f64::from(size) / seconds / 1e6),
         "p50_ms": at(0.5),
         "p90_ms": at(0.9),
         "p99_ms": at(0.99),
         "p999_ms": at(0.999),
         "max_ms": at(1.0),
-        "failed": tally.failed,
+        "failed": stats.failed,
     })
 }
 
-fn verdict(tally: &Tally) -> Option<Failure> {
-    let failure = tally.first_failure.clone()?;
-    let message = format!("{} records failed; the first: {}", tally.failed, failure.message);
-    Some(failure.worded(message))
+fn failure_summary(stats: &Stats) -> Option<Failure> {
+    let failure = stats.first_failure.clone()?;
+    let message = format!("{} records failed; first error: {}", stats.failed, failure.message);
+    Some(failure.with_message(message))
 }
 
 async fn produce(context: &Context, arguments: &BenchArgs, topic: &str, duration: Duration) -> Measured {
     let began = Instant::now();
-    let tally = produce_all(context, arguments, topic, duration, began).await?;
-    Ok((figures(&tally, arguments.size, began.elapsed().as_secs_f64()), verdict(&tally)))
+    let stats = produce_all(context, arguments, topic, duration, began).await?;
+    Ok((result_row(&stats, arguments.size, began.elapsed().as_secs_f64()), failure_summary(&stats)))
 }
 
 async fn consume(context: &Context, arguments: &BenchArgs, topic: &str, duration: Duration) -> Measured {
@@ -422,12 +421,12 @@ async fn consume(context: &Context, arguments: &BenchArgs, topic: &str, duration
         bytes += more_bytes;
     }
     let seconds = began.elapsed().as_secs_f64();
-    let mut tally = Tally::new()?;
-    tally.records = records;
-    let mut row = figures(&tally, arguments.size, seconds);
-    #[expect(clippy::cast_precision_loss, reason = "figures are for reading")]
+    let mut stats = Stats::new()?;
+    stats.records = records;
+    let mut row = result_row(&stats, arguments.size, seconds);
+    #[expect(clippy::cast_precision_loss, reason = "for display only")]
     let megabytes = (bytes as f64 / seconds / 1e3).round() / 1e3;
-    // by the bytes that were really carried: the records' size may be anything here
+    // Use the bytes actually fetched: existing records need not match `--size`.
     row["mb_per_second"] = json!(megabytes);
     row["in_topic"] = json!(wanted);
     Ok((row, None))
@@ -440,9 +439,9 @@ async fn e2e(context: &Context, arguments: &BenchArgs, topic: &str, duration: Du
     let ends = watermarks.iter().map(|(partition, (_, end))| (partition.clone(), *end)).collect();
     let mut fetcher = Fetcher::start(Arc::clone(&client), ends, FetchOptions::default());
     let rated = arguments.rate.unwrap_or(1000);
-    // the first fetch has to wait at the broker before the first record is due
+    // Delay the start so that a fetch is already waiting at the broker when the first record is sent.
     let began = Instant::now() + Duration::from_millis(200);
-    #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+    #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
     let share = rated as f64 / f64::from(arguments.clients);
     let mut producers = tokio::task::JoinSet::new();
     for _ in 0..arguments.clients {
@@ -457,20 +456,20 @@ async fn e2e(context: &Context, arguments: &BenchArgs, topic: &str, duration: Du
             began,
         ));
     }
-    let mut produced = Tally::new()?;
-    let mut read = Tally::new()?;
+    let mut produced = Stats::new()?;
+    let mut read = Stats::new()?;
     let mut running = true;
-    let mut quiet = Instant::now() + duration + Duration::from_secs(30);
+    let mut deadline = Instant::now() + duration + Duration::from_secs(30);
     while running || read.records < produced.records {
         tokio::select! {
             ended = producers.join_next(), if running => match ended {
                 None => {
                     running = false;
-                    quiet = Instant::now() + Duration::from_secs(10);
+                    deadline = Instant::now() + Duration::from_secs(10);
                 }
                 Some(ended) => {
-                    let tally = ended.map_err(|error| Failure::local(Exit::Failed, "BENCH", "client", error.to_string()))?;
-                    produced.add(tally?);
+                    let stats = ended.map_err(|error| Failure::local(Exit::Failed, "BENCH", "client", error.to_string()))?;
+                    produced.add(stats?);
                 }
             },
             fetched = fetcher.next() => {
@@ -484,16 +483,16 @@ async fn e2e(context: &Context, arguments: &BenchArgs, topic: &str, duration: Du
                     }
                 }
             }
-            () = tokio::time::sleep_until(quiet) => break,
+            () = tokio::time::sleep_until(deadline) => break,
         }
     }
     let seconds = began.elapsed().as_secs_f64();
-    let mut row = figures(&read, arguments.size, seconds);
+    let mut row = result_row(&read, arguments.size, seconds);
     row["acknowledged"] = json!(produced.records);
     row["failed"] = json!(produced.failed);
     let lost = produced.records.saturating_sub(read.records);
     let failure = match lost {
-        0 => verdict(&produced),
+        0 => failure_summary(&produced),
         lost => Some(Failure::local(
             Exit::Failed,
             "RECORDS_MISSING",

@@ -1,7 +1,7 @@
-//! `alluvium bundle`: what a report of a problem needs, in one file.
+//! `alluvium bundle`: collects diagnostics for a bug report into one archive.
 //!
-//! It runs the commands that describe a cluster, as a user would, and asks the HTTP side of brokers. What cannot be had is listed, and
-//! the rest is still written: a cluster that is asked about is seldom well.
+//! Runs the CLI commands that describe a cluster and queries the brokers' admin HTTP endpoints. The cluster is likely
+//! to be unhealthy, so parts that cannot be collected are listed as missing and the rest is still written.
 
 use std::{
     ffi::OsStr,
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// The commands whose output is collected, each with its file's name.
+/// The commands to run, as (file name in the archive, command line).
 const COMMANDS: [(&str, &str); 11] = [
     ("cluster-info.json", "cluster info"),
     ("cluster-health.json", "cluster health"),
@@ -48,35 +48,34 @@ const COMMANDS: [(&str, &str); 11] = [
     ("version.txt", "--version"),
 ];
 
-/// What is asked of the HTTP side of each broker.
+/// Paths fetched from each broker's admin HTTP endpoint.
 const PATHS: [&str; 4] = ["healthz", "readyz", "metrics", "events"];
 
 const HTTPS: &str = "https://";
 
-/// Lines of the system's log that are taken.
+/// Number of systemd journal lines to include.
 const LOG_LINES: &str = "20000";
 
-/// Most bytes of one answer.
-const LARGEST: u64 = 256 << 20;
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
 #[derive(Args)]
 #[command(
-    after_help = "The file names topics, groups, clients and hosts, and has no records. Settings that are secret are left out. Read it \
-                        before you send it: tar -tf FILE"
+    after_help = "The archive contains the names of topics, groups, clients and hosts, but no records or secret settings. Review it \
+     before you share it: tar -tf FILE"
 )]
 pub(super) struct BundleArgs {
-    /// The file to write [default: alluvium-bundle-ID.tar.zst, with the cluster's id]
+    /// Output file [default: alluvium-bundle-ID.tar.zst, where ID is the cluster ID]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The HTTP addresses of brokers, HOST:PORT or https://HOST:PORT, separated by commas
+    /// Comma-separated admin HTTP addresses of brokers: HOST:PORT or https://HOST:PORT
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:9644")]
     admin: Vec<String>,
-    /// The systemd unit whose log is added
+    /// The systemd unit whose journal is included
     #[arg(long, value_name = "UNIT", default_value = "alluvium")]
     unit: String,
 }
 
-/// A part of the bundle, or why there is none.
+/// One file of the bundle, or the reason it could not be collected.
 struct Part {
     name: String,
     content: Result<Vec<u8>, String>,
@@ -131,7 +130,7 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
         .output();
     let journal = journal.map_err(|error| format!("journalctl: {error}"));
     let log = journal.and_then(|journal| match journal.stdout.is_empty() {
-        true => Err(format!("the system's log has nothing of the unit {}", arguments.unit)),
+        true => Err(format!("the journal has no entries for unit {}", arguments.unit)),
         false => Ok(journal.stdout),
     });
     parts.push(Part { name: "log.txt".to_owned(), content: log });
@@ -142,7 +141,7 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
         let message = format!("cannot write {}: {error}", file.display());
         Failure::local(Exit::Failed, "FILE", file.display().to_string(), message)
     };
-    // another bundle is not lost
+    // Never overwrite an existing bundle.
     let target = File::create_new(&file).map_err(failed)?;
     write(target, &folder, &parts, context.clock.now_ms() / 1000).map_err(failed)?;
 
@@ -158,7 +157,7 @@ pub(super) async fn run(context: &Context, arguments: BundleArgs) -> Result<Exit
     report.print(&context.terminal)
 }
 
-/// What a command of this program prints.
+/// Runs an `alluvium` subcommand and returns its standard output.
 fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
@@ -174,13 +173,13 @@ fn output_of(line: &str, settings: &Settings) -> Result<Vec<u8>, String> {
         true => Err(String::from_utf8_lossy(&ran.stderr)
             .lines()
             .next()
-            .unwrap_or("it printed nothing")
+            .unwrap_or("the command printed nothing")
             .to_owned()),
         false => Ok(ran.stdout),
     }
 }
 
-/// The answer of a broker's HTTP side, with its headers.
+/// Sends a GET to a broker's admin endpoint and returns the raw response, including headers.
 async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> {
     let address = url.trim_start_matches(HTTPS);
     let asked = async {
@@ -192,7 +191,7 @@ async fn get(url: &str, path: &str, settings: &Settings) -> io::Result<Vec<u8>> 
         stream.write_all(format!("GET /{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
         stream.flush().await?;
         let mut answer = Vec::new();
-        stream.take(LARGEST).read_to_end(&mut answer).await?;
+        stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).await?;
         Ok(answer)
     };
     tokio::time::timeout(Duration::from_secs(20), asked).await?

@@ -1,4 +1,4 @@
-//! `alluvium generate certs`: certificates to try TLS with.
+//! `alluvium generate certs`: generates certificates for testing TLS.
 
 use std::{
     fs::{self, File},
@@ -28,7 +28,7 @@ use crate::cli::error::CommandError;
     alluvium server --listen SSL://127.0.0.1:9093 --set ssl.keystore.location=certs/broker.pem\n\
     alluvium topic list -B localhost:9093 -X ca=certs/ca.pem")]
 pub(super) struct CertsArgs {
-    /// The folder; it is made where it does not exist
+    /// Output directory; created if missing
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// A name or address at which clients and other nodes reach a broker; may be repeated
@@ -36,12 +36,12 @@ pub(super) struct CertsArgs {
     host: Vec<String>,
 }
 
-/// Name, contents and purpose of each file.
+/// Generates the certificates. Returns (file name, contents, description) for each.
 fn make(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 5], rcgen::Error> {
     let ((ca, issuer), (node_ca, node_issuer)) =
         (issuer("Alluvium test issuer")?, issuer("Alluvium test issuer of nodes")?);
     Ok([
-        ("ca.pem", ca, "who issued the next two: ssl.truststore.location"),
+        ("ca.pem", ca, "CA of the next two certificates: ssl.truststore.location"),
         (
             "broker.pem",
             issue(&issuer, "broker", hosts, vec![ServerAuth])?,
@@ -50,18 +50,18 @@ fn make(hosts: &[String]) -> Result<[(&'static str, String, &'static str); 5], r
         (
             "client.pem",
             issue(&issuer, "client", &[], vec![ClientAuth])?,
-            "those of the client User:CN=client: ssl.keystore.location there",
+            "key and certificate of User:CN=client: the client's ssl.keystore.location",
         ),
-        ("node-ca.pem", node_ca, "who issued the next one: peer.ssl.truststore.location"),
+        ("node-ca.pem", node_ca, "CA of the next certificate: peer.ssl.truststore.location"),
         (
             "node.pem",
             issue(&node_issuer, "node", hosts, vec![ServerAuth, ClientAuth])?,
-            "key and certificate of nodes among each other: peer.ssl.keystore.location",
+            "key and certificate for inter-node connections: peer.ssl.keystore.location",
         ),
     ])
 }
 
-/// A new issuer, with its certificate.
+/// Creates a self-signed CA. Returns its PEM certificate and the issuer.
 fn issuer(name: &str) -> Result<(String, Issuer<'static, KeyPair>), rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -71,7 +71,7 @@ fn issuer(name: &str) -> Result<(String, Issuer<'static, KeyPair>), rcgen::Error
     Ok((params.self_signed(&key)?.pem(), Issuer::new(params, key)))
 }
 
-/// A new key and its certificate.
+/// Generates a key and a certificate signed by `issuer`, concatenated as PEM.
 fn issue(
     issuer: &Issuer<'_, KeyPair>,
     name: &str,
@@ -81,13 +81,13 @@ fn issue(
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.extended_key_usages = purposes;
-    // Python 3.13 and later refuse a certificate without it.
+    // Python 3.13 and later reject certificates without this extension.
     params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     Ok(key.serialize_pem() + &params.signed_by(&key, issuer)?.pem())
 }
 
-/// Writes the files. If one is there already, none is written, for somebody may use it.
+/// Writes the certificate files. Writes nothing if any of them already exists, since it may be in use.
 pub(super) fn generate(context: &Context, arguments: &CertsArgs) -> Result<Exit, CommandError> {
     let files =
         make(&arguments.host).map_err(|error| Failure::usage("--host", format!("--host: {error}")))?;
@@ -95,7 +95,7 @@ pub(super) fn generate(context: &Context, arguments: &CertsArgs) -> Result<Exit,
         Report::new("generate certs", &[Column::left("FILE", "file"), Column::left("WHAT", "what")]);
     if let Some(taken) = files.iter().map(|(name, ..)| arguments.folder.join(name)).find(|path| path.exists())
     {
-        return Err(failed(&taken, &io::Error::other("it exists; nothing was written")).into());
+        return Err(failed(&taken, &io::Error::other("already exists; nothing was written")).into());
     }
     fs::create_dir_all(&arguments.folder).map_err(|error| failed(&arguments.folder, &error))?;
     for (name, contents, what) in files {

@@ -1,4 +1,4 @@
-//! `alluvium cluster`: the brokers there are, and whether all is well. `nodes` changes what they are there for.
+//! `alluvium cluster`: cluster status, broker administration and replica placement.
 
 mod config;
 mod decommission;
@@ -27,35 +27,34 @@ use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the cluster's id, and its brokers with their states
+    /// Show the cluster ID and the state of each broker
     Info,
     /// Check brokers, the controller and partitions; exits with status 6 if a check fails
     Health(status::HealthArgs),
     /// Show and change settings of running brokers
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Have a broker lead nothing for a while, or serve as before
+    /// Turn maintenance mode on or off; a broker in maintenance gives up partition leadership
     Maintenance(nodes::MaintenanceArgs),
-    /// Take a broker out of the cluster once other brokers have its replicas
+    /// Move a broker's replicas to other brokers, then remove it from the cluster
     Decommission(decommission::DecommissionArgs),
     /// Assign partitions to brokers; the balancer leaves these assignments alone
     Reassign(nodes::ReassignArgs),
     /// Let the balancer change explicit assignments again
     Release(release::ReleaseArgs),
-    /// Continue partitions that have lost their majority from their best surviving replicas
+    /// Recover partitions that have lost their majority by electing the best surviving replica
     Recover(recover::RecoverArgs),
-    /// Show which replicas come and go
+    /// Show replica moves in progress
     Moves,
-    /// Have replicas move by themselves, or stop that
+    /// Enable, disable or pause automatic replica balancing
     Balance(nodes::BalanceArgs),
-    /// Show who votes about the metadata
+    /// Show the voters and observers of the metadata quorum
     Quorum,
     /// Show feature levels, or raise one when all brokers run the new version
     Features(nodes::FeaturesArgs),
 }
 
 impl ClusterCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Info => "cluster info",
@@ -91,10 +90,10 @@ pub(super) async fn run(context: &Context, command: ClusterCommand) -> Result<Ex
     }
 }
 
-/// How often the state is looked at again.
-const AGAIN: Duration = Duration::from_secs(2);
+/// Base polling interval for `--watch` and `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The partitions that arguments of the form `TOPIC[:PARTITION]` name, by topic.
+/// Resolves `TOPIC[:PARTITION]` arguments to partition indexes, grouped by topic.
 fn selected(
     response: &MetadataResponse,
     arguments: &[String],
@@ -122,7 +121,7 @@ fn selected(
     Ok(selected)
 }
 
-/// All partitions, each with its name.
+/// Iterates over all partitions, each with its `topic-index` name.
 fn partitions(response: &MetadataResponse) -> impl Iterator<Item = (String, &MetadataPartition)> {
     response.topics.iter().flat_map(|topic| {
         let name = topic.name.as_deref().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Completes names of topics and groups in a shell, by asking the broker that the settings name.
+//! Shell completion of topic and group names, fetched from the configured brokers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,10 +11,10 @@ use super::{
     settings::{GlobalArgs, Settings},
 };
 
-/// How long completion waits for a broker, because the user waits meanwhile.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Kept short because the user's shell blocks during completion.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Offers topics wherever a command takes topics that exist, and groups wherever it takes groups.
+/// Adds completion to every GROUP argument, and to every TOPIC argument that names an existing topic.
 pub(super) fn with_candidates(command: clap::Command) -> clap::Command {
     let creates = command.get_name() == "create";
     let offer = |groups| ArgValueCandidates::new(move || candidates(groups));
@@ -27,7 +27,7 @@ pub(super) fn with_candidates(command: clap::Command) -> clap::Command {
         .mut_subcommands(with_candidates)
 }
 
-/// The names of the cluster's groups, or of its topics; none where no broker answers.
+/// Lists group names if `groups` is set, otherwise topic names. Empty if no broker responds.
 fn candidates(groups: bool) -> Vec<CompletionCandidate> {
     let Ok(settings) = Settings::gather(&GlobalArgs::default(), &process_env, &config_files(&process_env))
     else {
@@ -36,7 +36,8 @@ fn candidates(groups: bool) -> Vec<CompletionCandidate> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
-    let names = runtime.block_on(async { tokio::time::timeout(PATIENCE, names(&settings, groups)).await });
+    let names =
+        runtime.block_on(async { tokio::time::timeout(COMPLETION_TIMEOUT, names(&settings, groups)).await });
     names.into_iter().flatten().flatten().map(CompletionCandidate::new).collect()
 }
 

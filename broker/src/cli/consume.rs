@@ -1,4 +1,4 @@
-//! `alluvium consume`: records of topics, from a place to a place, or as a member of a group.
+//! `alluvium consume`: prints records from an offset or time range, or as a member of a group.
 
 mod shared;
 
@@ -30,42 +30,42 @@ use super::{
     notice::{note, waiting_for, warn},
     output::{Column, OutputMode, RowStream, Terminal, count_of},
     record_format::RecordFormat,
-    topic::topics_named,
+    topic::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(
     after_help = "Offsets (-o): start | end | 10 | 10:20 | +10 | -5 (the last 5 of each partition) | :end | @2026-02-14 | \
-                        @2026-02-14:1h | @-48h:-24h. A range ends the command by itself, at the end of what is there; one of \
-                        times gives the records of that time, wherever they stand. Times without a zone are UTC.\n\
-                        Formats (-f): %t topic, %p partition, %o offset, %d timestamp, %k key, %v value, %h headers, %T %K %V \
-                        lengths, %H number of headers; %v{hex} %v{base64} %o{big64} %d{rfc3339} %h{%k=%v }; \\n \\t \\xNN."
+     @2026-02-14:1h | @-48h:-24h. With a range, the command exits at the end of the range or the current end of the \
+     log. A time range selects records by timestamp, even if they are out of order. Times without a zone are \
+     UTC.\nFormats (-f): %t topic, %p partition, %o offset, %d timestamp, %k key, %v value, %h headers, %T %K %V \
+     lengths, %H number of headers; %v{hex} %v{base64} %o{big64} %d{rfc3339} %h{%k=%v }; \\n \\t \\xNN."
 )]
 pub(super) struct ConsumeArgs {
     /// Topics, or patterns such as 'orders.*'
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Where to begin and to end [default: start]; a group begins where it committed, and there only where the log no
-    /// longer has that, or nothing is committed
+    /// Start position or range [default: start]; with a group, the start applies only to partitions whose committed
+    /// offset is missing or out of range
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
     offset: Option<String>,
     /// The same as -o start
     #[arg(long, hide = true)]
     from_beginning: bool,
-    /// End after N records
+    /// Exit after N records
     #[arg(short, long, value_name = "N")]
     num: Option<u64>,
-    /// End at the end as it is when the command starts
+    /// Exit on reaching the end offsets seen at startup
     #[arg(short, long)]
     exit: bool,
     /// How to print each record
     #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["jsonl", "hex"])]
     format: Option<String>,
-    /// In a format, what to print for a null key or value, which `produce --null` reads as null again [default: nothing]
+    /// Text that --format prints for a null key or value; `produce --null` reads it back as null [default: empty]
     #[arg(long, value_name = "TEXT")]
     null: Option<String>,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long, conflicts_with = "hex")]
     jsonl: bool,
     /// Print keys and values in hexadecimal
@@ -74,19 +74,19 @@ pub(super) struct ConsumeArgs {
     /// Read as a member of this group, and commit what was printed
     #[arg(short, long, value_name = "GROUP", conflicts_with = "partitions")]
     group: Option<String>,
-    /// Take records from the queue of this share group; with -e until none is ready
+    /// Consume as a member of this share group; with -e, exit when no record is available
     #[arg(long, value_name = "GROUP", conflicts_with_all = ["group", "partitions", "offset", "from_beginning", "isolation"])]
     share_group: Option<String>,
-    /// Finish the records that were printed [default]
+    /// Acknowledge printed records as processed [default]
     #[arg(long, requires = "share_group", conflicts_with_all = ["release", "reject"])]
     ack: bool,
-    /// Give them back: they come again, until the group's delivery limit; needs -n
+    /// Release printed records for redelivery, up to the group's delivery limit; requires -n
     #[arg(long, requires_all = ["share_group", "num"], conflicts_with = "reject")]
     release: bool,
-    /// Give up on them: they go to the group's dead letters, if it has any
+    /// Reject printed records; they go to the group's dead-letter topic, if it has one
     #[arg(long, requires = "share_group")]
     reject: bool,
-    /// Commit nothing
+    /// Do not commit offsets
     #[arg(long, requires = "group")]
     no_commit: bool,
     /// Only these partitions
@@ -101,7 +101,7 @@ pub(super) struct ConsumeArgs {
 /// How often a group's progress is committed.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where records go.
+/// The output format for records, with its buffer.
 enum Sink<'a> {
     Rows(RowStream<'a>, bool),
     Format(RecordFormat, Vec<u8>),
@@ -123,7 +123,7 @@ impl Sink<'_> {
                     row["key"] = Value::from(digits(record.key.as_deref()));
                     row["value"] = Value::from(digits(record.value.as_deref()));
                 }
-                // an empty text is shown in quotes, because a dash stands for null
+                // Show an empty string as `""` to distinguish it from null, which tables show as a dash.
                 for field in ["key", "value"].into_iter().filter(|_| human) {
                     if row[field] == "" {
                         row[field] = Value::from("\"\"");
@@ -176,7 +176,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         ),
     };
     let client = Client::connect(&context.settings).await?;
-    let (mut names, missing) = topics_named(&client, &arguments.topics).await?;
+    let (mut names, missing) = resolve_topics(&client, &arguments.topics).await?;
     if let Some(failure) = missing.into_iter().next() {
         return Err(failure.into());
     }
@@ -210,12 +210,12 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     let mut starts = client.resolve(spec.from, &watermarks).await?;
     let times = match &arguments.group {
         None => spec.times(),
-        // a group commits offsets, so it reads all records from one on, whatever their times
+        // A group commits offsets, so it must read a contiguous range and cannot filter by timestamp.
         Some(_) => (None, None),
     };
     let mut stops = match (spec.to, arguments.exit, times) {
         (None, false, _) => None,
-        // a record of that time may have come late, so read to the end
+        // Timestamps may be out of order, so scan to the end of the log for records in the time range.
         (_, _, (_, Some(_))) => Some(client.resolve(Bound::End, &watermarks).await?),
         (to, _, _) => Some(client.resolve(to.unwrap_or(Bound::End), &watermarks).await?),
     };
@@ -223,7 +223,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         if let Some(start) = starts.get_mut(partition) {
             *start = (*start).clamp(*log_start, *log_end);
         }
-        // with an end, each partition is read no further than it reaches now
+        // A bounded read never goes past the partition's current end offset.
         if let Some(stop) = stops.as_mut().and_then(|stops| stops.get_mut(partition)) {
             *stop = (*stop).min(*log_end);
         }
@@ -231,14 +231,14 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     if let Bound::Offset(offset) = spec.from
         && let Some((partition, (start, _))) = watermarks.iter().find(|(_, (start, _))| offset < *start)
     {
-        note(format!("{partition} begins at offset {start}: what was before it is removed"));
+        note(format!("{partition} begins at offset {start}: earlier records have been deleted"));
     }
     if let Bound::Offset(offset) = spec.from
         && (stops.is_some() || arguments.group.is_none())
         && watermarks.values().all(|(_, end)| offset > *end)
     {
         let name = names.join(", ");
-        let message = format!("no partition of {name} has come to offset {offset} yet");
+        let message = format!("no partition of {name} has reached offset {offset} yet");
         let hint = match meant_as_time(offset) {
             Some(time) => format!("-o {time}"),
             None => "alluvium topic offsets TOPIC".to_owned(),
@@ -262,7 +262,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
             Sink::Rows(RowStream::start("consume", &columns, &context.terminal)?, arguments.hex)
         }
     };
-    let mut reading = Reading {
+    let mut reading = ConsumeState {
         sink,
         terminal: &context.terminal,
         from_offset: match (spec.from, &arguments.group) {
@@ -278,11 +278,11 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         failures: Vec::new(),
     };
     for (partition, failure) in offline {
-        reading.leave_out(&partition, failure);
+        reading.skip_offline(&partition, failure);
     }
     let options = FetchOptions {
         read_committed: arguments.isolation == "read_committed",
-        others_go_on: true,
+        skip_unavailable: true,
         ..Default::default()
     };
     if let Some(group) = &arguments.share_group {
@@ -308,7 +308,7 @@ pub(super) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     }
 }
 
-/// Where to begin and to end, in words of the command line.
+/// Parses `--offset` and `--from-beginning` into the range to read.
 fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Failure> {
     let Some(text) = arguments.offset.as_ref().filter(|_| !arguments.from_beginning) else {
         return Ok(OffsetSpec { from: Bound::Start, to: None });
@@ -322,42 +322,44 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
     }
     if arguments.group.is_some() && spec.times().1.is_some() {
         note(format!(
-            "--offset {text}: a group reads offsets, from the first record of that time up to the first behind it"
+            "--offset {text}: a group reads a contiguous offset range, from the first record in the time range up to \
+             the first one after it"
         ));
     }
     Ok(spec)
 }
 
-/// A read: where records are printed, and how far it has come.
-struct Reading<'a> {
+/// The output sink, limits and progress of a `consume` run.
+struct ConsumeState<'a> {
     sink: Sink<'a>,
     terminal: &'a Terminal,
-    /// Records below are not printed: a partition that did not reach this offset is read from its end.
+    /// Records below this offset are skipped. A partition that has not reached it yet is fetched from its current end,
+    /// so it can return such records.
     from_offset: i64,
-    /// The times from which and before which records are printed.
+    /// Timestamp filter: (inclusive start, exclusive end).
     times: (Option<i64>, Option<i64>),
-    /// Since when no record was printed; `None` once the user was told.
+    /// When the last record was printed; `None` once the notice about a long scan has been shown.
     silent_since: Option<Instant>,
-    /// Records that may still be printed.
+    /// Records left before the `--num` limit.
     left: Option<u64>,
-    /// Where each partition ends, for a read that ends.
+    /// Exclusive stop offset per partition; `None` for an unbounded read.
     stops: Option<BTreeMap<TopicPartition, i64>>,
-    /// The offset behind the last printed record of each partition.
+    /// The next offset to process in each partition.
     positions: BTreeMap<TopicPartition, i64>,
-    /// Partitions that cannot be read, and were reported.
+    /// Offline partitions that have already been reported to the user.
     offline: BTreeSet<TopicPartition>,
-    /// Failures that the sink does not count itself.
+    /// Failures that determine the exit status. Unused with `Sink::Rows`, which tracks its own.
     failures: Vec<Failure>,
 }
 
-/// How long a read may print nothing before it tells the user that it looks for late records.
-const SEARCH: Duration = Duration::from_secs(5);
+/// How long a time-range read may print nothing before it reports that it is still scanning for out-of-order records.
+const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
-impl Reading<'_> {
+impl ConsumeState<'_> {
     /// Prints the records inside the range.
     fn take(&mut self, fetched: &Fetched) -> Result<(), CommandError> {
         if let Some(failure) = &fetched.offline {
-            self.leave_out(&fetched.partition, failure.clone());
+            self.skip_offline(&fetched.partition, failure.clone());
             return Ok(());
         }
         if self.stops.is_some() && self.offline.contains(&fetched.partition) {
@@ -385,10 +387,10 @@ impl Reading<'_> {
             *position = (*position).max(reached);
         }
         if self.times.1.is_some()
-            && self.silent_since.is_some_and(|since| since.elapsed() >= SEARCH)
+            && self.silent_since.is_some_and(|since| since.elapsed() >= SCAN_NOTICE_DELAY)
             && !self.is_done()
         {
-            note("reading on to the end for records of that time that came late; Ctrl-C ends it");
+            note("scanning to the end of the log for late records in the time range; press Ctrl-C to stop");
             self.silent_since = None;
         }
         self.sink.flush()
@@ -401,25 +403,26 @@ impl Reading<'_> {
             && to.is_none_or(|to| record.timestamp < to)
     }
 
-    /// Leaves out a partition that is offline, and reads the others. A read with an end does not wait for it, and fails in the end.
-    fn leave_out(&mut self, partition: &TopicPartition, failure: Failure) {
+    /// Reports an offline partition and continues with the others. A bounded read does not wait for the partition and
+    /// exits with an error.
+    fn skip_offline(&mut self, partition: &TopicPartition, failure: Failure) {
         self.positions.remove(partition);
         if !self.offline.insert(partition.clone()) {
             return;
         }
-        let message = format!("{}; the other partitions are read", failure.message);
-        let failure = failure.worded(message);
+        let message = format!("{}; continuing with the other partitions", failure.message);
+        let failure = failure.with_message(message);
         match (&self.stops, &mut self.sink) {
             (None, _) => warn(failure),
             (Some(_), Sink::Rows(rows, _)) => rows.fail(failure),
             (Some(_), _) => {
-                self.terminal.complain(&failure);
+                self.terminal.print_failure(&failure);
                 self.failures.push(failure);
             }
         }
     }
 
-    /// Where a partition ends, for a read that ends.
+    /// The partition's stop offset; `None` for an unbounded read.
     fn stop_of(&self, partition: &TopicPartition) -> Option<i64> {
         self.stops.as_ref().map(|stops| stops.get(partition).copied().unwrap_or(0))
     }
@@ -428,13 +431,13 @@ impl Reading<'_> {
         self.stop_of(partition).is_none_or(|stop| position < stop)
     }
 
-    /// The positions of the partitions in which something is left to read.
+    /// Positions of the partitions that have not reached their stop offset.
     fn open(&self) -> BTreeMap<TopicPartition, i64> {
         let positions = self.positions.iter().map(|(partition, position)| (partition.clone(), *position));
         positions.filter(|(partition, position)| self.is_open(partition, *position)).collect()
     }
 
-    /// Whether everything asked for is printed, of the partitions that are being read.
+    /// Whether `--num` is reached, or every partition being read has reached its stop offset.
     fn is_done(&self) -> bool {
         self.left == Some(0)
             || self.stops.is_some()
@@ -449,7 +452,7 @@ impl Reading<'_> {
         Ok(if exit == Exit::Success { printed } else { exit })
     }
 
-    /// Ends the output with the failure that made it impossible to go on.
+    /// Finishes the output and reports a fatal error.
     fn fail(self, failure: Failure) -> Result<Exit, CommandError> {
         match self.sink {
             Sink::Rows(mut rows, _) => {
@@ -463,7 +466,7 @@ impl Reading<'_> {
 
 async fn consume_partitions(
     client: Arc<Client>,
-    mut reading: Reading<'_>,
+    mut reading: ConsumeState<'_>,
     starts: BTreeMap<TopicPartition, i64>,
     options: FetchOptions,
 ) -> Result<Exit, CommandError> {
@@ -491,10 +494,11 @@ async fn consume_partitions(
     }
 }
 
-/// Reads as a member of a group. However that ends, it commits what was printed and leaves the group.
+/// Consumes as a group member. On exit, including errors and interrupts, commits the printed records and leaves the
+/// group.
 async fn consume_group(
     mut membership: Membership<'_>,
-    mut reading: Reading<'_>,
+    mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
     let ended = tokio::select! {
@@ -502,7 +506,7 @@ async fn consume_group(
         () = interrupted() => Ok(Exit::Interrupted),
     };
     let committed = match ended {
-        // commit nothing: the last records may not have reached the program that reads the output
+        // Do not commit: the last records may not have reached the process reading stdout.
         Err(CommandError::OutputClosed | CommandError::Output(_)) => Ok(true),
         _ => membership.commit(&reading.positions).await,
     };
@@ -519,58 +523,61 @@ async fn consume_group(
     }
 }
 
-/// A member of a group and what it knows of its partitions.
+/// Group membership and per-partition offsets for `consume --group`.
 struct Membership<'a> {
     client: Arc<Client>,
     group: &'a str,
     member: GroupMember,
-    /// Where to begin in a partition of which nothing is committed.
+    /// Start offsets for partitions without a committed offset.
     starts: BTreeMap<TopicPartition, i64>,
     options: FetchOptions,
-    /// Whether what is printed is committed.
+    /// False with `--no-commit`.
     commits: bool,
-    /// What the group has committed, as far as this member knows.
+    /// The group's committed offsets, as last seen by this member.
     committed: BTreeMap<TopicPartition, i64>,
-    /// The offset behind the last record that this process printed, for each partition it ever owned.
+    /// The offset after the last record that this process printed, for each partition it ever owned.
     printed: BTreeMap<TopicPartition, i64>,
-    /// Since when no broker has answered this member's requests.
+    /// Start of the current outage, if no broker is reachable.
     unreachable_since: Option<Instant>,
-    /// Whether the command line names a place, and the user was not told yet that the group's commits win over it.
+    /// Whether `--offset` was given and the warning that committed offsets override it is still pending.
     ignores_offset: bool,
 }
 
-/// Where each partition begins, and those that cannot be read.
-type Placed = (BTreeMap<TopicPartition, i64>, Vec<(TopicPartition, Failure)>);
+/// The start offset of each readable partition, and the errors of offline partitions.
+type StartPositions = (BTreeMap<TopicPartition, i64>, Vec<(TopicPartition, Failure)>);
 
 impl Membership<'_> {
-    /// Joins and reads, again after each rebalance, until everything asked for is printed. Cancel-safe.
-    async fn read(&mut self, reading: &mut Reading<'_>) -> Result<Exit, CommandError> {
+    /// Joins the group and consumes, rejoining after each rebalance, until all requested records are printed.
+    /// Cancel-safe.
+    async fn read(&mut self, reading: &mut ConsumeState<'_>) -> Result<Exit, CommandError> {
         loop {
-            let others =
-                format!("group '{}': its other members join again, or its broker is away", self.group);
+            let others = format!(
+                "group '{}': other members are rejoining, or the coordinator is unavailable",
+                self.group
+            );
             let owned = waiting_for(others, self.member.join()).await?;
             let offline;
             (reading.positions, offline) = loop {
-                let placed = self.place(&owned).await;
-                match self.bear(placed)? {
+                let placed = self.start_positions(&owned).await;
+                match self.tolerate_outage(placed)? {
                     Some(placed) => break placed,
                     None => tokio::time::sleep(BACKOFF).await,
                 }
             };
             for (partition, failure) in offline {
-                reading.leave_out(&partition, failure);
+                reading.skip_offline(&partition, failure);
             }
             if reading.is_done() || self.read_owned(reading).await? {
                 return Ok(Exit::Success);
             }
             let committed = self.commit(&reading.positions).await;
-            self.bear(committed)?;
+            self.tolerate_outage(committed)?;
             self.printed.append(&mut reading.positions.clone());
         }
     }
 
-    /// Tolerates that no broker answers (`None`), for as long as a restart may take.
-    fn bear<T>(&mut self, answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    /// Turns unreachable-broker errors into `Ok(None)` for up to `PATIENCE`, long enough for a broker to restart.
+    fn tolerate_outage<T>(&mut self, answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
         match answer {
             Ok(answer) => {
                 self.unreachable_since = None;
@@ -584,8 +591,8 @@ impl Membership<'_> {
         }
     }
 
-    /// Where each partition begins: behind what was printed or committed, else where the command line says.
-    async fn place(&mut self, owned: &[TopicPartition]) -> Result<Placed, Failure> {
+    /// Chooses each partition's start offset: after the last printed or committed record, otherwise from `--offset`.
+    async fn start_positions(&mut self, owned: &[TopicPartition]) -> Result<StartPositions, Failure> {
         self.committed = self.client.committed(self.group).await?;
         let (mut positions, mut offline) = (BTreeMap::new(), Vec::new());
         let mut resumed = 0;
@@ -605,12 +612,11 @@ impl Membership<'_> {
                     resumed += usize::from(known != fresh);
                     known
                 }
-                // the log no longer has the committed offset, so begin elsewhere, as `auto.offset.reset` does
+                // The committed offset is out of range, so reset it as `auto.offset.reset` would.
                 Some(known) => {
                     let group = self.group;
                     warn(format!(
-                        "group '{group}' is at offset {known} of {partition}, which has {start} to {end}: \
-                         it goes on from {fresh}"
+                        "group '{group}' is at offset {known} of {partition}, outside the range {start} to {end}: resetting to {fresh}"
                     ));
                     fresh
                 }
@@ -621,8 +627,8 @@ impl Membership<'_> {
         if resumed > 0 && std::mem::replace(&mut self.ignores_offset, false) {
             let group = self.group;
             warn(format!(
-                "group '{group}' goes on where it committed in {}; -o is for partitions without a commit. \
-                 To move it: alluvium group seek {group} --to PLACE",
+                "group '{group}' resumes from its committed offsets in {}; -o is for partitions without a commit. To \
+                 move it: alluvium group seek {group} --to PLACE",
                 count_of(resumed, "partition")
             ));
         }
@@ -630,8 +636,8 @@ impl Membership<'_> {
         Ok((positions, offline))
     }
 
-    /// Reads the partitions that this member owns now; `false` if it has to join again.
-    async fn read_owned(&mut self, reading: &mut Reading<'_>) -> Result<bool, CommandError> {
+    /// Consumes the assigned partitions. Returns `true` when done, or `false` if the member must rejoin.
+    async fn read_owned(&mut self, reading: &mut ConsumeState<'_>) -> Result<bool, CommandError> {
         let mut fetcher = Fetcher::start(Arc::clone(&self.client), reading.open(), self.options);
         let mut next_commit = Instant::now() + COMMIT_INTERVAL;
         loop {
@@ -642,20 +648,21 @@ impl Membership<'_> {
                         return Ok(true);
                     }
                 }
-                disturbed = self.member.disturbed() => {
-                    disturbed?;
+                rejoin_needed = self.member.rejoin_needed() => {
+                    rejoin_needed?;
                     return Ok(false);
                 }
                 () = tokio::time::sleep_until(next_commit) => {
                     let committed = self.commit(&reading.positions).await;
-                    self.bear(committed)?;
+                    self.tolerate_outage(committed)?;
                     next_commit = Instant::now() + COMMIT_INTERVAL;
                 }
             }
         }
     }
 
-    /// Commits the positions that changed since the last time; `false` if the group has rebalanced without this member.
+    /// Commits the positions that changed since the last commit. Returns `false` if the group has rebalanced without
+    /// this member.
     async fn commit(&mut self, positions: &BTreeMap<TopicPartition, i64>) -> Result<bool, Failure> {
         if !self.commits {
             return Ok(true);

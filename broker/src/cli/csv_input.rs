@@ -1,4 +1,5 @@
-//! `produce --csv`: each row of a table becomes a JSON object with the header's names. Cells stay texts, so `007` keeps its zeros.
+//! `produce --csv`: converts each row to a JSON object keyed by the header's column names. Values stay strings, so
+//! `007` keeps its zeros.
 
 use std::{
     collections::HashSet,
@@ -7,7 +8,7 @@ use std::{
 
 use alluvium_formats::{
     records::json::ProducedRecord,
-    text_input::{TextInput, Wrong},
+    text_input::{InputError, TextInput},
     time::{Instant, TIME_FORMS},
 };
 use bytes::Bytes;
@@ -17,9 +18,9 @@ use serde_json::Value;
 
 use super::notice::warn;
 
-/// Of those that a header has equally often, the first is taken: names have commas more often than tabs.
+/// Candidate separators in tie-break order. Tab is first because column names are more likely to contain commas than
+/// tabs.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
-/// The largest row, and how much is searched for the header's end.
 const MAX_ROW_BYTES: u64 = 100 << 20;
 const MAX_HEADER_BYTES: usize = 1 << 20;
 const NOT_UTF8: &str = "text that is not UTF-8 is read as Windows-1252";
@@ -30,13 +31,13 @@ pub(super) struct CsvArgs {
     /// The input is CSV or TSV with a header; each row becomes a JSON object
     #[arg(long, conflicts_with_all = ["format", "jsonl", "values", "tombstone"])]
     pub(super) csv: bool,
-    /// With --csv: the column that is the key
+    /// With --csv: the column to use as the record key
     #[arg(long, value_name = "NAME", requires = "csv")]
     key_column: Option<String>,
-    /// With --csv: the column that is the timestamp
+    /// With --csv: the column to use as the record timestamp
     #[arg(long, value_name = "NAME", requires = "csv")]
     timestamp_column: Option<String>,
-    /// With --csv: the character between cells [default: the header's, of , ; tab |]
+    /// With --csv: the field separator [default: detected from the header, one of , ; tab |]
     #[arg(long, value_name = "CHARACTER", requires = "csv", value_parser = parse_separator)]
     separator: Option<u8>,
 }
@@ -45,20 +46,20 @@ fn parse_separator(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
         b"\\t" | b"tab" => Ok(b'\t'),
         [one] if !b"\"\r\n".contains(one) => Ok(*one),
-        _ => Err("write one ASCII character, or tab"),
+        _ => Err("expected one ASCII character, or tab"),
     }
 }
 
-/// Ends every line with `\n` alone, so that they are counted alike, and notices a quoted cell that never ends, or ends too early.
+/// A reader that normalizes row endings to `\n`, for consistent line numbers, and detects unclosed or stray quotes.
 struct Lines<R> {
     text: R,
     separator: u8,
     last: u8,
-    /// Whether the last byte was inside quotes, or ended them.
+    /// Whether the reader is inside a quoted cell. `ends_quotes` is set if the last byte was a closing quote.
     is_quoted: bool,
     ends_quotes: bool,
     row_bytes: u64,
-    /// Text followed a closing quote. What came before it was passed on.
+    /// Text followed a closing quote. The bytes before it have been returned; the next read fails.
     has_stray_quote: bool,
 }
 
@@ -103,21 +104,20 @@ impl<R: Read> Read for Lines<R> {
     }
 }
 
-/// Reads records out of a table.
 pub(super) struct CsvReader {
     rows: csv::Reader<Lines<Box<dyn Read + Send>>>,
     row: csv::ByteRecord,
-    /// The header's names, as JSON.
+    /// Column names, already encoded as JSON strings.
     names: Vec<String>,
     key: Option<usize>,
     timestamp: Option<usize>,
-    /// The text of a null cell.
+    /// The cell text that represents null (`--null`).
     null: Option<String>,
     /// Lines before the header.
     skipped: u64,
 }
 
-/// A cell's text, and whether it was UTF-8.
+/// Decodes a cell as UTF-8, falling back to Windows-1252. The flag is true if it was valid UTF-8.
 fn decode(cell: &[u8]) -> (String, bool) {
     match str::from_utf8(cell) {
         Ok(text) => (text.to_owned(), true),
@@ -125,7 +125,7 @@ fn decode(cell: &[u8]) -> (String, bool) {
     }
 }
 
-/// The first line that is not empty, with its end.
+/// Reads through the first non-empty row, including its line terminator.
 fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
     let (mut row, mut is_quoted, mut has_text) = (Vec::new(), false, false);
     for byte in text.bytes_of_text().take(MAX_HEADER_BYTES) {
@@ -140,7 +140,7 @@ fn first_row(text: &mut TextInput) -> io::Result<Vec<u8>> {
     Ok(row)
 }
 
-/// The separator that a header has most often outside of quotes.
+/// Picks the separator that occurs most often in the header, outside quotes.
 fn separator_of(header: &[u8]) -> u8 {
     let bare = || header.split(|byte| *byte == b'"').step_by(2).flatten();
     SEPARATORS
@@ -156,16 +156,16 @@ impl CsvReader {
         mut text: TextInput,
         arguments: &CsvArgs,
         null: Option<String>,
-    ) -> Result<Self, Wrong> {
-        let wrong = |why: String| Wrong { number: 1, why, last: true };
+    ) -> Result<Self, InputError> {
+        let wrong = |why: String| InputError { number: 1, why, last: true };
         let mut header = first_row(&mut text).map_err(|error| wrong(error.to_string()))?;
         if [&b"{\""[..], b"[{", b"[\n", b"{\n"]
             .iter()
             .any(|start| header.trim_ascii_start().starts_with(start))
         {
-            return Err(wrong("it looks like JSON, which --jsonl reads".to_owned()));
+            return Err(wrong("the input looks like JSON; use --jsonl".to_owned()));
         }
-        // Excel's way to name the separator
+        // Excel declares the separator in a leading `sep=;` line.
         let named = header
             .trim_ascii_start()
             .strip_prefix(b"sep=")
@@ -202,13 +202,13 @@ impl CsvReader {
             && rest.iter().all(String::is_empty)
         {
             warn(format!(
-                "the first line is taken as the header, although it names only '{title:.40}'; tail -n +2 FILE leaves a title out"
+                "the first line is taken as the header, although it names only '{title:.40}'; tail -n +2 FILE skips a title line"
             ));
         }
         let mut seen = HashSet::new();
         if let Some(twice) = names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
             return Err(wrong(format!(
-                "two columns are named '{twice:.100}'; the first line has to be a header with different names"
+                "two columns are named '{twice:.100}'; the first line must be a header with unique names"
             )));
         }
         let column = |wanted: &Option<String>| {
@@ -241,23 +241,23 @@ impl CsvReader {
     }
 
     /// The next record and the line on which it begins; `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+    pub(super) fn next(&mut self) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         loop {
             let before = self.rows.position().line();
             let has_row = self.rows.read_byte_record(&mut self.row);
-            if !has_row.map_err(|error| Wrong {
+            if !has_row.map_err(|error| InputError {
                 number: before + self.skipped,
                 why: error.to_string(),
                 last: true,
             })? {
                 return Ok(None);
             }
-            // empty lines before the row were skipped with it
+            // Count back from the end of the row, because the CSV reader may have skipped blank lines before it.
             let inner = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count() as u64;
             let number = self.rows.position().line() - inner - 1 + self.skipped;
-            // spreadsheets save empty rows as separators
+            // Skip blank rows, which spreadsheets export as a line of separators.
             if self.row.iter().any(|cell| !cell.trim_ascii().is_empty()) {
-                return self.record().map(|record| Some((number, record))).map_err(|why| Wrong {
+                return self.record().map(|record| Some((number, record))).map_err(|why| InputError {
                     number,
                     why,
                     last: false,
@@ -291,7 +291,7 @@ impl CsvReader {
             if Some(at) == self.timestamp
                 && let Some(text) = filled
             {
-                let time = time_of(text).ok_or_else(|| format!("the column {name} has '{text:.100}', which is no time or is ambiguous; write {TIME_FORMS}"))?;
+                let time = time_of(text).ok_or_else(|| format!("column {name} has '{text:.100}', which is an invalid or ambiguous time; use {TIME_FORMS}"))?;
                 (record.timestamp, record.remark) = (Some(time.ms), record.remark.or(time.remark));
             }
             fields.push(format!("{name}:{}", Value::from(cell)));
@@ -300,7 +300,8 @@ impl CsvReader {
     }
 }
 
-/// A time, also as spreadsheets save it with the day first: `15.01.2013 10:00`. With slashes, only a date is read that can mean one day.
+/// Parses a timestamp, including spreadsheet formats such as `15.01.2013 10:00` (day first). A date with slashes is
+/// accepted only if its day and month are unambiguous.
 fn time_of(text: &str) -> Option<Instant> {
     Instant::parse(text).or_else(|| {
         let (date, clock) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
@@ -317,7 +318,7 @@ fn time_of(text: &str) -> Option<Instant> {
     })
 }
 
-/// A time of day with 24 hours in two digits, from `9:30` or `9:30 PM` too.
+/// Normalizes a time of day such as `9:30` or `9:30 PM` to a two-digit, 24-hour form.
 fn clock_of(text: &str) -> Option<String> {
     let Some((hour, rest)) = text.split_once(':') else { return Some(text.to_owned()) };
     let hour: u32 = hour.parse().ok()?;
@@ -337,7 +338,7 @@ mod tests {
 
     use super::*;
 
-    fn read(bytes: &[u8], arguments: &CsvArgs) -> Result<Vec<(u64, ProducedRecord)>, Wrong> {
+    fn read(bytes: &[u8], arguments: &CsvArgs) -> Result<Vec<(u64, ProducedRecord)>, InputError> {
         let text = TextInput::new("table".to_owned(), Box::new(Cursor::new(bytes.to_vec())));
         let mut reader = CsvReader::start(text, arguments, Some("NA".to_owned()))?;
         std::iter::from_fn(|| reader.next().transpose()).collect()
@@ -381,7 +382,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_way_to_save_gives_the_same_rows(
+        fn separators_line_endings_and_encodings_give_the_same_rows(
             rows in vec(("[a-zä,;\t|\"\n ]{0,6}", "[0-9]{1,3}"), 0..6),
             separator in proptest::sample::select(&[",", ";", "\t", "|"][..]),
             end in proptest::sample::select(&["\n", "\r\n", "\r"][..]),

@@ -1,4 +1,5 @@
-//! `alluvium demo`: a local cluster with traffic, a card of commands to paste, and a status line.
+//! `alluvium demo`: runs a local cluster with sample traffic, and prints a summary with example commands (the "card")
+//! and a status line.
 //!
 //! ```text
 //! ports -> brokers    threads, or child processes with --chaos
@@ -52,22 +53,23 @@ const MIN_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Args)]
 pub(super) struct DemoArgs {
-    /// Events a second
+    /// Records per second
     #[arg(long, default_value_t = 200, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
     /// Keep the data in this directory [default: a temporary one that is removed at the end]
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// Port of the first broker, the others have those after it; 0 takes free ones [default: 9092 if it is free]
+    /// Port of the first broker; the others use the following ports, and 0 picks free ports [default: 9092 if it is
+    /// free]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// How many brokers there are
+    /// Number of brokers
     #[arg(short, long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
-    /// Kill one of the brokers every 20 seconds, start it again, and count what was lost
+    /// Kill and restart one broker every 20 seconds, and count lost records
     #[arg(long)]
     chaos: bool,
-    /// Print one line of JSON once the first record was consumed, and no card
+    /// Instead of the summary, print one line of JSON once the first record has been consumed
     #[arg(long, value_enum, value_name = "FORMAT")]
     print_ready: Option<ReadyFormat>,
 }
@@ -78,7 +80,7 @@ enum ReadyFormat {
     Json,
 }
 
-/// What the live line shows.
+/// State shared by the demo's tasks, shown in the status line.
 #[derive(Debug, Default)]
 struct Counters {
     produced: AtomicU64,
@@ -87,33 +89,33 @@ struct Counters {
     replays: AtomicU64,
     /// Jobs that the queue's worker has processed.
     jobs: AtomicU64,
-    /// Positions of the dashboard, behind what it has seen.
+    /// Next offset of the `dashboard` group in each partition.
     positions: Mutex<BTreeMap<TopicPartition, i64>>,
-    /// What a reader found of what was acknowledged.
+    /// Counts lost and duplicated records for `--chaos`.
     tally: Mutex<Tally>,
-    /// Notified once the card or the ready line is printed.
+    /// Notified once the startup summary or the ready line is printed.
     ready: Notify,
-    /// The last thing that happened to a broker.
+    /// The latest broker kill or restart, for the status line.
     event: Mutex<String>,
     failure: Mutex<Option<Failure>>,
 }
 
 pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, CommandError> {
     if arguments.chaos && arguments.nodes < 3 {
-        let message = "--chaos needs three brokers or more: of two, no majority is left when one dies";
+        let message = "--chaos needs three brokers or more, so that a majority survives when one is killed";
         return Err(Failure::usage("--chaos", message).into());
     }
     let (mut brokers, ready) = Brokers::start(&arguments)?;
     let ready =
-        ready.into_iter().enumerate().map(|(place, ready)| async move { ready.await.map_err(|_| place) });
+        ready.into_iter().enumerate().map(|(index, ready)| async move { ready.await.map_err(|_| index) });
     let addresses = tokio::select! {
         addresses = try_join_all(ready) => addresses,
         () = interrupted() => return Ok(brokers.stop(Exit::Interrupted)),
     };
     let addresses = match addresses {
         Ok(addresses) => addresses,
-        Err(place) => {
-            let message = format!("broker {} did not start: {}", place + 1, brokers.why(place));
+        Err(index) => {
+            let message = format!("broker {} did not start: {}", index + 1, brokers.why(index));
             brokers.stop(Exit::Failed);
             return Err(Failure::local(Exit::Failed, "SERVER", "broker", message).into());
         }
@@ -123,8 +125,8 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
         // Ctrl-C also reaches the child processes; their exit must not be reported as a failure.
         biased;
         () = interrupted() => Ok(Exit::Interrupted),
-        result = play(context, &arguments, &addresses, &counters) => result,
-        result = disturb(&mut brokers, &addresses, &counters), if arguments.chaos => result,
+        result = run_workload(context, &arguments, &addresses, &counters) => result,
+        result = run_chaos(&mut brokers, &addresses, &counters), if arguments.chaos => result,
     };
     if io::stdout().is_terminal() {
         println!();
@@ -139,32 +141,31 @@ pub(super) async fn run(context: &Context, arguments: DemoArgs) -> Result<Exit, 
     }
 }
 
-/// How often a broker is killed.
-const KILL: Duration = Duration::from_secs(20);
-/// How long it stays away.
-const AWAY: Duration = Duration::from_secs(5);
+const KILL_INTERVAL: Duration = Duration::from_secs(20);
+/// How long a killed broker stays down.
+const DOWNTIME: Duration = Duration::from_secs(5);
 
-/// Kills one broker after the other, and starts each again.
-async fn disturb(
+/// Kills and restarts each broker in turn.
+async fn run_chaos(
     brokers: &mut Brokers,
     addresses: &[Addresses],
     counters: &Counters,
 ) -> Result<Exit, CommandError> {
-    // On a slow machine the start can outlast the first interval.
+    // Wait for startup, which on a slow machine can take longer than the first kill interval.
     counters.ready.notified().await;
-    for place in (0..brokers.count()).cycle() {
-        tokio::time::sleep(KILL - AWAY).await;
-        let node = addresses[place].node_id;
-        brokers.kill(place);
+    for index in (0..brokers.count()).cycle() {
+        tokio::time::sleep(KILL_INTERVAL - DOWNTIME).await;
+        let node = addresses[index].node_id;
+        brokers.kill(index);
         *lock(&counters.event) = format!("broker {node} killed");
-        tokio::time::sleep(AWAY).await;
-        brokers.restart(place).await?;
+        tokio::time::sleep(DOWNTIME).await;
+        brokers.restart(index).await?;
         *lock(&counters.event) = format!("broker {node} is back");
     }
     Ok(Exit::Success)
 }
 
-async fn play(
+async fn run_workload(
     context: &Context,
     arguments: &DemoArgs,
     addresses: &[Addresses],
@@ -190,7 +191,7 @@ async fn play(
         Settings { client_id: "replay-1".to_owned(), ..settings.clone() },
         Arc::clone(counters),
     ));
-    // Event numbers start at 0 in each run, so the tally must not see the records of an earlier one (`--keep`).
+    // Order numbers restart at 0 in each run, so the loss check must skip records from an earlier run (`--keep`).
     let ends = client.watermarks(&client.partitions(&[TOPIC.into()]).await?).await?;
     let ends = ends.into_iter().map(|(partition, (_, end))| (partition, end)).collect();
     tasks.spawn(produce(Arc::clone(&client), context.clock.clone(), arguments.rate, Arc::clone(counters)));
@@ -211,7 +212,7 @@ async fn play(
             }
         });
     }
-    // The commands on the card need the group `dashboard` and the queue to exist.
+    // The example commands printed below need the group `dashboard` and the queue to exist.
     while [&counters.dashboard, &counters.jobs].iter().any(|count| count.load(Ordering::Relaxed) == 0) {
         fail_if_failed(counters)?;
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -236,7 +237,7 @@ async fn play(
     status::show(&client, counters, arguments).await
 }
 
-/// Creates a topic, unless a kept data directory has it already.
+/// Creates a topic unless it already exists from an earlier run (`--keep`).
 async fn create_topic(client: &Client, name: &str, partitions: i32) -> Result<(), Failure> {
     match client.create_topic(name, partitions).await {
         Err(failure) if failure.code != Some(ErrorCode::TopicAlreadyExists.number()) => Err(failure),

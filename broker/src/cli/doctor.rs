@@ -1,4 +1,5 @@
-//! `alluvium doctor`: checks the data directory of a stopped broker, and repairs it so that the broker starts with what is left.
+//! `alluvium doctor`: checks a stopped broker's data directory, and optionally repairs it so that the broker can start
+//! with the surviving data.
 
 use std::{
     collections::HashSet,
@@ -32,25 +33,25 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// Flags of `alluvium doctor`.
+/// Options of `alluvium doctor`.
 #[derive(Args)]
 #[command(
-    after_help = "Without --repair nothing is changed. With it, what is left of a damaged partition is served from the next start \
-                        on; what was changed or is of no use lies in DIR/damaged afterwards. On a node of a cluster only partitions \
-                        without other replicas are repaired."
+    after_help = "Without --repair nothing is changed. With it, the broker serves the intact records of a corrupt partition from \
+     its next start, and replaced or unusable files are kept in DIR/damaged. On a cluster node, only partitions \
+     without other replicas are repaired."
 )]
 pub(super) struct DoctorArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
-    /// Go on without what is lost
+    /// Repair the directory, accepting the loss of unrecoverable records
     #[arg(long)]
     repair: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
-// The flags that name a stopped broker's data directory.
+// Flags that locate a stopped broker's data directory.
 #[derive(Args)]
 pub(super) struct DirectoryArgs {
     /// The data directory of a stopped broker [default: the server's setting log.dir, ./alluvium-data]
@@ -73,9 +74,9 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     if arguments.repair && !arguments.yes && !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "--repair",
-            "--repair asks before it changes anything, and this is no terminal",
+            "--repair needs confirmation, but standard input is not a terminal",
         )
-        .hint("--yes to do it, the command without --repair to see what is lost")
+        .hint("pass --yes to repair, or omit --repair to see what is lost")
         .into());
     }
     let config = load(&arguments.directory)?;
@@ -85,7 +86,7 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
         Failure::local(Exit::Failed, "UNREADABLE", data.display().to_string(), error.to_string())
     };
     let Some(identity) = identity(&*disk, &data).map_err(|error| failed(&error))? else {
-        let message = format!("{} is no data directory: it has no meta.toml", data.display());
+        let message = format!("{} is not a data directory: it has no meta.toml", data.display());
         return Err(Failure::usage("--data-dir", message).into());
     };
     let replicas = |log: &log_store::Log| replicas_of(log, identity.node_id);
@@ -123,32 +124,34 @@ pub(super) async fn run(context: &Context, arguments: &DoctorArgs) -> Result<Exi
     }
     if !arguments.yes {
         let lost: i64 = found.partitions.iter().filter(|it| !it.is_replicated).map(lost_records).sum();
-        let question = format!("Go on without {lost} records that are lost, and serve the others?");
+        let question = format!("Accept the loss of {lost} records and keep the rest?");
         ask(faults(&found).iter().map(Failure::to_string).collect(), question, "--repair").await?;
     }
     let aside = doctor::repair(&patient).map_err(|error| failed(&error))?;
     for folder in [Some(&data), config.wal_dir.as_ref()].into_iter().flatten() {
-        hand_over(folder).map_err(|error| failed(&LogStoreError::io("hand over", folder)(error)))?;
+        restore_ownership(folder)
+            .map_err(|error| failed(&LogStoreError::io("change the owner of", folder)(error)))?;
     }
     let after = doctor::examine(&patient).map_err(|error| failed(&error))?;
     if !after.is_whole() {
         return report(&after, "damaged", true).print(&context.terminal);
     }
-    // add the partitions that only the repair found
+    // Also report partitions that were discovered only during the repair.
     let known: HashSet<PathBuf> = found.partitions.iter().map(|partition| partition.dir.clone()).collect();
     let others = after.partitions.into_iter().filter(|partition| !known.contains(&partition.dir));
     found.partitions.extend(others);
     // stderr may be closed
     let _ = writeln!(
         io::stderr(),
-        "the directory is repaired; what was changed or is of no use lies in {}: remove it when nobody needs it",
+        "the directory is repaired; replaced and unusable files are in {}: delete them when no longer needed",
         aside.display()
     );
     report(&found, "repaired", false).print(&context.terminal)
 }
 
-/// Gives everything in a folder to the folder's owner, who runs the broker: another user, often root, may have repaired it.
-pub(super) fn hand_over(folder: &Path) -> io::Result<()> {
+/// Recursively chowns a directory's contents to the directory's owner, who runs the broker. The repair may have run as
+/// another user, often root.
+pub(super) fn restore_ownership(folder: &Path) -> io::Result<()> {
     let owner = fs::metadata(folder)?;
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -166,7 +169,7 @@ pub(super) fn hand_over(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The configuration that the server would have.
+/// Loads the configuration the same way as `alluvium server`.
 pub(super) fn load(arguments: &DirectoryArgs) -> Result<Config, Failure> {
     let refuse =
         |error: alluvium_service::config::ConfigError| Failure::usage("configuration", error.to_string());
@@ -182,7 +185,7 @@ fn lost_records(partition: &doctor::PartitionFound) -> i64 {
     partition.lost.iter().map(|lost| lost.end - lost.start).sum()
 }
 
-/// A row for each partition, for each index that is made again, and for each file that is not Alluvium's.
+/// Builds a report with one row per partition, per index that will be rebuilt, and per unrecognized file.
 fn report(found: &Found, damaged: &str, with_faults: bool) -> Report {
     let mut report = Report::new("doctor", &COLUMNS);
     for partition in &found.partitions {
@@ -214,7 +217,7 @@ fn row_of_file(path: &str, state: &str) -> Value {
     json!({ "path": path, "state": state, "start_offset": null, "end_offset": null, "lost_records": null })
 }
 
-/// Everything that is wrong, one failure each.
+/// Converts each problem found into a `Failure`.
 fn faults(found: &Found) -> Vec<Failure> {
     let unhealthy = |item: String, message: &str| Failure::local(Exit::Unhealthy, "DAMAGED", item, message);
     let mut faults: Vec<Failure> =
@@ -232,7 +235,7 @@ fn faults(found: &Found) -> Vec<Failure> {
         }
     }
     if let Some(last) = faults.pop() {
-        let usual = "restore the directory from a backup, or --repair to go on without what is lost";
+        let usual = "restore the directory from a backup, or use --repair to accept the data loss";
         faults.push(last.hint(found.why_no_repair().unwrap_or(usual)));
     }
     faults

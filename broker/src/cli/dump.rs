@@ -1,8 +1,9 @@
-//! `alluvium dump segment|index|timeindex|producers FILE..`: the files of a partition, offline and read-only.
+//! `alluvium dump segment|index|timeindex|producers FILE..`: prints a partition's files, offline and read-only.
 //!
-//! Every row names its file, in a table where there are several. A damaged file is printed as far as it goes; what is wrong with
-//! it is a failed item, so the exit code says it, too. The base offset of a segment is in its file's name. Keys, values and
-//! headers stand as in JSON lines, whatever bytes they are.
+//! Every row includes its file name; tables show that column only for multiple files. A corrupt file is printed as far
+//! as it is readable, and the corruption is reported as an error, so the exit status is nonzero. A segment's base
+//! offset comes from its file name. Keys, values and headers are encoded as in `--jsonl` output, which can represent
+//! any bytes.
 
 use std::{
     fs::File,
@@ -54,7 +55,6 @@ pub(super) struct FileArgs {
 }
 
 impl DumpCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Segment(_) => "dump segment",
@@ -109,7 +109,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
         DumpCommand::Timeindex(arguments) => (&TIME_ENTRIES[..], &arguments.files),
         DumpCommand::Producers(arguments) => (&PRODUCERS[..], &arguments.files),
     };
-    // Check the whole command line first: nothing is printed if it names a file of another kind.
+    // Validate all file names first, so that nothing is printed if one has the wrong type.
     let mut bases = Vec::new();
     for file in files {
         bases.push(base_offset(file, &command)?);
@@ -131,7 +131,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
                         &json!({ "file": file.to_string_lossy(), "offset": offset, "position": position }),
                     )?;
                 }
-                left_over(file, rest, &mut rows);
+                report_trailing_bytes(file, rest, &mut rows);
             }
             DumpCommand::Timeindex(_) => {
                 let Some(bytes) = read(file, &mut rows) else { continue };
@@ -141,7 +141,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
                         &json!({ "file": file.to_string_lossy(), "timestamp": timestamp, "offset": offset }),
                     )?;
                 }
-                left_over(file, rest, &mut rows);
+                report_trailing_bytes(file, rest, &mut rows);
             }
             DumpCommand::Producers(_) => producers(file, &mut rows)?,
         }
@@ -149,7 +149,7 @@ pub(super) fn run(context: &Context, command: DumpCommand) -> Result<Exit, Comma
     rows.finish()
 }
 
-/// The offset in the name of a file, which must be one of those that the command prints.
+/// Parses the base offset from a file name, and checks that the extension matches the subcommand.
 fn base_offset(file: &Path, command: &DumpCommand) -> Result<i64, Failure> {
     let extension = match command {
         DumpCommand::Segment(_) => "log",
@@ -160,7 +160,7 @@ fn base_offset(file: &Path, command: &DumpCommand) -> Result<i64, Failure> {
     let is_ours = file.extension().is_some_and(|found| found == extension);
     let stem = file.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_ours && stem.len() == 20);
     stem.and_then(|stem| stem.parse().ok()).ok_or_else(|| {
-        let message = format!("{}: not a file named by 20 digits and .{extension}", file.display());
+        let message = format!("{}: expected a file name of 20 digits and .{extension}", file.display());
         Failure::usage(file.display().to_string(), message)
     })
 }
@@ -186,9 +186,9 @@ fn read(file: &Path, rows: &mut RowStream<'_>) -> Option<Vec<u8>> {
     }
 }
 
-fn left_over(file: &Path, rest: usize, rows: &mut RowStream<'_>) {
+fn report_trailing_bytes(file: &Path, rest: usize, rows: &mut RowStream<'_>) {
     if rest > 0 {
-        rows.fail(damaged(file, format!("{rest} bytes behind the last whole entry")));
+        rows.fail(damaged(file, format!("{rest} bytes after the last complete entry")));
     }
 }
 

@@ -4,16 +4,16 @@ use std::io;
 
 use alluvium_client::failure::Failure;
 
-/// A command that ended before it could write a report.
+/// An error that stops a command before it can print its report.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// One failure that makes all the rest pointless.
+    /// A failure that aborts the whole command.
     #[error(transparent)]
     Failure(#[from] Failure),
-    /// Standard output was closed: the program that reads it has seen enough.
+    /// Broken pipe on standard output, e.g. when piped to `head`.
     #[error("standard output was closed")]
     OutputClosed,
-    /// Standard output failed otherwise.
+    /// Any other error writing to standard output.
     #[error("cannot write to standard output: {0}")]
     Output(io::Error),
 }

@@ -1,4 +1,4 @@
-//! `alluvium generate`: completions and man pages, made from the command line as it is, and certificates to try TLS with.
+//! `alluvium generate`: shell completions and man pages derived from the clap definitions, and test TLS certificates.
 
 use std::{
     io::{self, Write},
@@ -21,16 +21,15 @@ use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(super) enum GenerateCommand {
-    /// Print what a shell needs to complete commands, options, topics and groups
+    /// Print a shell script that completes commands, options, topics and groups
     Completions(CompletionsArgs),
-    /// Print the manual page, or write one for each command into a folder
+    /// Print the manual page, or write one for each command into a directory
     Man(ManArgs),
-    /// Write certificates to try TLS with: of a broker, a client, nodes and their issuers
+    /// Generate test TLS certificates for a broker, a client and inter-node connections, with their CAs
     Certs(CertsArgs),
 }
 
 impl GenerateCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Completions(_) => "generate completions",
@@ -52,7 +51,7 @@ pub(super) struct CompletionsArgs {
 
 #[derive(Args)]
 pub(super) struct ManArgs {
-    /// The folder; it is made where it does not exist
+    /// Output directory; created if missing
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
 }
@@ -73,7 +72,8 @@ pub(super) fn run(context: &Context, command: GenerateCommand) -> Result<Exit, C
     }
 }
 
-/// The script that makes the shell ask `alluvium` itself, so that it always completes what the installed program has.
+/// Generates a script that calls `alluvium` for each completion, so that completions always match the installed
+/// version.
 fn completions(shell: Shell) -> Result<String, Failure> {
     let shell = shell.to_string();
     let mut script = Vec::new();
@@ -81,13 +81,13 @@ fn completions(shell: Shell) -> Result<String, Failure> {
         Some(completer) => {
             completer.write_registration("COMPLETE", "alluvium", "alluvium", "alluvium", &mut script)
         }
-        None => Err(io::Error::other("no completions for it")),
+        None => Err(io::Error::other("completions are not supported for this shell")),
     };
     written.map_err(|error| Failure::usage(&shell, format!("{shell}: {error}")))?;
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// Prints a text as it is or, if rows are wanted, as the one field of one row.
+/// Prints `text` verbatim in table mode, and as a single row with one field in the other output modes.
 fn print_text(
     context: &Context,
     command: &'static str,
@@ -103,14 +103,14 @@ fn print_text(
     report.print(&context.terminal)
 }
 
-/// The command line with the names that its pages have; `help` needs none.
+/// The clap command tree for man pages: built so that subcommands have their full names, and without `help`.
 fn documented() -> clap::Command {
     let mut root = command_line().disable_help_subcommand(true);
     root.build();
     root
 }
 
-/// Writes the page of each command, `alluvium-topic-list.1` for `alluvium topic list`.
+/// Writes one man page per command, e.g. `alluvium-topic-list.1` for `alluvium topic list`.
 fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
     let mut pages = Vec::new();
     std::fs::create_dir_all(folder).and_then(|()| write_pages(&documented(), folder, &mut pages)).map_err(
@@ -127,7 +127,7 @@ fn man_pages(context: &Context, folder: &Path) -> Result<Exit, CommandError> {
     report.print(&context.terminal)
 }
 
-/// Writes the page of a command and those of the commands below it; collects each with its file.
+/// Recursively writes the man pages of a command and its subcommands, and appends (command name, file) to `pages`.
 fn write_pages(command: &clap::Command, folder: &Path, pages: &mut Vec<(String, PathBuf)>) -> io::Result<()> {
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     pages.push((name.to_owned(), Man::new(command.clone()).generate_to(folder)?));

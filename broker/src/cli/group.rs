@@ -1,4 +1,4 @@
-//! `alluvium group`: list and describe; the other commands have files of their own.
+//! `alluvium group`: implements `list` and `describe`, and dispatches the other subcommands.
 
 mod config;
 mod delete;
@@ -39,23 +39,22 @@ pub(super) enum GroupCommand {
     List,
     /// Show members, assignments and lag of groups
     Describe(DescribeArgs),
-    /// Show how far all groups are behind, in records, or the partitions of some
+    /// Show the lag of all groups, or the per-partition lag of the given groups
     Lag(lag::LagArgs),
     /// Move the committed offsets of a group that has no members
     Seek(seek::SeekArgs),
     /// Show or change the settings of a group or a queue
     Config(config::ConfigArgs),
-    /// Print what a group has committed, as lines that `group seek --to-file` reads
+    /// Print a group's committed offsets in the format that `group seek --to-file` reads
     Export(export::ExportArgs),
-    /// Delete groups with all that they committed
+    /// Delete groups and their committed offsets
     #[command(visible_alias = "rm")]
     Delete(delete::DeleteArgs),
-    /// Forget what a group has committed for topics that it does not read any more
+    /// Delete a group's committed offsets for topics that it no longer consumes
     DeleteOffsets(delete_offsets::DeleteOffsetsArgs),
 }
 
 impl GroupCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::List => "group list",
@@ -116,15 +115,14 @@ async fn list(context: &Context) -> Result<Exit, CommandError> {
     report.print(&context.terminal)
 }
 
-/// A group that exists: known to its coordinator, with a member or something committed.
-pub(super) struct Known {
+/// The description and committed offsets of an existing group.
+pub(super) struct GroupDetails {
     described: DescribedGroup,
-    /// What it has committed.
     pub(super) committed: BTreeMap<TopicPartition, i64>,
 }
 
-impl Known {
-    /// The partitions that it has committed something for or reads now.
+impl GroupDetails {
+    /// The partitions that are assigned to a member or have a committed offset.
     fn partitions(&self) -> BTreeSet<TopicPartition> {
         let members = self.described.members.iter();
         let assigned = members.flat_map(|member| decode_assignment(&member.member_assignment));
@@ -132,38 +130,38 @@ impl Known {
     }
 }
 
-/// Asks a group's coordinator for it.
+/// Fetches a group's description and committed offsets from its coordinator.
 ///
-/// # Errors
-/// There is no such group, or no answer.
-pub(super) async fn known(client: &Client, group: &str) -> Result<Known, Failure> {
+/// Fails with GROUP_ID_NOT_FOUND if the group does not exist.
+pub(super) async fn known(client: &Client, group: &str) -> Result<GroupDetails, Failure> {
     let (described, committed) = (described(client, group).await?, client.committed(group).await?);
     if &*described.group_state == "Dead" && committed.is_empty() {
         let missing = answered(69, group, &format!("group '{group}'"), None);
         return Err(match client.queues_of(group, false).await.is_ok_and(|queues| !queues.is_empty()) {
             true => missing
-                .worded(format!("'{group}' is a share group"))
+                .with_message(format!("'{group}' is a share group"))
                 .hint(format!("alluvium queue describe {group}")),
             false => missing,
         });
     }
-    Ok(Known { described, committed })
+    Ok(GroupDetails { described, committed })
 }
 
-/// The state and the members of a group of either protocol; `Dead` if there is none.
+/// Describes a classic or consumer-protocol (KIP-848) group. The state is `Dead` if the group does not exist.
 pub(super) async fn described(client: &Client, group: &str) -> Result<DescribedGroup, Failure> {
     let unless_missing = |code: Option<i16>| code.filter(|code| *code != 69).unwrap_or(0);
     let request = DescribeGroupsRequest { groups: vec![Str::from(group)], ..Default::default() };
     let mut answer = client
-        .ask_coordinator(group, &request, |it| unless_missing(it.groups.first().map(|it| it.error_code)))
+        .request_coordinator(group, &request, |it| unless_missing(it.groups.first().map(|it| it.error_code)))
         .await?;
     let classic = answer.groups.pop().unwrap_or_default();
     if classic.error_code != 69 {
         return Ok(classic);
     }
     let request = ConsumerGroupDescribeRequest { group_ids: request.groups, ..Default::default() };
-    let answer =
-        client.ask_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code)).await;
+    let answer = client
+        .request_coordinator(group, &request, |it| it.groups.first().map_or(0, |it| it.error_code))
+        .await;
     let Some(newer) = answer.ok().and_then(|mut it| it.groups.pop()) else { return Ok(classic) };
     let members = newer.members.into_iter().map(|it| {
         let owned = it.assignment.topic_partitions.iter().flat_map(|it| {

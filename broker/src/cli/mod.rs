@@ -3,7 +3,7 @@
 //! ```text
 //! arguments -> Arguments (clap) -> Settings (flags, -X, environment, files) -> a command -> Report -> stdout, exit code
 //! ```
-//! Conventions that every command keeps: data on stdout and everything else on stderr; `-O` chooses how results are
+//! Conventions for all commands: data on stdout and everything else on stderr; `-O` chooses how results are
 //! printed and never changes the exit code; a failed item is a row of `errors` and makes the exit code non-zero;
 //! nothing is changed before the whole command line has been checked.
 //!
@@ -64,16 +64,16 @@ struct Arguments {
     command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 something failed, 2 malformed command line or input, 3 no such topic or \
-                          group, 4 no broker answered in time, 5 denied, 6 over a threshold, 130 interrupted.\n\
-                          Each long option may also be given as a variable, such as ALLUVIUM_BROKERS for --brokers, but for --port, \
-                          lists of partitions and pairs of KEY=VALUE; each setting of a server has its own.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 malformed command line or input, 3 no such topic or group, 4 no broker responded \
+ in time, 5 access denied, 6 unhealthy or over a threshold, 130 interrupted.\nLong options can also be set as \
+ environment variables, such as ALLUVIUM_BROKERS for --brokers, except for --port, partition lists and KEY=VALUE \
+ pairs. Each server setting has its own variable.";
 
 #[derive(Subcommand)]
 enum Command {
     /// Run a broker
     Server(server::ServerArgs),
-    /// Run a broker with traffic on it, to try everything out
+    /// Run a local demo cluster with sample traffic
     Demo(demo::DemoArgs),
     /// List, create, describe and delete topics
     #[command(subcommand, visible_alias = "t")]
@@ -81,10 +81,10 @@ enum Command {
     /// Write records to a topic
     #[command(visible_alias = "p")]
     Produce(produce::ProduceArgs),
-    /// Read records of topics
+    /// Read records from topics
     #[command(visible_alias = "c")]
     Consume(consume::ConsumeArgs),
-    /// List, describe, move and delete consumer groups
+    /// List, describe and delete consumer groups, and reset their offsets
     #[command(subcommand, visible_alias = "g")]
     Group(group::GroupCommand),
     #[command(subcommand)]
@@ -92,19 +92,19 @@ enum Command {
     /// List, describe and abort transactions
     #[command(subcommand)]
     Transaction(transactions::TransactionCommand),
-    /// Describe the cluster
+    /// Describe and manage the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Create, list and delete users who sign in with a password
+    /// Create, list and delete users who authenticate with a password
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Say who may do what
+    /// Create, list, delete and check ACLs
     #[command(subcommand)]
     Acl(acl::AclCommand),
     /// Limit the rates of users, clients and addresses
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
-    /// Measure a broker, any that speaks Kafka's protocol
+    /// Benchmark any Kafka-compatible broker
     #[command(subcommand)]
     Bench(bench::BenchCommand),
     /// Print the files of a stopped broker
@@ -112,52 +112,52 @@ enum Command {
     Dump(dump::DumpCommand),
     /// Check and repair a stopped broker's data directory
     Doctor(doctor::DoctorArgs),
-    /// Make a stopped broker serve again after the majority of its cluster is lost for good
+    /// Recover a stopped broker after a majority of its cluster is permanently lost
     Recover(recover::RecoverArgs),
-    /// Write what a report of a problem needs into one file
+    /// Collect diagnostics for a bug report into one archive
     Bundle(bundle::BundleArgs),
-    /// What a broker speaks
+    /// Show the Kafka APIs that a broker supports
     #[command(subcommand)]
     Api(api::ApiCommand),
-    /// Print completions for a shell and manual pages, and make certificates
+    /// Generate shell completions, manual pages and test certificates
     #[command(subcommand)]
     Generate(generate::GenerateCommand),
-    /// Move a group (the same as `group seek`)
+    /// Reset a group's offsets (the same as `group seek`)
     #[command(hide = true)]
     ResetOffsets(seek::SeekArgs),
 }
 
-/// What a command gets besides its own arguments.
+/// Global state passed to every command.
 struct Context {
     settings: Settings,
     terminal: Terminal,
     clock: Clock,
 }
 
-/// Runs the program.
 pub(crate) fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(|| complete::with_candidates(command_line())).complete();
     let exit = run(std::env::args_os());
     ExitCode::from(exit as u8)
 }
 
-/// The command line as clap knows it, each long option with its variable.
+/// The clap command tree, with an environment variable attached to each long option.
 fn command_line() -> clap::Command {
     with_variables(Arguments::command())
 }
 
-/// Options (with the placeholder of their value) that have no variable: what they mean in one command would be nonsense in another,
-/// and `ALLUVIUM_PORT` is set by Kubernetes in every pod beside a service of our name (`tcp://10.0.0.1:9092`).
+/// Options without an environment variable, as (long name, value name). Their meaning differs between commands, and
+/// Kubernetes sets `ALLUVIUM_PORT` (to e.g. `tcp://10.0.0.1:9092`) in every pod that shares a namespace with a service
+/// named `alluvium`.
 const WITHOUT_VARIABLE: [(&str, &str); 4] =
     [("set", "KEY=VALUE"), ("config", "KEY=VALUE"), ("partitions", "N,.."), ("port", "PORT")];
 
-/// The variable of a long option.
+/// The environment variable name for a long option.
 fn variable(long: &str) -> String {
     format!("ALLUVIUM_{}", long.replace('-', "_").to_uppercase())
 }
 
-/// Whether clap reads an option's variable. [`Settings`] and the server's configuration read the variables of some options
-/// themselves, because they know what takes precedence over them.
+/// Whether clap should read this option from the environment. `Settings` and the server configuration read some
+/// variables themselves, to apply their own precedence rules.
 fn has_variable(command: &clap::Command, arg: &clap::Arg) -> bool {
     let Some(long) = arg.get_long() else { return false };
     let name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
@@ -170,7 +170,7 @@ fn has_variable(command: &clap::Command, arg: &clap::Arg) -> bool {
         && !WITHOUT_VARIABLE.contains(&(long, name))
 }
 
-/// Gives each option its variable.
+/// Recursively attaches environment variables to the options that have one.
 fn with_variables(mut command: clap::Command) -> clap::Command {
     let own: Vec<clap::Id> = command
         .get_arguments()
@@ -193,7 +193,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
     let parsed = match parsed {
         Ok(parsed) => parsed,
         Err(error) => {
-            // if the stream is closed, the message is lost
+            // Ignore write errors: the stream may be closed.
             let _ = error.print();
             return if error.use_stderr() { Exit::Usage } else { Exit::Success };
         }
@@ -202,11 +202,11 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
         && let Ok(sources) = Sources::from_environment()
     {
         let sources = Sources { known_variables: server::variables(&command_line()), ..sources };
-        // a misspelt variable may make the command ask another broker than the user meant, so warn
+        // Warn about misspelled environment variables, which could send the command to the wrong broker.
         let misspelt = unknown_variables(&sources).into_iter().filter(|words| words.contains("did you mean"));
         misspelt.for_each(notice::warn);
     }
-    // A server takes its settings from its own configuration alone.
+    // The server does not read client settings from configuration files.
     let files = match parsed.command {
         Command::Server(_) => Vec::new(),
         _ => config_files(&process_env),
@@ -215,7 +215,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
         Ok(settings) => settings,
         Err(failure) => {
             let terminal = Terminal::new(OutputMode::Table, Default::default(), &process_env);
-            terminal.complain(&failure);
+            terminal.print_failure(&failure);
             return failure.exit();
         }
     };
@@ -230,7 +230,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
         Ok(runtime) => runtime,
         Err(error) => {
             let failure = Failure::local(Exit::Failed, "SYSTEM", "runtime", format!("cannot start: {error}"));
-            terminal.complain(&failure);
+            terminal.print_failure(&failure);
             return failure.exit();
         }
     };
@@ -238,14 +238,14 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> Exit {
         let context = Context { settings, terminal, clock: Clock::system() };
         dispatch(&context, parsed.command).await
     });
-    // a thread that still reads standard input must not hold up the end
+    // Do not wait for a thread that is still blocked on standard input.
     runtime.shutdown_background();
     exit
 }
 
 async fn dispatch(context: &Context, command: Command) -> Exit {
     let (name, result) = match command {
-        Command::Server(_) => unreachable!("runs outside of this runtime"),
+        Command::Server(_) => unreachable!("the server command is handled before this runtime starts"),
         Command::Demo(arguments) => ("demo", demo::run(context, arguments).await),
         Command::Topic(command) => (command.name(), interruptible(topic::run(context, command)).await),
         Command::Produce(arguments) => ("produce", produce::run(context, arguments).await),
@@ -276,7 +276,7 @@ async fn dispatch(context: &Context, command: Command) -> Exit {
     }
 }
 
-/// Runs a command that an interrupt may end anywhere.
+/// Runs a command that is safe to cancel at any point, and cancels it on Ctrl-C or SIGTERM.
 async fn interruptible(
     command: impl Future<Output = Result<Exit, CommandError>>,
 ) -> Result<Exit, CommandError> {
@@ -286,7 +286,7 @@ async fn interruptible(
     }
 }
 
-/// Waits for Ctrl-C (or SIGTERM). A second signal, while the command ends in order, ends the process at once.
+/// Waits for Ctrl-C or SIGTERM. A second signal during the graceful shutdown exits immediately.
 async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
     match (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) {
@@ -303,7 +303,7 @@ async fn interrupted() {
                 std::process::exit(Exit::Interrupted as i32);
             });
         }
-        // without handlers the signals end the process by themselves
+        // If the handlers cannot be installed, the default signal action terminates the process.
         _ => std::future::pending().await,
     }
 }
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn help_names_what_there_is_and_nothing_else() {
+    fn help_lists_exactly_the_public_commands() {
         let names: Vec<String> = command_line()
             .get_subcommands()
             .filter(|command| !command.is_hide_set())

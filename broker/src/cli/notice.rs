@@ -1,4 +1,4 @@
-//! Messages to the user at the terminal, beside the data: on stderr, where no script reads them.
+//! Notes and warnings for the user. They go to stderr, to keep stdout for data.
 
 use std::{
     fmt::Display,
@@ -6,30 +6,30 @@ use std::{
     time::Duration,
 };
 
-/// Tells the user how something is understood, or what is going on.
+/// Prints an informational message, such as progress or how an argument was interpreted.
 pub(super) fn note(words: impl Display) {
     say("note", words);
 }
 
-/// Tells the user that something is not as it should be, although the command goes on.
+/// Prints a warning about a problem that does not stop the command.
 pub(super) fn warn(words: impl Display) {
     say("warning", words);
 }
 
 fn say(kind: &str, words: impl Display) {
-    // if stderr is closed, the message is lost
+    // Ignore write errors: stderr may be closed.
     let _ = writeln!(io::stderr(), "{kind}: {}", alluvium_formats::printable::message(&words.to_string()));
 }
 
-/// Waits for something, and tells the user what it is if that takes longer than expected.
+/// Awaits `future`, and prints a "waiting for" note if it takes longer than `WAIT_NOTICE_DELAY`.
 pub(super) async fn waiting_for<T>(what: impl Display, future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     tokio::select! {
         result = &mut future => return result,
-        () = tokio::time::sleep(EXPECTED) => note(format!("waiting for {what}")),
+        () = tokio::time::sleep(WAIT_NOTICE_DELAY) => note(format!("waiting for {what}")),
     }
     future.await
 }
 
-/// How long a wait surprises no user; Kafka keeps the first member of a group for 3 seconds.
-const EXPECTED: Duration = Duration::from_secs(5);
+/// Longer than Kafka's 3-second initial rebalance delay, so that a normal group join prints no note.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(5);

@@ -1,10 +1,10 @@
-//! What commands print: one report of rows as a table, JSON, JSON lines, CSV or names; or a stream of rows.
+//! Command output: a complete report or a stream of rows, printed as a table, JSON, JSON lines, CSV or names.
 //!
 //! ```text
 //! command -> Report { columns, rows (JSON objects), failures } -> table | wide | json | jsonl | csv | name
-//!         -> RowStream: the same modes, row by row, for commands without an end
+//!         -> RowStream: the same modes, row by row, for commands with unbounded output
 //! ```
-//! Data goes to stdout alone. In `json` failures are in the document, in every other mode they go to stderr.
+//! Only data goes to stdout. In `json` failures are in the document, in every other mode they go to stderr.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -26,15 +26,15 @@ pub(crate) enum OutputMode {
     /// Aligned columns.
     #[default]
     Table,
-    /// Aligned columns, with those that are rarely needed.
+    /// Aligned columns, including rarely needed ones.
     Wide,
-    /// One document.
+    /// One JSON document.
     Json,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Jsonl,
     /// Comma-separated values with a header line.
     Csv,
-    /// The first column alone, without a header.
+    /// Only the first column, without a header.
     Name,
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum ColorChoice {
 }
 
 impl ColorChoice {
-    /// Whether a stream that is, or is not, a terminal gets colour.
+    /// Whether to colour a stream. `terminal` is true if the stream is a terminal.
     pub(crate) fn enabled(self, terminal: bool, env: &dyn Fn(&str) -> Option<String>) -> bool {
         let set = |name: &str| env(name).is_some_and(|value| !value.is_empty() && value != "0");
         match self {
@@ -62,11 +62,11 @@ impl ColorChoice {
     }
 }
 
-/// A column of a table: its header, the field of the row that it shows, and how.
+/// An output column: its header, the row field it shows, and its layout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Column {
     header: &'static str,
-    /// Scripts read it, so it stays when `header` changes.
+    /// Separate from `header` because scripts depend on CSV headers staying stable.
     csv_header: &'static str,
     field: &'static str,
     right: bool,
@@ -85,26 +85,26 @@ impl Column {
         Self { header, csv_header: header, field, right: true, wide: false, width: 0 }
     }
 
-    /// The same, shown in `wide` (and `csv`) only.
+    /// Shows the column only in `wide` and `csv` output.
     pub(crate) const fn wide(mut self) -> Self {
         self.wide = true;
         self
     }
 
-    /// The same, with another header in `csv`.
+    /// Overrides the header in `csv` output.
     pub(crate) const fn in_csv(mut self, header: &'static str) -> Self {
         self.csv_header = header;
         self
     }
 
-    /// The same, at least this wide when rows are streamed.
+    /// Sets the column's minimum width in streamed tables.
     pub(crate) const fn at_least(mut self, width: usize) -> Self {
         self.width = width;
         self
     }
 }
 
-/// The version of the JSON envelope; it rises only when something that scripts rely on changes.
+/// Version of the JSON envelope. Increment it only for changes that could break scripts.
 const ENVELOPE_VERSION: u32 = 1;
 
 #[derive(Serialize)]
@@ -139,8 +139,8 @@ impl Report {
         self.rows.push(row);
     }
 
-    /// Sets the sums over all rows, by the fields of their columns. Tables show them below the rows, `json` beside them; in the
-    /// other modes every line is a row.
+    /// Sets the totals, keyed by column field. Tables print them as a last row and `json` as `total`; the other modes
+    /// omit them.
     pub(crate) fn total(&mut self, total: Value) {
         self.total = Some(total);
     }
@@ -151,9 +151,6 @@ impl Report {
     }
 
     /// Prints everything and returns the exit code.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
     pub(crate) fn print(&self, terminal: &Terminal) -> Result<Exit, CommandError> {
         let mut out = io::BufWriter::new(io::stdout().lock());
         self.write(terminal, &mut out)?;
@@ -161,7 +158,7 @@ impl Report {
         drop(out);
         if terminal.mode != OutputMode::Json {
             for failure in &self.failures {
-                terminal.complain(failure);
+                terminal.print_failure(failure);
             }
         }
         Ok(exit_of(&self.failures))
@@ -267,7 +264,7 @@ fn width(text: &str) -> usize {
     text.chars().count()
 }
 
-/// A cell as it is, empty where there is nothing.
+/// A cell's unescaped text; empty for a null or missing field.
 fn raw_cell(row: &Value, column: &Column) -> String {
     match row.get(column.field) {
         None | Some(Value::Null) => String::new(),
@@ -281,7 +278,7 @@ fn raw_cell(row: &Value, column: &Column) -> String {
     }
 }
 
-/// A cell for a person: `-` where there is nothing, control characters escaped, so that no record can move the
+/// A cell's text for display: `-` if empty, and with control characters escaped so that record data cannot move the
 /// cursor or break a line.
 fn table_cell(row: &Value, column: &Column) -> String {
     let raw = raw_cell(row, column);
@@ -302,8 +299,8 @@ fn write_csv(out: &mut dyn Write, cells: impl Iterator<Item = String>) -> io::Re
     writeln!(out, "{}", line.join(","))
 }
 
-/// Rows printed as they come. In `json` the document stays valid however the command ends, as long as
-/// [`RowStream::finish`] is reached.
+/// Prints rows incrementally. `json` output is a valid document even if the command fails, provided that `finish` is
+/// called.
 pub(crate) struct RowStream<'a> {
     columns: Vec<Column>,
     terminal: &'a Terminal,
@@ -314,9 +311,6 @@ pub(crate) struct RowStream<'a> {
 
 impl<'a> RowStream<'a> {
     /// Starts a stream on stdout.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
     pub(crate) fn start(
         command: &'static str,
         columns: &[Column],
@@ -364,10 +358,6 @@ impl<'a> RowStream<'a> {
         Ok(Self { columns, terminal, out, rows: 0, failures: Vec::new() })
     }
 
-    /// Prints a row.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
     pub(crate) fn row(&mut self, row: &Value) -> Result<(), CommandError> {
         match self.terminal.mode {
             OutputMode::Json => {
@@ -399,10 +389,7 @@ impl<'a> RowStream<'a> {
         Ok(())
     }
 
-    /// Prints the contents of a report at once, and returns the exit code of its failures.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
+    /// Appends a report's rows and failures to the stream and flushes. Returns the exit status for those failures.
     pub(crate) fn report(&mut self, report: Report) -> Result<Exit, CommandError> {
         for row in &report.rows {
             self.row(row)?;
@@ -415,26 +402,19 @@ impl<'a> RowStream<'a> {
         Ok(exit)
     }
 
-    /// Adds a failed item, printed where failures go.
+    /// Records a failure. It is printed to stderr now, or in `json` mode at the end of the document.
     pub(crate) fn fail(&mut self, failure: Failure) {
         if self.terminal.mode != OutputMode::Json {
-            self.terminal.complain(&failure);
+            self.terminal.print_failure(&failure);
         }
         self.failures.push(failure);
     }
 
-    /// Hands everything printed so far to stdout.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
     pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
         Ok(self.out.flush()?)
     }
 
     /// Ends the stream and returns the exit code.
-    ///
-    /// # Errors
-    /// Standard output could not be written to.
     pub(crate) fn finish(mut self) -> Result<Exit, CommandError> {
         if self.terminal.mode == OutputMode::Json {
             self.out.write_all(if self.rows == 0 { b"],\"errors\":" } else { b"\n],\"errors\":" })?;
@@ -450,41 +430,40 @@ fn stream_widths(columns: &[Column]) -> Vec<usize> {
     columns.iter().map(|column| column.width.max(column.header.len())).collect()
 }
 
-/// Where and how a command prints.
+/// Output settings for stdout and stderr.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terminal {
-    /// How results are printed.
     pub(crate) mode: OutputMode,
     /// Whether stdout gets colour.
     pub(crate) color: bool,
     /// Whether stderr gets colour.
     pub(crate) error_color: bool,
-    /// Whether stdout is a terminal.
-    pub(crate) is_shown: bool,
-    /// Whether CSV is for a spreadsheet.
+    pub(crate) stdout_is_terminal: bool,
+    /// Whether to escape CSV cells that a spreadsheet would evaluate as formulas (`--escape-formulas`).
     pub(crate) escapes_formulas: bool,
 }
 
 impl Terminal {
-    /// Settles colour for the streams of this process.
+    /// Decides separately for stdout and stderr whether to use colour.
     pub(crate) fn new(mode: OutputMode, color: ColorChoice, env: &dyn Fn(&str) -> Option<String>) -> Self {
         Self {
             mode,
             color: color.enabled(io::stdout().is_terminal(), env),
             error_color: color.enabled(io::stderr().is_terminal(), env),
-            is_shown: io::stdout().is_terminal(),
+            stdout_is_terminal: io::stdout().is_terminal(),
             escapes_formulas: false,
         }
     }
 
     fn write_json(&self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
-        match self.is_shown {
+        match self.stdout_is_terminal {
             true => out.write_all(printable::json(&serde_json::to_string(value)?).as_bytes()),
             false => Ok(serde_json::to_writer(out, value)?),
         }
     }
 
-    /// A pipe or a file gets the value as it is, unless the user has asked for more.
+    /// A CSV cell's text. Control characters are escaped only on a terminal, and formulas only with
+    /// `--escape-formulas`.
     fn csv_cell(&self, row: &Value, column: &Column) -> String {
         let mut cell = raw_cell(row, column);
         if self.escapes_formulas
@@ -493,11 +472,11 @@ impl Terminal {
         {
             cell.insert(0, '\'');
         }
-        if self.is_shown { printable::line(&cell).into_owned() } else { cell }
+        if self.stdout_is_terminal { printable::line(&cell).into_owned() } else { cell }
     }
 
-    /// Prints a failure to stderr: what failed and why, then what to try.
-    pub(crate) fn complain(&self, failure: &Failure) {
+    /// Prints a failure and its hint to stderr.
+    pub(crate) fn print_failure(&self, failure: &Failure) {
         let message = failure.to_string();
         let message = printable::message(&message);
         let mut text = match self.error_color {
@@ -509,17 +488,17 @@ impl Terminal {
             text.push_str(&printable::message(hint));
             text.push('\n');
         }
-        // if stderr is closed, the message is lost
+        // Ignore write errors: stderr may be closed.
         let _ = io::stderr().write_all(text.as_bytes());
     }
 
-    /// Prints to stderr what the user should know although everything worked.
+    /// Prints a warning to stderr.
     pub(crate) fn warn(&self, text: &str) {
-        // if stderr is closed, the message is lost
+        // Ignore write errors: stderr may be closed.
         let _ = writeln!(io::stderr(), "warning: {}", printable::message(text));
     }
 
-    /// Prints the failure of a whole command as the output mode wants it, and returns the exit code.
+    /// Prints a command's fatal error in the current output mode, and returns the exit status.
     pub(crate) fn end(&self, command: &'static str, error: &CommandError) -> Exit {
         match error {
             CommandError::Failure(failure) => {
@@ -529,13 +508,13 @@ impl Terminal {
                     let mut out = io::stdout().lock();
                     let _ = report.write(self, &mut out).and_then(|()| out.flush());
                 } else {
-                    self.complain(failure);
+                    self.print_failure(failure);
                 }
                 failure.exit()
             }
             CommandError::OutputClosed => Exit::Success,
             CommandError::Output(_) => {
-                self.complain(&Failure::local(Exit::Failed, "OUTPUT", "stdout", error.to_string()));
+                self.print_failure(&Failure::local(Exit::Failed, "OUTPUT", "stdout", error.to_string()));
                 Exit::Failed
             }
         }
@@ -550,14 +529,14 @@ pub(crate) fn count_of(count: usize, noun: &str) -> String {
     }
 }
 
-/// Progress of something long on stderr: shown after a second, and only on a terminal; removed when it is dropped.
+/// A progress indicator on stderr. It appears after one second, only on a terminal, and is cleared on drop.
 pub(crate) struct Progress {
     bar: ProgressBar,
     shows: Option<JoinHandle<()>>,
 }
 
 impl Progress {
-    /// Begins; `template` is indicatif's.
+    /// `template` uses the syntax of the `indicatif` crate.
     pub(crate) fn start(template: &str) -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
         if let Ok(style) = ProgressStyle::with_template(template) {
@@ -574,7 +553,6 @@ impl Progress {
         Self { bar, shows }
     }
 
-    /// Sets how much is done.
     pub(crate) fn at(&self, position: u64) {
         self.bar.set_position(position);
     }
@@ -589,7 +567,7 @@ impl Drop for Progress {
     }
 }
 
-/// The environment of this process, as a lookup. Everything else takes it as an argument.
+/// Reads an environment variable. Other code takes this lookup as a parameter, so that tests can replace it.
 pub(crate) fn process_env(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
@@ -609,7 +587,13 @@ mod tests {
     use super::*;
 
     fn terminal(mode: OutputMode) -> Terminal {
-        Terminal { mode, color: false, error_color: false, is_shown: false, escapes_formulas: false }
+        Terminal {
+            mode,
+            color: false,
+            error_color: false,
+            stdout_is_terminal: false,
+            escapes_formulas: false,
+        }
     }
 
     fn report() -> Report {

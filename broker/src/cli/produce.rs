@@ -16,7 +16,7 @@ use alluvium_client::{
 };
 use alluvium_formats::{
     records::json::{JsonReader, NO_VALUE, ProducedRecord},
-    text_input::{TextInput, Wrong},
+    text_input::{InputError, TextInput},
 };
 use bytes::Bytes;
 use clap::Args;
@@ -36,13 +36,12 @@ use crate::cli::error::CommandError;
 
 #[derive(Args)]
 #[command(
-    after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n; UTF-16 is converted.\n\
-                        Formats (-f): %k key (none if empty), %v value, %p partition, %d timestamp; %K %V lengths that are read \
-                        first, such as -f '%V{big32}%v', which keeps every byte; \\n \\t \\xNN.\n\
-                        JSON (--jsonl): {\"key\":\"k\",\"value\":\"v\",\"timestamp\":1700000000000,\"headers\":[[\"name\",\"value\"]]}, \
-                        one a line or in an array; also what `consume --jsonl`, `kcat -J` and `rpk` print.\n\
-                        Timestamps: 2013-01-15T10:00:00Z, or a number whose digits tell whether it has seconds (10), \
-                        milliseconds (13), micro- or nanoseconds."
+    after_help = "Without -f, --csv and --jsonl each line is a value. Lines end in \\n or \\r\\n; UTF-16 is converted.\nFormats \
+     (-f): %k key (none if empty), %v value, %p partition, %d timestamp; %K %V lengths that are read first, such as -f \
+     '%V{big32}%v', which keeps every byte; \\n \\t \\xNN.\nJSON (--jsonl): \
+     {\"key\":\"k\",\"value\":\"v\",\"timestamp\":1700000000000,\"headers\":[[\"name\",\"value\"]]}, one per line or \
+     in an array; also what `consume --jsonl`, `kcat -J` and `rpk` print.\nTimestamps: 2013-01-15T10:00:00Z, or an \
+     epoch time whose digit count gives the unit: seconds (10), milliseconds (13), micro- or nanoseconds."
 )]
 pub(super) struct ProduceArgs {
     /// The topic
@@ -51,22 +50,22 @@ pub(super) struct ProduceArgs {
     /// Values, one record each [default: records from --file or standard input]
     #[arg(value_name = "VALUE", conflicts_with_all = ["format", "jsonl", "file"])]
     values: Vec<String>,
-    /// Key of every record that has none of its own
+    /// Key for records that do not specify one
     #[arg(short, long)]
     key: Option<String>,
-    /// A header of every record; may be repeated
+    /// Header to add to every record; may be repeated
     #[arg(short = 'H', long, value_name = "NAME=VALUE")]
     header: Vec<String>,
     /// Partition of every record [default: by key]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
-    /// Compression
+    /// Compression codec
     #[arg(short = 'z', long, default_value = "none", value_name = "CODEC", value_parser = codec_parser())]
     compression: Codec,
-    /// How the input is cut into records
+    /// Format used to split the input into records
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "jsonl")]
     format: Option<String>,
-    /// The input is JSON records: one a line, or an array
+    /// The input is JSON records: one per line, or an array
     #[arg(long)]
     jsonl: bool,
     #[command(flatten)]
@@ -74,27 +73,27 @@ pub(super) struct ProduceArgs {
     /// In lines, formats and CSV, the text that stands for null, as `consume --null` writes it
     #[arg(long, value_name = "TEXT", conflicts_with = "jsonl")]
     null: Option<String>,
-    /// Begin at this line of the input, to go on where an error or an interrupt has ended the command
+    /// Start at this input line, to resume after an error or interrupt
     #[arg(long, value_name = "N", default_value_t = 1, hide_default_value = true,
           value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
     /// Read records from this file
     #[arg(short = 'F', long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Who has to have a record: all replicas in sync, the leader (1), nobody (0)
+    /// Required acknowledgements: all in-sync replicas (all), the leader (1), or none (0)
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,
     /// Write a tombstone: a null value for the key
     #[arg(long, requires = "key", conflicts_with_all = ["values", "format", "jsonl", "file"])]
     tombstone: bool,
-    /// Write all records in one transaction: readers of committed records see all of them, or none
+    /// Write all records in one transaction: read_committed consumers see all of them, or none
     #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = "", require_equals = true)]
     tx: Option<String>,
-    /// Records a second, at most
+    /// Maximum records per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
-    /// How long a record may take, with all attempts [default: 60s]
+    /// Time limit for delivering a record, including retries [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     delivery_timeout: Option<Duration>,
 }
@@ -102,7 +101,7 @@ pub(super) struct ProduceArgs {
 fn positive_duration(text: &str) -> Result<Duration, &'static str> {
     let ms = alluvium_formats::time::parse_duration(text).filter(|ms| (1..=i64::from(i32::MAX)).contains(ms));
     ms.map(|ms| Duration::from_millis(ms.unsigned_abs()))
-        .ok_or("write a duration up to 24 days, such as 5s or 2m")
+        .ok_or("expected a duration of up to 24 days, such as 5s or 2m")
 }
 
 pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exit, CommandError> {
@@ -129,7 +128,7 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         arguments.values.iter().find(|value| value.contains('.') && std::path::Path::new(value).is_file())
     {
         warn(format!(
-            "'{name}' is sent as a value, although a file has this name; -F {name} sends what is in it"
+            "'{name}' is sent as a value, although a file has this name; -F {name} sends its contents"
         ));
     }
     let from_arguments = !arguments.values.is_empty() || arguments.tombstone;
@@ -143,7 +142,7 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         ProducerOptions { acks: arguments.acks, codec: arguments.compression, delivery_timeout, ..usual };
     let options = match from_arguments {
         true => options,
-        // a stream of records gains from larger batches, and no user waits for a single one
+        // Streamed input benefits from larger batches, and per-record latency does not matter.
         false => ProducerOptions { batch_bytes: 64 << 10, linger: Duration::from_millis(5), ..options },
     };
     if arguments.tx.is_some() && arguments.acks != -1 {
@@ -173,7 +172,7 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         None => produce_values(context, &arguments, producer, deliveries, complete).await,
         Some(text) => {
             if arguments.file.is_none() && io::stdin().is_terminal() && io::stderr().is_terminal() {
-                note("each line becomes a record; Ctrl-D ends");
+                note("each line becomes a record; press Ctrl-D to finish");
             }
             let input = Input::start(text, reader, arguments.from_line);
             produce_stream(context, &arguments, producer, deliveries, input, complete).await
@@ -183,13 +182,13 @@ pub(super) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         let is_whole = matches!(produced, Ok(Exit::Success));
         transaction.end(&client, is_whole).await?;
         if !is_whole {
-            note("the transaction was aborted: readers of committed records see none of these");
+            note("the transaction was aborted: read_committed consumers see none of these records");
         }
     }
     produced
 }
 
-/// The failure for a topic that does not exist. Perhaps its name is mistyped, perhaps it still has to be created.
+/// Adds a hint to an unknown-topic error: a similar existing name, if any, and the command that creates the topic.
 async fn missing(client: &Client, topic: &str, failure: Failure) -> Failure {
     let topics = client.metadata(None).await.map(|metadata| metadata.topics).unwrap_or_default();
     let near = closest(topic, topics.iter().filter_map(|topic| topic.name.as_deref()));
@@ -208,16 +207,16 @@ fn open_input(arguments: &ProduceArgs) -> Result<TextInput, Failure> {
     })
 }
 
-/// How the input is cut into records.
+/// The parser that splits the input into records.
 enum Reader {
     Json(JsonReader),
     Format(RecordReader),
-    /// With the text that stands for null.
+    /// The second field is the `--null` text.
     Csv(CsvArgs, Option<String>),
 }
 
-/// Gives the next record with its number.
-type Records = Box<dyn FnMut() -> Result<Option<(u64, ProducedRecord)>, Wrong>>;
+/// Returns the next record with its line or record number.
+type Records = Box<dyn FnMut() -> Result<Option<(u64, ProducedRecord)>, InputError>>;
 
 impl Reader {
     fn over(self, mut text: TextInput) -> Records {
@@ -232,15 +231,16 @@ impl Reader {
     }
 }
 
-/// What to tell a user whose input is read as plain lines, if its name or its first line suggests something else.
-fn suspicion(name: &str, first: &[u8]) -> Option<&'static str> {
+/// Returns a warning if input that is read as plain lines looks like CSV or a JSON document, judging by its file name
+/// or first line.
+fn input_format_warning(name: &str, first: &[u8]) -> Option<&'static str> {
     let is_name = |cell: &[u8]| {
         let cell = cell.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\"")).unwrap_or(cell);
         cell.first().is_some_and(u8::is_ascii_alphabetic)
             && cell.iter().all(|it| it.is_ascii_alphanumeric() || !it.is_ascii() || b"_- .()/%#".contains(it))
     };
     let is_header = |separator: &u8| {
-        // a key and a value may have a tab between them
+        // Require three tab-separated cells, since two could be a key and a value.
         let least = if *separator == b'\t' { 3 } else { 2 };
         first.split(|it| it == separator).count() >= least && first.split(|it| it == separator).all(is_name)
     };
@@ -255,25 +255,25 @@ fn suspicion(name: &str, first: &[u8]) -> Option<&'static str> {
         .then_some("it looks like one JSON document, but each line becomes a record; --jsonl reads records, and jq -c '.[]' makes a line of each element")
 }
 
-/// Records as they are cut out of the input.
+/// The stream of records parsed from the input.
 struct Input {
-    /// The file, or standard input.
+    /// The input's name in messages.
     name: String,
-    /// What is counted: lines, or records where a format cuts bytes.
+    /// The unit of positions in messages: "line", or "record" for formats that are not line-based.
     unit: &'static str,
-    /// Each record with its number; an error is the last item.
-    records: mpsc::Receiver<Result<(u64, ProducedRecord), Wrong>>,
+    /// Parsed records with their line or record numbers. An error ends the stream.
+    records: mpsc::Receiver<Result<(u64, ProducedRecord), InputError>>,
 }
 
 impl Input {
-    /// Reads on a thread of its own, because standard input may wait for a user.
+    /// Reads on a separate thread, because standard input can block indefinitely.
     fn start(text: TextInput, reader: Reader, from: u64) -> Self {
         let unit = match &reader {
             Reader::Json(_) | Reader::Csv(..) => "line",
             Reader::Format(reader) => reader.unit(),
         };
         let name = text.name().to_owned();
-        // few: each may have megabytes
+        // Keep the channel small: a record can be megabytes.
         let (sender, records) = mpsc::channel(64);
         std::thread::spawn(move || {
             let (mut read, mut is_all_skipped) = (reader.over(text), from > 1);
@@ -298,29 +298,29 @@ impl Input {
         Self { name, unit, records }
     }
 
-    /// The place of a line or record in the input.
+    /// Formats an input position for messages, e.g. `data.csv, line 7`.
     fn place(&self, number: u64) -> String {
         format!("{}, {} {number}", self.name, self.unit)
     }
 
-    /// Adds to a failure the line or record from which on nothing was sent, and how to go on.
+    /// Adds to `failure` the input position where sending stopped, and a hint on how to resume.
     fn stopped_at(&self, number: u64, last: bool, failure: Failure) -> Failure {
         let message = format!("{}: {}; nothing from there on was sent", self.place(number), failure.message);
-        let failure = failure.worded(message);
+        let failure = failure.with_message(message);
         match (number, last) {
-            // the whole input is of another kind
+            // A fatal error on the first line means the input has the wrong format, so a resume hint would not help.
             (1, true) => failure,
-            (1, false) => failure.hint("correct it, or leave it out with --from-line 2"),
-            (_, true) => failure.hint(format!("correct it and go on with --from-line {number}")),
+            (1, false) => failure.hint("correct it, or skip it with --from-line 2"),
+            (_, true) => failure.hint(format!("correct it and resume with --from-line {number}")),
             (_, false) => failure.hint(format!(
-                "correct it and go on with --from-line {number}, or with --from-line {} to leave it out",
+                "correct it and resume with --from-line {number}, or with --from-line {} to skip it",
                 number + 1
             )),
         }
     }
 }
 
-/// A few records: a row for each.
+/// Produces the values given as arguments, and prints one row per record.
 async fn produce_values(
     context: &Context,
     arguments: &ProduceArgs,
@@ -343,7 +343,7 @@ async fn produce_values(
     };
     let mut interrupt = std::pin::pin!(interrupted());
     let began = Instant::now();
-    // one at a time, so that the latency is the broker's
+    // Send one record at a time, so that the reported latency excludes client-side queueing.
     for (token, value) in (0_u64..).zip(values) {
         let record = complete(ProducedRecord { value, ..Default::default() });
         let sent = async {
@@ -373,17 +373,17 @@ async fn produce_values(
     report.print(&context.terminal)
 }
 
-/// The numbers of the lines whose records are in flight, in the order in which they were sent.
+/// Input line numbers of in-flight records, in send order.
 #[derive(Default)]
 struct Lines {
-    /// The token of the first line.
+    /// The delivery token of `lines[0]`.
     first: u64,
     /// `None` once the outcome of the record is known.
     lines: VecDeque<Option<u64>>,
 }
 
 impl Lines {
-    /// Returns the line of a record whose outcome is now known.
+    /// Marks a record as completed and returns its input line number.
     fn settle(&mut self, token: u64) -> u64 {
         let place = token.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
         let line = place.and_then(|place| self.lines.get_mut(place)).and_then(Option::take);
@@ -394,43 +394,43 @@ impl Lines {
         line.unwrap_or(0)
     }
 
-    /// The first line whose outcome is not known.
+    /// The input line of the oldest record still in flight.
     fn unsettled(&self) -> Option<u64> {
         self.lines.front().copied().flatten()
     }
 }
 
-/// The outcome of a stream of records.
+/// Delivery results for streamed input.
 #[derive(Default)]
-struct Tally {
+struct DeliveryStats {
     sent: u64,
     bytes: usize,
     written: u64,
     partitions: BTreeSet<i32>,
-    on_their_way: Lines,
-    refused: Lost,
-    /// Records that may or may not be written.
-    in_doubt: Lost,
-    /// The first line that was lost because no more could be sent.
+    in_flight: Lines,
+    refused: FailedRecords,
+    /// Records that may or may not have been written.
+    in_doubt: FailedRecords,
+    /// The earliest input line whose record failed with an error that stops further sending.
     ended_at: Option<u64>,
 }
 
-/// Records that were not acknowledged, and the failure of the first.
+/// A count of unacknowledged records, with the first error.
 #[derive(Default)]
-struct Lost {
+struct FailedRecords {
     records: u64,
     first: Option<Failure>,
-    /// The first of their lines.
+    /// Their input line numbers, at most `MAX_REPORTED_LINES`.
     lines: Vec<u64>,
 }
 
-/// How many lines of refused records are named.
-const NAMED_LINES: usize = 10;
+/// Maximum number of failed input lines listed in the error message.
+const MAX_REPORTED_LINES: usize = 10;
 
-impl Tally {
+impl DeliveryStats {
     /// Counts a delivery; `false` if the remaining records would fail in the same way.
     fn settle(&mut self, delivery: Delivery, input: &Input) -> bool {
-        let line = self.on_their_way.settle(delivery.token);
+        let line = self.in_flight.settle(delivery.token);
         let failure = match delivery.result {
             Ok(_) => {
                 self.written += 1;
@@ -440,21 +440,21 @@ impl Tally {
             Err(failure) => failure,
         };
         let message = format!("{}: {}", input.place(line), failure.message);
-        let goes_on = failure.exit() == Exit::Failed;
-        let failure = failure.worded(message);
+        let can_continue = failure.exit() == Exit::Failed;
+        let failure = failure.with_message(message);
         if self.refused.records + self.in_doubt.records == 0 {
             warn(&failure);
         }
-        if !goes_on {
+        if !can_continue {
             self.ended_at = Some(self.ended_at.map_or(line, |first| first.min(line)));
         }
         let lost = if failure.name == NOT_CONFIRMED { &mut self.in_doubt } else { &mut self.refused };
         lost.records += 1;
         lost.first.get_or_insert(failure);
-        if lost.lines.len() < NAMED_LINES {
+        if lost.lines.len() < MAX_REPORTED_LINES {
             lost.lines.push(line);
         }
-        goes_on
+        can_continue
     }
 
     /// The number of records whose outcome is known.
@@ -462,18 +462,18 @@ impl Tally {
         self.written + self.refused.records + self.in_doubt.records
     }
 
-    /// How to go on if not everything was sent.
+    /// A hint on how to resume, if sending stopped early.
     fn resume(&self) -> Option<String> {
-        let line = self.ended_at.into_iter().chain(self.on_their_way.unsettled()).min()?;
+        let line = self.ended_at.into_iter().chain(self.in_flight.unsettled()).min()?;
         Some(format!(
-            "go on with --from-line {line}: all before it is settled, what is behind it may come twice"
+            "resume with --from-line {line}: all earlier lines are done, later ones may be written twice"
         ))
     }
 
-    /// Adds one row for all records, and what was lost.
+    /// Adds a summary row to `report`, and failures for rejected or unconfirmed records.
     fn report(self, topic: &str, unit: &str, took: Duration, report: &mut Report) {
         let seconds = took.as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "a rate is for reading")]
+        #[expect(clippy::cast_precision_loss, reason = "for display only")]
         let rate = self.written as f64 / seconds.max(1e-9);
         report.row(json!({
             "topic": topic,
@@ -502,15 +502,15 @@ impl Tally {
                 format!("{refused} of {sent} records were not written; the first: {}", first.message);
             if refused > 1 && resume.is_none() {
                 let lines: Vec<String> = self.refused.lines.iter().map(u64::to_string).collect();
-                let more = if refused > NAMED_LINES as u64 { ", .." } else { "" };
+                let more = if refused > MAX_REPORTED_LINES as u64 { ", .." } else { "" };
                 message.push_str(&format!("; {unit}s {}{more}", lines.join(", ")));
             }
-            report.fail(hinted(first.worded(message)));
+            report.fail(hinted(first.with_message(message)));
         }
     }
 }
 
-/// A stream of records: one row for all.
+/// Produces records from a file or standard input, and prints one summary row.
 async fn produce_stream(
     context: &Context,
     arguments: &ProduceArgs,
@@ -531,8 +531,8 @@ async fn produce_stream(
             Column::right("RECORDS/S", "records_per_second"),
         ],
     );
-    let mut tally = Tally::default();
-    // when the producer is dropped nothing more is sent, but what was sent is waited for
+    let mut stats = DeliveryStats::default();
+    // Setting this to `None` stops sending; the loop still waits for in-flight records.
     let mut producer = Some(producer);
     let mut interrupt = std::pin::pin!(interrupted());
     let mut exit = Exit::Success;
@@ -542,19 +542,19 @@ async fn produce_stream(
         .then(|| Progress::start("{spinner} {human_pos} records, {per_sec}, {elapsed}"));
     let mut interrupted_at = None;
     let (mut remarks, mut last_sent) = (Vec::new(), 0);
-    // since when no record was acknowledged; none once the user was told
+    // Start of the current period without acknowledgements; `None` once the stall warning has been printed.
     let mut silent_since = Some(began);
-    while producer.is_some() || tally.settled() < tally.sent {
+    while producer.is_some() || stats.settled() < stats.sent {
         if let Some(progress) = &progress {
-            progress.at(tally.settled());
+            progress.at(stats.settled());
         }
         tokio::select! {
             Some(delivery) = deliveries.recv() => {
                 if delivery.result.is_ok() {
                     silent_since = Some(Instant::now());
                 }
-                if !tally.settle(delivery, &input) {
-                    // send nothing more: the user can go on from there
+                if !stats.settle(delivery, &input) {
+                    // Stop sending, so that the user can resume from the failed line.
                     producer = None;
                 }
             }
@@ -572,18 +572,18 @@ async fn produce_stream(
                         remarks.push(remark);
                     }
                     let are_lines = arguments.format.is_none() && !arguments.jsonl && !arguments.table.csv;
-                    if are_lines && number == 1 && let Some(doubt) = suspicion(&input.name, record.value.as_deref().unwrap_or_default()) {
-                        warn(format!("{}: {doubt}", input.name));
+                    if are_lines && number == 1 && let Some(warning) = input_format_warning(&input.name, record.value.as_deref().unwrap_or_default()) {
+                        warn(format!("{}: {warning}", input.name));
                     }
                     let record = complete(record);
                     let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Bytes::len));
                     let Some(sending) = &mut producer else { continue };
-                    if tally.settled() == tally.sent {
+                    if stats.settled() == stats.sent {
                         silent_since = Some(Instant::now());
                     }
                     let sent = async {
-                        pace(began, tally.sent, arguments.rate).await;
-                        sending.send(record, tally.sent).await
+                        pace(began, stats.sent, arguments.rate).await;
+                        sending.send(record, stats.sent).await
                     };
                     let sent = tokio::select! {
                         sent = sent => sent,
@@ -596,10 +596,10 @@ async fn produce_stream(
                     };
                     match sent {
                         Ok(()) => {
-                            tally.sent += 1;
-                            tally.on_their_way.lines.push_back(Some(number));
+                            stats.sent += 1;
+                            stats.in_flight.lines.push_back(Some(number));
                             last_sent = number;
-                            tally.bytes += bytes.iter().sum::<usize>();
+                            stats.bytes += bytes.iter().sum::<usize>();
                         }
                         Err(failure) => {
                             report.fail(input.stopped_at(number, false, failure));
@@ -609,33 +609,33 @@ async fn produce_stream(
                 }
             },
             () = &mut interrupt, if exit == Exit::Success => {
-                // read nothing more, but finish what was read
+                // Stop reading input, but wait for in-flight records.
                 exit = Exit::Interrupted;
                 interrupted_at = Some(Instant::now());
                 producer = None;
             }
-            () = due(silent_since, SILENCE), if tally.settled() < tally.sent => {
+            () = due(silent_since, STALL_WARNING_DELAY), if stats.settled() < stats.sent => {
                 silent_since = None;
-                warn(format!("no broker has taken any record for {} s, trying on", SILENCE.as_secs()));
+                warn(format!("no record has been acknowledged for {} s, retrying", STALL_WARNING_DELAY.as_secs()));
             }
-            () = due(interrupted_at, DRAIN) => break,
+            () = due(interrupted_at, DRAIN_TIMEOUT) => break,
         }
     }
     drop(progress);
-    if exit == Exit::Interrupted && arguments.file.is_some() && tally.settled() == tally.sent {
-        note(format!("ended behind {}; --from-line {} goes on there", input.place(last_sent), last_sent + 1));
+    if exit == Exit::Interrupted && arguments.file.is_some() && stats.settled() == stats.sent {
+        note(format!("stopped after {}; resume with --from-line {}", input.place(last_sent), last_sent + 1));
     }
-    tally.report(&arguments.topic, input.unit, began.elapsed(), &mut report);
+    stats.report(&arguments.topic, input.unit, began.elapsed(), &mut report);
     let printed = report.print(&context.terminal)?;
     Ok(if exit == Exit::Success { printed } else { exit })
 }
 
-/// How long an interrupted command waits for the records that it sent.
-const DRAIN: Duration = Duration::from_secs(5);
-/// How long brokers may acknowledge nothing before the user is told.
-const SILENCE: Duration = Duration::from_secs(5);
+/// How long to wait for in-flight records after an interrupt.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to go without an acknowledgement before printing a warning.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// Waits until something is so long ago; for ever where it has not happened.
+/// Sleeps until `since + after`, or forever if `since` is `None`.
 async fn due(since: Option<Instant>, after: Duration) {
     match since {
         Some(since) => tokio::time::sleep_until(since + after).await,
@@ -643,10 +643,10 @@ async fn due(since: Option<Instant>, after: Duration) {
     }
 }
 
-/// Waits until the record of this number is due.
+/// Enforces `--rate` by sleeping until the scheduled time of record `number`.
 async fn pace(began: Instant, number: u64, rate: Option<u64>) {
     if let Some(rate) = rate {
-        #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+        #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
         let due = Duration::from_secs_f64(number as f64 / rate as f64);
         tokio::time::sleep_until(began + due).await;
     }
@@ -659,22 +659,23 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// In whatever order records arrive, each gives back its own line, and the first that is missing is known.
+        /// For any completion order, each token maps to its input line, and `unsettled` returns the oldest line still
+        /// in flight.
         #[test]
-        fn lines_are_given_back(steps in vec((1..4_u64, any::<prop::sample::Index>()), 1..40)) {
+        fn deliveries_map_to_their_input_lines(steps in vec((1..4_u64, any::<prop::sample::Index>()), 1..40)) {
             let mut lines = Lines::default();
-            let mut on_their_way = Vec::new();
+            let mut in_flight = Vec::new();
             let mut line = 0;
             for ((step, arrived), token) in steps.into_iter().zip(0_u64..) {
                 line += step;
                 lines.lines.push_back(Some(line));
-                on_their_way.push((token, line));
-                // two of three arrive
+                in_flight.push((token, line));
+                // Complete a random record in two of every three steps.
                 if token % 3 > 0 {
-                    let (token, line) = on_their_way.swap_remove(arrived.index(on_their_way.len()));
+                    let (token, line) = in_flight.swap_remove(arrived.index(in_flight.len()));
                     prop_assert_eq!(lines.settle(token), line);
                 }
-                let first = on_their_way.iter().map(|(_, line)| *line).min();
+                let first = in_flight.iter().map(|(_, line)| *line).min();
                 prop_assert_eq!(lines.unsettled(), first);
             }
         }

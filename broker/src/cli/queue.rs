@@ -1,4 +1,4 @@
-//! `alluvium queue`: where share groups stand, moving them, and sending dead letters back.
+//! `alluvium queue`: shows and resets share group offsets, and redrives dead-letter records.
 
 mod redrive;
 
@@ -30,20 +30,20 @@ const COUNTS: [Column; 5] = [
     Column::right("OLDEST-MS", "oldest_age_ms"),
 ];
 
-/// Show and move the queues of share groups, and send dead letters back
+/// Inspect and reset share group queues, and redrive dead-letter records
 #[derive(Subcommand)]
 #[command(
-    after_help = "`consume --share-group` takes records; `group config` and `group delete` work for queues, too."
+    after_help = "`consume --share-group` receives records; `group config` and `group delete` work for queues, too."
 )]
 pub(super) enum QueueCommand {
-    /// List the queues, with their records by state
+    /// List queues with their record counts by state
     List,
-    /// Show the first unfinished record of each partition, and the records by state
+    /// Show each partition's start offset and record counts by state
     Describe {
         /// The share group
         group: String,
     },
-    /// Have a queue without members begin anew at a place; makes it if there is none
+    /// Reset the start offsets of a queue that has no members; creates the queue if needed
     Seek {
         /// The share group
         group: String,
@@ -53,14 +53,14 @@ pub(super) enum QueueCommand {
         #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
         to: String,
     },
-    /// Send back the dead letters that were not sent back yet
+    /// Send dead-letter records back to their source partitions, skipping those already redriven
     Redrive {
         /// The share group
         group: String,
-        /// Only these letters, by their places in the dead-letter topic
+        /// Only the records at these positions in the dead-letter topic
         #[arg(long, value_name = "PARTITION:OFFSET,..", value_delimiter = ',')]
         letters: Vec<String>,
-        /// Only letters with this text in their key, value or headers
+        /// Only records with this text in their key, value or headers
         #[arg(long, value_name = "TEXT")]
         filter: Option<String>,
     },
@@ -110,7 +110,7 @@ pub(super) async fn run(context: &Context, command: QueueCommand) -> Result<Exit
         Column::right("START", "start"),
         Column::right("UNFINISHED", "unfinished"),
     ];
-    // scripts read CSV by the number of its columns
+    // Omit the extra columns from CSV, because scripts depend on its column count.
     columns.extend(COUNTS.into_iter().filter(|_| context.terminal.mode != OutputMode::Csv));
     let mut report = Report::new(command.name(), &columns);
     for (TopicPartition { topic, partition }, it) in queues {
@@ -137,7 +137,7 @@ async fn list(context: &Context, client: &Client) -> Result<Exit, CommandError> 
     report.print(&context.terminal)
 }
 
-/// Adds the sums over some partitions to a row. A sum is null if a leader did not respond.
+/// Adds record counts, summed over `partitions`, to a row. A sum is null if any partition's leader did not respond.
 fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
     let sum = |of: fn(&ResponsePartition) -> i64| {
         partitions.iter().map(|it| Some(of(it)).filter(|it| *it >= 0)).sum::<Option<i64>>()
@@ -153,7 +153,7 @@ fn with_counts(mut row: Value, partitions: &[&ResponsePartition]) -> Value {
 
 async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: &str) -> Result<(), Failure> {
     let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(to, context.clock.now_ms()) else {
-        return Err(Failure::usage("--to", format!("--to {to}: that is no place"))
+        return Err(Failure::usage("--to", format!("--to {to}: not a valid offset or time"))
             .hint("start, end, 10, -5, @2026-02-14 or @-1h"));
     };
     let limits = client.watermarks(&client.partitions(&[topic.into()]).await?).await?;
@@ -166,7 +166,7 @@ async fn seek(context: &Context, client: &Client, group: &str, topic: &str, to: 
         group_id: group.into(),
         topics: vec![RequestTopic { topic_name: topic.into(), partitions }],
     };
-    let moved = client.ask_coordinator(group, &request, |answer| {
+    let moved = client.request_coordinator(group, &request, |answer| {
         let mut codes = answer.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code);
         codes.find(|code| *code != 0).unwrap_or(answer.error_code)
     });

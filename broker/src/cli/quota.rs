@@ -1,4 +1,4 @@
-//! `alluvium quota`: how much of each broker a user, a client id or an address may use.
+//! `alluvium quota`: manages per-broker quotas for users, client IDs and IP addresses.
 
 use alluvium_client::{Client, connection::succeeded, failure::Exit};
 use alluvium_protocol::{
@@ -17,14 +17,15 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// Stands for each name that has no quota of its own.
+/// Denotes the default entity, whose quota applies to every name without its own.
 const DEFAULT: &str = "*";
 
 #[derive(Subcommand)]
-#[command(after_help = "\
-    Of users and client ids: producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate.\n\
-    Of addresses: connection_creation_rate. Each counts per second and broker.\n\n\
-    alluvium quota set --for-user ann producer_byte_rate=1048576")]
+#[command(
+    after_help = "For users and client IDs: producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate.\nFor \
+ addresses: connection_creation_rate. All rates are per second and per broker.\n\nalluvium quota set --for-user ann \
+ producer_byte_rate=1048576"
+)]
 pub(super) enum QuotaCommand {
     /// Set quotas
     Set {
@@ -38,7 +39,7 @@ pub(super) enum QuotaCommand {
     Unset {
         #[command(flatten)]
         entity: Entity,
-        /// Their names
+        /// Quota names
         #[arg(required = true, value_name = "QUOTA")]
         quotas: Vec<String>,
     },
@@ -49,20 +50,21 @@ pub(super) enum QuotaCommand {
 #[derive(Args)]
 #[group(required = true, multiple = true)]
 pub(super) struct Entity {
-    /// A user, or * for each one without a quota of its own
+    /// User name, or * for the default user quota
     #[arg(long, value_name = "USER")]
     for_user: Option<String>,
-    /// A client id, or *; with --for-user, that user's clients of this id
+    /// Client ID, or * for the default; with --for-user, only that user's clients with this ID
     #[arg(long, value_name = "ID")]
     for_client: Option<String>,
-    /// An address, or *
+    /// IP address, or * for the default
     #[arg(long, value_name = "IP", conflicts_with_all = ["for_user", "for_client"])]
     for_ip: Option<String>,
 }
 
 fn with_value(text: &str) -> Result<OpData, String> {
-    let (key, value) = text.split_once('=').ok_or("it is not QUOTA=NUMBER")?;
-    let value = value.trim().parse().map_err(|_| format!("'{value}' is no number without a unit"))?;
+    let (key, value) = text.split_once('=').ok_or("expected QUOTA=NUMBER")?;
+    let value =
+        value.trim().parse().map_err(|_| format!("'{value}' is not a number (units are not supported)"))?;
     Ok(OpData { key: Str::from(key.trim()), value, remove: false })
 }
 
@@ -122,7 +124,7 @@ pub(super) async fn run(context: &Context, command: QuotaCommand) -> Result<Exit
     ops.iter().for_each(|it| report.row(row(&entity, &it.key, (!it.remove).then_some(it.value))));
     let request =
         AlterClientQuotasRequest { entries: vec![QuotaAlteration { entity, ops }], validate_only: false };
-    for result in client.ask_admin(&request).await?.entries {
+    for result in client.request_admin(&request).await?.entries {
         succeeded(result.error_code, "quotas", result.error_message.as_deref())?;
     }
     report.print(&context.terminal)

@@ -1,32 +1,31 @@
-//! The percent formats of `-f`: how `consume` prints a record and how `produce` cuts its input into records.
+//! The `%` format strings of `-f`, which define how `consume` prints records and how `produce` parses its input.
 //!
 //! ```text
 //! %t topic   %k key   %v value   %p partition   %o offset   %d timestamp   %h headers
 //! %T %K %V   length in bytes of topic, key, value (-1 for a null key or value)   %H number of headers
-//! %h{%k=%v } each header by a format of its own; plain %h is name=value, comma-separated   %% a percent sign
+//! %h{%k=%v } each header in the nested format; plain %h is name=value, comma-separated   %% a percent sign
 //! \n \t \r \0 \\ \xNN   escapes
 //! ```
-//! In braces behind the letter: text `{hex}`, `{base64}`; numbers `{ascii}` (as without braces), `{big8}` `{big16}`
-//! `{big32}` `{big64}` `{little8}` .. `{little64}`, `{hex8}` .. `{hex64}`; time `{ms}` (as without), `{s}`,
+//! Modifiers follow in braces: text `{hex}`, `{base64}`; numbers `{ascii}` (default), `{big8}` `{big16}`
+//! `{big32}` `{big64}` `{little8}` .. `{little64}`, `{hex8}` .. `{hex64}`; time `{ms}` (default), `{s}`,
 //! `{rfc3339}`. The grammar is rpk's.
 //!
-//! When a record is read, text reaches to the literal that follows it (or the end of the input), or is as long as a length
-//! read before it says: `-f '%k\t%v\n'`, `-f '%V{big32}%v'`. A format that ends a record with `\n`, and nowhere else has one,
-//! cuts each line by itself: one without a delimiter is an error, not the beginning of the next one's key.
+//! When parsing, a text field extends to the next literal (or the end of the input), unless an earlier length field
+//! gives its size: `-f '%k\t%v\n'`, `-f '%V{big32}%v'`. If the format's only `\n` is at its end, each line is parsed on
+//! its own, so a missing delimiter is an error instead of making the field run into the next line.
 //!
-//! A null key or value is written as nothing, or as the text of `--null`. Read again, that text is null; without it an empty
-//! key is null and an empty value is empty.
+//! A null key or value is printed as empty, or as the `--null` text, which parses back to null. Without `--null`, an
+//! empty key parses as null and an empty value as empty.
 
 use std::io::{self, BufRead, Read};
 
 use alluvium_formats::{
     records::json::{ConsumedRecord, ProducedRecord, encode_base64},
-    text_input::{TextInput, Wrong},
+    text_input::{InputError, TextInput},
     time::{Instant, Rfc3339, TIME_FORMS},
 };
 use bytes::Bytes;
 
-/// A field of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
     Topic,
@@ -44,15 +43,15 @@ enum Field {
 /// How a field is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Style {
-    /// Text as it is, numbers in decimal.
+    /// Raw text, or a decimal number.
     Plain,
     Hex,
     Base64,
-    /// Bytes of the number, most significant first.
+    /// A big-endian integer of this many bytes.
     Big(usize),
-    /// Bytes of the number, least significant first.
+    /// A little-endian integer of this many bytes.
     Little(usize),
-    /// Hexadecimal digits of so many bytes.
+    /// An integer of this many bytes, in hexadecimal.
     HexDigits(usize),
     Milliseconds,
     Seconds,
@@ -63,7 +62,8 @@ enum Style {
 enum Piece {
     Literal(Vec<u8>),
     Field(Field, Style),
-    /// Each header by pieces of its own, in which key and value are the header's; `None` is `name=value`, with commas.
+    /// `%h`: a nested format applied to each header, where `%k` and `%v` are the header's name and value. `None` prints
+    /// comma-separated `name=value` pairs.
     Headers(Option<Vec<Piece>>),
 }
 
@@ -71,15 +71,11 @@ enum Piece {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordFormat {
     pieces: Vec<Piece>,
-    /// The text that stands for null.
+    /// The text that represents null (`--null`).
     null: Option<Vec<u8>>,
 }
 
 impl RecordFormat {
-    /// Parses a format.
-    ///
-    /// # Errors
-    /// What is wrong with it.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut characters = text.chars().peekable();
         let mut pieces = Vec::new();
@@ -109,7 +105,7 @@ impl RecordFormat {
         Ok(Self { pieces, null: None })
     }
 
-    /// The same with a text that stands for a null key or value.
+    /// Sets the text that represents a null key or value.
     pub(crate) fn with_null(self, null: Option<&str>) -> Self {
         Self { null: null.map(|text| text.as_bytes().to_vec()), ..self }
     }
@@ -147,10 +143,10 @@ impl RecordFormat {
         }
     }
 
-    /// Makes a reader of records in this format.
+    /// Creates a parser for input in this format.
     ///
-    /// # Errors
-    /// Why this format cannot be read: two fields with nothing between them, or a field that only a broker knows.
+    /// Fails if the format is output-only, e.g. it has adjacent fields with no delimiter, or a broker-assigned field
+    /// such as the offset.
     pub(crate) fn reader(&self) -> Result<RecordReader, String> {
         for (index, piece) in self.pieces.iter().enumerate() {
             let next = self.pieces.get(index + 1);
@@ -168,19 +164,19 @@ impl RecordFormat {
                         _ => Field::ValueLength,
                     };
                     if *style != Style::Plain {
-                        return Err("text is read as it is: no braces".to_owned());
+                        return Err("text fields take no modifier in braces when reading".to_owned());
                     }
                     let sized = self.pieces[..index]
                         .iter()
                         .any(|piece| matches!(piece, Piece::Field(field, _) if *field == length));
                     if !sized && matches!(next, Some(Piece::Field(..))) {
-                        return Err("a field of no fixed length needs a delimiter behind it".to_owned());
+                        return Err("a variable-length field needs a delimiter after it".to_owned());
                     }
                 }
                 Piece::Field(_, Style::Plain | Style::Milliseconds | Style::Seconds | Style::Rfc3339)
                     if matches!(next, Some(Piece::Field(..)) | None) =>
                 {
-                    return Err("a decimal number needs a delimiter behind it".to_owned());
+                    return Err("a decimal number needs a delimiter after it".to_owned());
                 }
                 Piece::Field(_, Style::HexDigits(_)) => {
                     return Err("only decimal and binary numbers can be read".to_owned());
@@ -194,13 +190,13 @@ impl RecordFormat {
         Ok(RecordReader {
             pieces: self.pieces.clone(),
             null: self.null.clone(),
-            cut: self.cut(),
+            framing: self.framing(),
             line: Vec::new(),
             records: 0,
         })
     }
 
-    fn cut(&self) -> Cut {
+    fn framing(&self) -> Framing {
         let is_binary = |piece: &Piece| {
             matches!(piece, Piece::Field(Field::TopicLength | Field::KeyLength | Field::ValueLength, _))
                 || matches!(piece, Piece::Field(_, Style::Big(_) | Style::Little(_)))
@@ -212,10 +208,10 @@ impl RecordFormat {
         let ends = literals.flatten().filter(|byte| **byte == b'\n').count();
         let last = matches!(self.pieces.last(), Some(Piece::Literal(literal)) if literal.ends_with(b"\n"));
         match (ends, last) {
-            _ if self.pieces.iter().any(is_binary) => Cut::Bytes,
-            (0, _) => Cut::Bytes,
-            (1, true) => Cut::Lines,
-            _ => Cut::Text,
+            _ if self.pieces.iter().any(is_binary) => Framing::Bytes,
+            (0, _) => Framing::Bytes,
+            (1, true) => Framing::Lines,
+            _ => Framing::Text,
         }
     }
 }
@@ -242,7 +238,7 @@ fn parse_escape(characters: &mut Characters<'_>) -> Result<u8, String> {
     }
 }
 
-/// What stands in braces, nested ones included.
+/// Parses an optional `{...}` modifier, which may contain nested braces, and returns its contents.
 fn parse_braces(characters: &mut Characters<'_>) -> Result<Option<String>, String> {
     if characters.peek() != Some(&'{') {
         return Ok(None);
@@ -357,75 +353,74 @@ fn write_text(bytes: &[u8], style: Style, out: &mut Vec<u8>) {
     }
 }
 
-/// The remark about a line in another encoding, which may be intended.
-const NOT_UTF8: &str =
-    "it is not UTF-8 and sent byte for byte; iconv -f WINDOWS-1252 -t UTF-8 FILE converts what Windows saved";
+/// Shown for a line that is not UTF-8. Only a note, since the encoding may be intentional.
+const NOT_UTF8: &str = "the line is not UTF-8 and is sent unchanged; iconv -f WINDOWS-1252 -t UTF-8 FILE converts a Windows file";
 
-/// The largest field that a length in the input may announce.
+/// Maximum value of a length field in the input.
 const MAX_FIELD_BYTES: u64 = 100 << 20;
 
-/// How a format cuts its input.
+/// How the input is split into records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cut {
+enum Framing {
     /// Each line is a record.
     Lines,
-    /// Records reach over ends of lines.
+    /// Text input whose records span several lines.
     Text,
-    /// The input is not text, or one record as it is.
+    /// Raw bytes with no text conversion, for formats with binary or length fields, or without a newline.
     Bytes,
 }
 
-/// Reads records by a format.
+/// Parses input into records according to a `RecordFormat`.
 #[derive(Debug)]
 pub(crate) struct RecordReader {
     pieces: Vec<Piece>,
     null: Option<Vec<u8>>,
-    cut: Cut,
+    framing: Framing,
     line: Vec<u8>,
-    /// Records begun, where they are not counted by lines.
+    /// Number of records started; used instead of line numbers with `Framing::Bytes`.
     records: u64,
 }
 
 impl RecordReader {
-    /// What the numbers of this reader count.
+    /// The unit of the positions that `next` returns, for error messages.
     pub(crate) fn unit(&self) -> &'static str {
-        if self.cut == Cut::Bytes { "record" } else { "line" }
+        if self.framing == Framing::Bytes { "record" } else { "line" }
     }
 
     /// The next record and its number, or `None` at the end of the input. The last record may lack its closing delimiter.
     ///
-    /// # Errors
-    /// The input ends or differs inside a record, or cannot be read. Behind a bad line the next one can be read.
-    pub(crate) fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
-        if self.cut == Cut::Lines {
+    /// Fails on a read error, or if a record is truncated or does not match the format. Line-based input can continue
+    /// after a bad line.
+    pub(crate) fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
+        if self.framing == Framing::Lines {
             return self.next_line(text);
         }
         self.records += 1;
-        let (number, read) = match self.cut {
-            Cut::Bytes => (self.records, self.next_piecewise(text.bytes())),
+        let (number, read) = match self.framing {
+            Framing::Bytes => (self.records, self.next_piecewise(text.bytes())),
             _ => {
                 let number = text.number() + 1;
-                text.piece().map_err(|why| Wrong { number, why, last: true })?;
+                text.piece().map_err(|why| InputError { number, why, last: true })?;
                 (number, self.next_piecewise(text))
             }
         };
         match read {
             Ok(record) => Ok(record.map(|record| (number, record))),
-            Err(why) => Err(Wrong { number, why, last: true }),
+            Err(why) => Err(InputError { number, why, last: true }),
         }
     }
 
-    fn next_line(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+    fn next_line(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut line = std::mem::take(&mut self.line);
         loop {
             if !text.next_line(&mut line).map_err(|why| text.broken(why))? {
                 return Ok(None);
             }
             let number = text.number();
-            let read = match self.cut_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
-                // a blank line is a record only where the format has no more than that
+            let read = match self.parse_line(&line, || text.piece().is_ok_and(<[u8]>::is_empty)) {
+                // Skip a blank line that does not match the format.
                 Err(_) if line.trim_ascii().is_empty() => continue,
-                Err(why) => Err(Wrong { number, why, last: false }),
+                Err(why) => Err(InputError { number, why, last: false }),
                 Ok(record) => {
                     let remark = std::str::from_utf8(&line).is_err().then_some(NOT_UTF8);
                     Ok(Some((number, ProducedRecord { remark: record.remark.or(remark), ..record })))
@@ -436,8 +431,8 @@ impl RecordReader {
         }
     }
 
-    /// Cuts one line, which came without its end.
-    fn cut_line(&self, line: &[u8], is_last: impl FnOnce() -> bool) -> Result<ProducedRecord, String> {
+    /// Parses one line, given without its terminator.
+    fn parse_line(&self, line: &[u8], is_last: impl FnOnce() -> bool) -> Result<ProducedRecord, String> {
         let Some((Piece::Literal(end), pieces)) = self.pieces.split_last() else {
             return Err("the format has no end of line".to_owned());
         };
@@ -446,7 +441,12 @@ impl RecordReader {
         let mut rest = match line.strip_suffix(end) {
             Some(rest) => rest,
             None if is_last() => line,
-            None => return Err(format!("it does not end in '{}', as the format does", end.escape_ascii())),
+            None => {
+                return Err(format!(
+                    "the line does not end in '{}', as the format requires",
+                    end.escape_ascii()
+                ));
+            }
         };
         let mut record = ProducedRecord::default();
         let mut pieces = pieces.iter().peekable();
@@ -454,7 +454,10 @@ impl RecordReader {
             match piece {
                 Piece::Literal(literal) => {
                     rest = rest.strip_prefix(literal.as_slice()).ok_or_else(|| {
-                        format!("it does not begin with '{}', as the format does", literal.escape_ascii())
+                        format!(
+                            "the line does not begin with '{}', as the format requires",
+                            literal.escape_ascii()
+                        )
                     })?;
                 }
                 Piece::Headers(_) => return Err("headers cannot be read by a format".to_owned()),
@@ -463,7 +466,7 @@ impl RecordReader {
                         Some(Piece::Literal(delimiter)) => {
                             let at = find(rest, delimiter).ok_or_else(|| {
                                 format!(
-                                    "there is no '{}' in it, which the format has behind {}",
+                                    "there is no '{}' in the line, which the format requires after {}",
                                     delimiter.escape_ascii(),
                                     field.name()
                                 )
@@ -501,22 +504,24 @@ impl RecordReader {
             Field::Key => record.key = bytes(true),
             Field::Value => record.value = bytes(false),
             Field::Timestamp => {
-                let time = parse_time(text, style)
-                    .ok_or_else(|| format!("'{}' is no time; write {TIME_FORMS}", text.escape_ascii()))?;
+                let time = parse_time(text, style).ok_or_else(|| {
+                    format!("'{}' is not a valid time; use {TIME_FORMS}", text.escape_ascii())
+                })?;
                 record.timestamp = Some(time.ms);
                 record.remark = time.remark;
             }
             _ => {
                 let number = parse_number(text).and_then(|number| i32::try_from(number).ok());
                 let partition = number.filter(|number| *number >= 0);
-                record.partition =
-                    Some(partition.ok_or_else(|| format!("'{}' is no partition", text.escape_ascii()))?);
+                record.partition = Some(
+                    partition.ok_or_else(|| format!("'{}' is not a valid partition", text.escape_ascii()))?,
+                );
             }
         }
         Ok(())
     }
 
-    /// The next record of an input that is not cut by lines.
+    /// Parses the next record field by field, for formats that are not one record per line.
     fn next_piecewise(&self, input: &mut dyn BufRead) -> Result<Option<ProducedRecord>, String> {
         let broken = |error: io::Error| format!("cannot be read: {error}");
         if input.fill_buf().map_err(broken)?.is_empty() {
@@ -536,7 +541,7 @@ impl RecordReader {
                     input.read_exact(&mut found).map_err(|_| "ends inside a record".to_owned())?;
                     if &found != literal {
                         return Err(format!(
-                            "'{}' stands where the format has '{}'",
+                            "found '{}' where the format expects '{}'",
                             found.escape_ascii(),
                             literal.escape_ascii()
                         ));
@@ -552,8 +557,10 @@ impl RecordReader {
                         Field::ValueLength => lengths[2] = Some(number),
                         Field::Timestamp => record.timestamp = Some(number),
                         _ => {
-                            record.partition =
-                                Some(i32::try_from(number).map_err(|_| format!("{number} is no partition"))?);
+                            record.partition = Some(
+                                i32::try_from(number)
+                                    .map_err(|_| format!("{number} is not a valid partition"))?,
+                            );
                         }
                     }
                 }
@@ -578,7 +585,9 @@ impl RecordReader {
                     let mut text = read_delimited(input, delimiter, last)
                         .map_err(broken)?
                         .ok_or("ends inside a record")?;
-                    if self.cut == Cut::Text && delimiter.is_some_and(|literal| literal.starts_with(b"\n")) {
+                    if self.framing == Framing::Text
+                        && delimiter.is_some_and(|literal| literal.starts_with(b"\n"))
+                    {
                         text.truncate(text.strip_suffix(b"\r").unwrap_or(&text).len());
                     }
                     index += usize::from(delimiter.is_some());
@@ -592,9 +601,10 @@ impl RecordReader {
                         None => self.set(&mut record, *field, *style, &text)?,
                         Some(length) => {
                             let number = parse_number(&text);
-                            *length = Some(
-                                number.ok_or_else(|| format!("'{}' is no length", text.escape_ascii()))?,
-                            );
+                            *length =
+                                Some(number.ok_or_else(|| {
+                                    format!("'{}' is not a valid length", text.escape_ascii())
+                                })?);
                         }
                     }
                 }
@@ -606,7 +616,7 @@ impl RecordReader {
 }
 
 impl Field {
-    /// How a format names it, for the fields that can be read.
+    /// The field's format specifier, for parse error messages.
     fn name(self) -> &'static str {
         match self {
             Self::Topic => "%t",
@@ -630,7 +640,8 @@ fn parse_number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
-/// A time as text. Without a style a number may have any unit that its digits imply; small ones are milliseconds.
+/// Parses a timestamp field. Without `{ms}` or `{s}`, a number's unit is inferred from its digit count; small numbers
+/// are milliseconds.
 fn parse_time(text: &[u8], style: Style) -> Option<Instant> {
     match (style, parse_number(text)) {
         (Style::Milliseconds, number) => number.map(Instant::exact),
@@ -640,8 +651,8 @@ fn parse_time(text: &[u8], style: Style) -> Option<Instant> {
     }
 }
 
-/// Everything up to the delimiter, which is consumed. Without one: the rest of the input. `None`: the input ended
-/// first, unless `last` allows that.
+/// Reads up to and consumes `delimiter`, or reads to EOF if there is none. Returns `None` if EOF comes before the
+/// delimiter, unless this is the `last` field.
 fn read_delimited(
     input: &mut dyn BufRead,
     delimiter: Option<&[u8]>,
@@ -663,7 +674,7 @@ fn read_delimited(
     }
 }
 
-/// As many bytes as a length announced; a negative one is null.
+/// Reads a field of `length` bytes. A negative length means null.
 fn read_sized(input: &mut dyn BufRead, length: i64) -> Result<Option<Vec<u8>>, String> {
     let Ok(length) = u64::try_from(length) else { return Ok(None) };
     if length > MAX_FIELD_BYTES {
@@ -683,7 +694,7 @@ fn read_binary(input: &mut dyn BufRead, width: usize, little: bool) -> Result<i6
     if little {
         bytes.reverse();
     }
-    // the top byte's sign is the number's
+    // Sign-extend from the most significant byte.
     let negative = bytes[0] >= 0x80;
     Ok(bytes.iter().fold(if negative { -1 } else { 0 }, |number, byte| number << 8 | i64::from(*byte)))
 }
@@ -743,8 +754,12 @@ mod tests {
         }
     }
 
-    /// The records of an input with their numbers, up to the first error.
-    fn read(format: &str, null: Option<&str>, input: &[u8]) -> Result<Vec<(u64, ProducedRecord)>, Wrong> {
+    /// Parses `input` into numbered records, stopping at the first error.
+    fn read(
+        format: &str,
+        null: Option<&str>,
+        input: &[u8],
+    ) -> Result<Vec<(u64, ProducedRecord)>, InputError> {
         let mut reader = RecordFormat::parse(format).unwrap().with_null(null).reader().unwrap();
         let mut text = TextInput::new("input".to_owned(), Box::new(Cursor::new(input.to_vec())));
         std::iter::from_fn(|| reader.next(&mut text).transpose()).collect()
@@ -775,14 +790,14 @@ mod tests {
             let records = read(&format!(r"{time}\t%v\n"), None, b"1358244000\tv").unwrap();
             assert_eq!(records[0].1.timestamp, Some(ms), "{time}");
         }
-        // a key a line, and its value on the next one
+        // Key and value on alternating lines.
         let records = read(r"%k\n%v\n", None, b"a\r\n1\r\nb\r\n2\r\n").unwrap();
         assert_eq!(pairs(&records), [(Some("a"), Some("1")), (Some("b"), Some("2"))]);
         assert_eq!(records[1].0, 3);
     }
 
     #[test]
-    fn a_line_that_differs_is_named_and_can_be_left_out() {
+    fn mismatched_line_is_reported_and_can_be_skipped() {
         for (format, input, line, why) in [
             (r"%k\t%v\n", "k1\tv1\nno separator here\nk3\tv3\n", 2, "'\\t'"),
             (r"%p %v\n", "0 a\n\n\nx b\n", 4, "partition"),
@@ -802,7 +817,7 @@ mod tests {
         assert_eq!(records[0].1.partition, Some(7));
         assert_eq!(pairs(&records), [(None, Some("\nz")), (None, None)]);
         assert_eq!(records[1].0, 2);
-        // bytes stay as they are: no mark is left out, nothing is converted
+        // Binary input is unchanged: no byte order mark is stripped and no encoding is converted.
         let records = read("%V{big8}%v", None, b"\x04\xff\xfe\r\n").unwrap();
         assert_eq!(records[0].1.value.as_deref(), Some(&b"\xff\xfe\r\n"[..]));
         let records = read("%v", None, b"\xef\xbb\xbfa\r\n").unwrap();
@@ -833,7 +848,7 @@ mod tests {
             prop_assert_eq!(parsed.value, record.value);
         }
 
-        /// Text without ends of lines and tabs comes back as it was, null and empty ones included.
+        /// Keys and values without newlines or tabs round-trip, including null and empty ones.
         #[test]
         fn lines_round_trip(
             records in vec((option::of("[a-zé ]{0,5}"), option::of("[a-zé ]{0,5}")), 1..5),

@@ -1,4 +1,5 @@
-//! `alluvium recover`: the way back when the majority of a cluster is lost. The preview is the whole recovery on a disk that keeps no write.
+//! `alluvium recover`: offline recovery after a majority of the cluster is lost. The preview runs the full recovery on
+//! an overlay disk that discards writes.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use serde_json::json;
 use super::{
     Context,
     ask::Consent,
-    doctor::{DirectoryArgs, hand_over, load},
+    doctor::{DirectoryArgs, load, restore_ownership},
     notice::{note, warn},
     output::{Column, Report, count_of},
 };
@@ -31,13 +32,14 @@ use crate::{cli::error::CommandError, server::offline_options};
 
 #[derive(Args)]
 #[command(
-    after_help = "The node then serves all topics, offsets and users that it has, alone; new nodes join it as usual. The lost nodes \
-                        must stay off. With several survivors, stop all of them and run the same command with --survivors on each."
+    after_help = "After recovery, the node serves its topics, offsets and users as a single-node cluster; new nodes join it as \
+     usual. The lost nodes must stay off. With several survivors, stop all of them and run the same command with \
+     --survivors on each."
 )]
 pub(super) struct RecoverArgs {
     #[command(flatten)]
     directory: DirectoryArgs,
-    /// The IDs of all nodes that stay; the metadata of the first one counts [default: only this node]
+    /// IDs of all surviving nodes; the first one's metadata is used [default: only this node]
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     survivors: Vec<i32>,
     /// Give the cluster a new ID, so that a restored backup can run beside the cluster that it came from. Several survivors need the same ID
@@ -50,7 +52,7 @@ pub(super) struct RecoverArgs {
 
 fn parse_cluster_id(id: &str) -> Result<String, &'static str> {
     if id.is_empty() {
-        return Err("it is empty");
+        return Err("the cluster ID is empty");
     }
     check_cluster_id(id).map(|()| id.to_owned())
 }
@@ -64,7 +66,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     let Some(meta) = identity(&RealDisk, &config.data_dir).map_err(|error| failed(&error))? else {
         return Err(Failure::usage(
             "--data-dir",
-            format!("{data} is no data directory: it has no meta.toml"),
+            format!("{data} is not a data directory: it has no meta.toml"),
         )
         .into());
     };
@@ -83,7 +85,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     };
     let mut result = recover_on(Arc::new(OverlayDisk::scratch())).await?;
     if !result.has_changed {
-        note("nothing to do: this node needs no lost node to start");
+        note("nothing to do: this node can start without any lost node");
         return report(&result).print(&context.terminal);
     }
     if !result.is_new_cluster {
@@ -105,7 +107,7 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
     if arguments.consent.allows("Recover", vec![data.clone()], "directory").await? {
         result = recover_on(Arc::new(RealDisk)).await?;
         for folder in [Some(&config.data_dir), config.wal_dir.as_ref()].into_iter().flatten() {
-            hand_over(folder).map_err(|error| failed(&error))?;
+            restore_ownership(folder).map_err(|error| failed(&error))?;
         }
         note(match recovery.survivors.first().filter(|first| **first != meta.node_id) {
             Some(first) => format!("recovered: start it with node {first} among its seeds"),
@@ -131,7 +133,7 @@ fn peer_tls(config: &Config) -> Result<Option<Arc<dyn Sealing>>, String> {
     Ok(Some(Arc::new(NodeTls::new(tls, config.security.is_peer_tls_required))))
 }
 
-/// What will happen and what may be lost, a sentence each.
+/// Describes what the recovery will do and what may be lost, as notes for the user.
 fn preview(node: i32, recovery: &Recovery, result: &recover::Report) -> Vec<String> {
     let end = result
         .metadata_end

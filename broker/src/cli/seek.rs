@@ -1,8 +1,8 @@
-//! `alluvium group seek`: moves what a group without members has committed.
+//! `alluvium group seek`: resets the committed offsets of a group that has no members.
 //!
 //! ```text
 //! --to-file FILE     orders 0 42 | orders,0,42 (kafka-consumer-groups --export) | group,topic,partition,offset
-//!                    | a table with a line of headers, as `group lag` prints it, in which `committed` is the offset
+//!                    | a table with a header line, as `group lag` prints it, in which `committed` is the offset
 //! ```
 
 use std::{
@@ -34,7 +34,7 @@ use super::{
     group::known,
     notice::{note, warn},
     output::{Column, Report, count_of},
-    topic::{means, topics_named},
+    topic::{matches_pattern, resolve_topics},
 };
 use crate::cli::error::CommandError;
 
@@ -44,13 +44,14 @@ pub(super) struct SeekArgs {
     /// The group
     #[arg(value_name = "GROUP")]
     group: String,
-    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), or +N and -N from what is committed
+    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), or +N and -N relative to the committed offset
     #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
     to: Option<String>,
-    /// To where another group is
+    /// Copy the committed offsets of another group
     #[arg(long, value_name = "GROUP")]
     to_group: Option<String>,
-    /// To offsets in a file: lines of TOPIC PARTITION OFFSET, with blanks or commas, or what `group lag` prints
+    /// Read offsets from a file: TOPIC PARTITION OFFSET lines, separated by spaces or commas, or the output of
+    /// `group lag`
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
     /// Only these topics [default: those with a committed offset]
@@ -61,7 +62,7 @@ pub(super) struct SeekArgs {
     dry_run: bool,
 }
 
-/// Where `seek` moves a group.
+/// The source of the new offsets: `--to`, `--to-group` or `--to-file`.
 enum Destination<'a> {
     Place(SeekTarget),
     Group(&'a str),
@@ -104,21 +105,22 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
     }
     let committed = client.committed(group).await?;
     let mut new = match destination {
-        Destination::Offsets(offsets) => inside(&client, offsets).await?,
-        Destination::Group(other) => inside(&client, known(&client, other).await?.committed).await?,
+        Destination::Offsets(offsets) => clamped(&client, offsets).await?,
+        Destination::Group(other) => clamped(&client, known(&client, other).await?.committed).await?,
         Destination::Place(target) => offsets_at(&client, target, &committed, &arguments.topics).await?,
     };
     new.retain(|partition, _| {
-        arguments.topics.is_empty() || arguments.topics.iter().any(|text| means(text, &partition.topic))
+        arguments.topics.is_empty()
+            || arguments.topics.iter().any(|text| matches_pattern(text, &partition.topic))
     });
     if new.is_empty() {
         return Err(Failure::local(
             Exit::NotFound,
             "NOTHING_COMMITTED",
             group,
-            format!("group '{group}' has committed nothing that could be moved"),
+            format!("group '{group}' has no committed offsets to move"),
         )
-        .hint("name topics: --topics TOPIC,..")
+        .hint("specify topics: --topics TOPIC,..")
         .into());
     }
     let codes = match arguments.dry_run {
@@ -128,33 +130,32 @@ pub(super) async fn run(context: &Context, arguments: &SeekArgs) -> Result<Exit,
     seek_report(group, &committed, &new, &codes).print(&context.terminal)
 }
 
-/// The members of a group; none if it does not exist, because `seek` may create it as a copy of another one.
+/// Lists a group's members. A missing group has none and is not an error, because `seek` can create it.
 async fn members(client: &Client, group: &str) -> Result<Vec<DescribedGroupMember>, Failure> {
     Ok(super::group::described(client, group).await?.members)
 }
 
-/// Moves each offset that lies outside of its partition to the nearest one inside.
+/// Clamps each offset to its partition's range, with a warning.
 ///
-/// # Errors
-/// A partition does not exist.
-async fn inside(
+/// Fails if a partition does not exist.
+async fn clamped(
     client: &Client,
     mut offsets: BTreeMap<TopicPartition, i64>,
 ) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
     let partitions: Vec<_> = offsets.keys().cloned().collect();
     for (partition, (start, end)) in client.watermarks(&partitions).await? {
         if let Some(offset) = offsets.get_mut(&partition) {
-            let inside = (*offset).clamp(start, end);
-            if inside != *offset {
-                warn(format!("{partition} has the offsets {start} to {end}, so {offset} becomes {inside}"));
+            let clamped = (*offset).clamp(start, end);
+            if clamped != *offset {
+                warn(format!("{partition} has the offsets {start} to {end}, so {offset} becomes {clamped}"));
             }
-            *offset = inside;
+            *offset = clamped;
         }
     }
     Ok(offsets)
 }
 
-/// The offset of a place in each partition of these topics, or of what is committed.
+/// Resolves `target` in each partition of `topics`, or in each partition with a committed offset if `topics` is empty.
 async fn offsets_at(
     client: &Client,
     target: SeekTarget,
@@ -164,7 +165,7 @@ async fn offsets_at(
     let partitions = match topics {
         [] => committed.keys().cloned().collect(),
         topics => {
-            let (names, missing) = topics_named(client, topics).await?;
+            let (names, missing) = resolve_topics(client, topics).await?;
             if let Some(failure) = missing.into_iter().next() {
                 return Err(failure);
             }
@@ -176,7 +177,7 @@ async fn offsets_at(
         && watermarks.values().all(|(_, end)| offset > *end)
         && let Some(time) = meant_as_time(offset)
     {
-        let message = format!("--to {offset} is an offset, and no partition has come so far");
+        let message = format!("--to {offset} is an offset, and no partition has reached it");
         return Err(Failure::usage("--to", message).hint(format!("--to {time}")));
     }
     let each = |offset: &dyn Fn(&TopicPartition, i64) -> i64| {
@@ -232,7 +233,7 @@ fn seek_report(
     report
 }
 
-/// Commits from outside of the group, which has no members.
+/// Commits offsets without joining the group, which must be empty. Returns each partition's error code.
 async fn commit_offsets(
     client: &Client,
     group: &str,
@@ -244,7 +245,7 @@ async fn commit_offsets(
         ..Default::default()
     };
     let response = client
-        .ask_coordinator(group, &request, |response| {
+        .request_coordinator(group, &request, |response| {
             let codes = response
                 .topics
                 .iter()
@@ -264,7 +265,7 @@ async fn commit_offsets(
     Ok(codes)
 }
 
-/// Where the fields of a line stand.
+/// Column indexes in an offsets file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Columns {
     group: Option<usize>,
@@ -274,7 +275,7 @@ struct Columns {
 }
 
 impl Columns {
-    /// Of a line of headers, as this program, Kafka's or a spreadsheet writes it.
+    /// Finds the columns from a header line, as written by this CLI, Kafka's tools or a spreadsheet.
     fn of_headers(fields: &[&str]) -> Option<Self> {
         let names: Vec<String> =
             fields.iter().map(|field| field.to_lowercase().replace(['-', '_', ' '], "")).collect();
@@ -288,7 +289,7 @@ impl Columns {
         })
     }
 
-    /// Of a line without headers above it.
+    /// Infers the columns from the field count, for a file without a header.
     fn of_fields(fields: &[&str]) -> Option<Self> {
         match fields.len() {
             3 => Some(Self { group: None, topic: 0, partition: 1, offset: 2 }),
@@ -298,10 +299,10 @@ impl Columns {
     }
 }
 
-/// Offsets by the group that the file says they are of.
+/// Offsets from a file, keyed by group name; `None` for rows without a group.
 type OffsetsOfGroups = BTreeMap<Option<String>, BTreeMap<TopicPartition, i64>>;
 
-/// The offsets that a file has for a group: those under its name, or all where the file knows of one group at most.
+/// Reads `group`'s offsets from a file. A file with only one group, or no group column, is used whatever the name.
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>, Failure> {
     let name = path.display().to_string();
     let mut text =
@@ -314,7 +315,7 @@ fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64
         return Ok(own);
     }
     match groups.len() {
-        0 => Err(Failure::usage(&name, format!("{name} names no offset"))),
+        0 => Err(Failure::usage(&name, format!("{name} contains no offsets"))),
         1 => Ok(groups.pop_first().map(|(_, offsets)| offsets).unwrap_or_default()),
         _ => {
             let others: Vec<&str> = groups.keys().flatten().map(String::as_str).collect();
@@ -324,7 +325,7 @@ fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64
     }
 }
 
-/// Reads every line; an error is about the one read last.
+/// Parses an offsets file. On error, `text.number()` is the offending line.
 fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
     let mut groups = OffsetsOfGroups::new();
     let mut headers = None;
@@ -353,9 +354,9 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
         let wrong = || format!("'{}' is not TOPIC PARTITION OFFSET", line.trim());
         let columns = headers.or_else(|| Columns::of_fields(&fields)).ok_or_else(wrong)?;
         let field = |at: usize| fields.get(at).copied().filter(|field| !field.is_empty()).ok_or_else(wrong);
-        // spreadsheets write 42.0
+        // Spreadsheets may export integers as `42.0`.
         let number = |at: usize| field(at).map(|field| field.strip_suffix(".0").unwrap_or(field));
-        // a table has no offset for partitions in which nothing is committed
+        // Skip partitions with no committed offset, which tables show as empty or `-`.
         if headers.is_some() && matches!(fields.get(columns.offset), None | Some(&("" | "-"))) {
             continue;
         }
@@ -367,16 +368,16 @@ fn parse_offsets(text: &mut TextInput) -> Result<OffsetsOfGroups, String> {
         let group = columns.group.map(field).transpose()?.map(str::to_owned);
         let offsets = groups.entry(group).or_default();
         if offsets.insert(partition.clone(), offset.ok_or_else(wrong)?).is_some() {
-            return Err(format!("{partition} is named a second time"));
+            return Err(format!("{partition} is listed twice"));
         }
     }
     Ok(groups)
 }
 
-/// Adds the rows of what `group lag` prints with `-O json` or `-O jsonl`.
+/// Parses one line of `group lag -O json` or `-O jsonl` output into `groups`.
 fn add_json(line: &str, groups: &mut OffsetsOfGroups) -> Result<(), String> {
-    let json: serde_json::Value = serde_json::from_str(line)
-        .map_err(|_| "it is not JSON on one line; jq -c . FILE makes that of it")?;
+    let json: serde_json::Value =
+        serde_json::from_str(line).map_err(|_| "expected single-line JSON; convert it with jq -c . FILE")?;
     for row in json["data"].as_array().map_or(std::slice::from_ref(&json), Vec::as_slice) {
         let partition = row["partition"].as_i64().and_then(|it| i32::try_from(it).ok());
         let offset = ["committed", "offset"].iter().find_map(|name| row.get(name));
@@ -409,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_as_others_write_them() {
+    fn parses_offset_files_from_other_tools() {
         let orders = |partition| TopicPartition { topic: "orders".into(), partition };
         let expected = BTreeMap::from([(orders(0), 2), (orders(1), 3)]);
         for (text, group) in [
@@ -442,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_named() {
+    fn errors_report_the_line_number() {
         for (text, line) in [
             ("orders 0 2\norders 1\n", 2),
             ("\n\norders 0 -2\n", 3),

@@ -1,4 +1,4 @@
-//! `alluvium server`: the flags of a broker, turned into its configuration.
+//! `alluvium server`: builds the broker configuration from flags and starts the broker.
 
 use std::{
     io::{self, Write as _},
@@ -25,60 +25,61 @@ use crate::{
     server::{ServerOptions, Sockets},
 };
 
-/// Flags of `alluvium server`. Each stands for a setting; what has no flag is set by `--set` or in the file.
+/// Flags of `alluvium server`. Settings without a flag can be given with `--set` or in the configuration file.
 #[derive(clap::Args)]
 #[command(after_help = "Without arguments it serves 127.0.0.1:9092 and keeps its data in ./alluvium-data.")]
 pub(super) struct ServerArgs {
-    /// Configuration file [default: those of ./alluvium.toml, ~/.config/alluvium/alluvium.toml and
-    /// /etc/alluvium/alluvium.toml that exist; what the first sets wins]
+    /// Configuration file [default: ./alluvium.toml, ~/.config/alluvium/alluvium.toml and /etc/alluvium/alluvium.toml,
+    /// if they exist, in that order of precedence]
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where the data is kept [default: ./alluvium-data]
+    /// Data directory [default: ./alluvium-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Number of this broker in the cluster [default: 1]
+    /// Node ID of this broker [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<String>,
-    /// Where clients connect; may be repeated [default: PLAINTEXT://127.0.0.1:9092]
+    /// Listener for client connections; may be repeated [default: PLAINTEXT://127.0.0.1:9092]
     #[arg(long, value_name = "NAME://HOST:PORT")]
     listen: Vec<String>,
-    /// What clients are told to connect to, where it differs from --listen; may be repeated
+    /// Address advertised to clients, if it differs from --listen; may be repeated
     #[arg(long, value_name = "NAME://HOST:PORT")]
     advertise: Vec<String>,
-    /// Listen on 127.0.0.1 at this port; 0 takes a free one
+    /// Listen on 127.0.0.1 at this port; 0 picks a free port
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Where the other nodes of the cluster connect; keep it on a private network
+    /// Listen address for other cluster nodes; keep it on a private network
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
-    /// What the other nodes are told to connect to, where it differs from --peer-listen
+    /// Address advertised to other nodes, if it differs from --peer-listen
     #[arg(long, value_name = "HOST:PORT")]
     peer_advertise: Option<String>,
-    /// The nodes that found the cluster, by their --peer-listen addresses, this one's may be among them
+    /// The --peer-listen addresses of the cluster's initial nodes; may include this node
     #[arg(long, value_name = "HOST:PORT,...")]
     seeds: Option<String>,
-    /// Where /metrics, /livez, /readyz and /healthz are served; empty for nowhere [default: 127.0.0.1:9644]
+    /// Listen address for /metrics, /livez, /readyz and /healthz; empty to disable [default: 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin_listen: Option<String>,
-    /// Keep the data in a temporary directory and remove it at the end; ports default to free ones
+    /// Keep the data in a temporary directory and remove it on exit; ports default to free ones
     #[arg(long)]
     ephemeral: bool,
     /// Print one line on stdout once clients can connect
     #[arg(long, value_enum, value_name = "FORMAT")]
     print_ready: Option<ReadyFormat>,
-    /// Check the configuration and end
+    /// Check the configuration and exit
     #[arg(long)]
     check_config: bool,
     /// Set any setting, such as --set log.retention.hours=24; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// For a process that starts it: end in good order when standard input ends
+    /// For parent processes: shut down gracefully when standard input closes
     #[arg(long, hide = true)]
     until_stdin_ends: bool,
     /// For the demo: receive the listening sockets on standard input, which is a Unix socket
     #[arg(long, hide = true)]
     sockets_from_stdin: bool,
-    /// For crash tests: a kill of this process acts as a power cut ("seed=7,fail-sync=40,slow-sync=20,switch=FILE", all optional)
+    /// For crash tests: killing this process simulates a power cut ("seed=7,fail-sync=40,slow-sync=20,switch=FILE", all
+    /// optional)
     #[arg(long, hide = true, value_name = "FAULTS", value_parser = OverlayFaults::parse)]
     simulate_power_cuts: Option<OverlayFaults>,
 }
@@ -89,7 +90,8 @@ enum ReadyFormat {
     Json,
 }
 
-/// Flags that stand for a setting. The server's configuration reads their variables, because it knows what takes precedence.
+/// Flags that map to a setting, as (flag, setting). Their environment variables are read by the configuration loader
+/// instead of clap, so that its precedence rules apply.
 pub(super) const SETTING_FLAGS: [(&str, &str); 8] = [
     ("data-dir", "log.dir"),
     ("node-id", "node.id"),
@@ -108,7 +110,7 @@ pub(super) fn run(arguments: ServerArgs, terminal: &Terminal) -> Exit {
     }
 }
 
-/// Every setting with where it comes from: as a file of settings, or as rows.
+/// Prints every setting with its origin: as TOML in table mode, otherwise as rows.
 fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandError> {
     if terminal.mode != OutputMode::Table {
         let columns = [
@@ -124,7 +126,7 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
     }
     let mut out = io::stdout().lock();
     for (name, value, origin) in config.shown() {
-        // quoted, as a file has it: dots in a bare name would open tables
+        // Quote the key: in TOML, dots in a bare key would create nested tables.
         writeln!(out, "\"{name}\" = {value:?}  # {origin}")?;
     }
     out.flush()?;
@@ -134,7 +136,7 @@ fn print_config(config: &Config, terminal: &Terminal) -> Result<Exit, CommandErr
 fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandError> {
     let config = load(&arguments, Sources::from_environment().map_err(|error| refuse(&error))?)?;
     if arguments.check_config {
-        // A running server logs the warnings.
+        // Print the warnings here, since no server will start and log them.
         config.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         return print_config(&config, terminal);
     }
@@ -157,7 +159,7 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
     };
     if arguments.until_stdin_ends {
         std::thread::spawn(|| {
-            // nobody writes there: it ends with the process that has the other end
+            // Block until EOF, which comes when the parent process exits.
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
             let _ = kill_process(getpid(), Signal::TERM);
         });
@@ -167,14 +169,14 @@ fn start(arguments: ServerArgs, terminal: &Terminal) -> Result<Exit, CommandErro
         .map_err(|error| Failure::local(Exit::Failed, "SERVER", "server", format!("{error:#}")).into())
 }
 
-/// The configuration by flags and `sources`.
+/// Loads the configuration from the flags and `sources`.
 fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure> {
     for (one, other, both) in [
         ("--ephemeral", "--data-dir", arguments.ephemeral && arguments.data_dir.is_some()),
         ("--port", "--listen", arguments.port.is_some() && !arguments.listen.is_empty()),
     ] {
         if both {
-            return Err(Failure::usage(one, format!("{one} and {other} exclude each other")));
+            return Err(Failure::usage(one, format!("{one} and {other} cannot be used together")));
         }
     }
     for (flag, setting) in SETTING_FLAGS {
@@ -193,7 +195,7 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
         sources.set.push((name.to_owned(), value.to_owned()));
     }
     if arguments.ephemeral && arguments.config.is_none() {
-        // in front, so that any other --set wins; flags win anyway
+        // Insert the defaults first, so that an explicit `--set` overrides them. Flags always take precedence.
         sources.set.splice(0..0, ephemeral_defaults(&sources));
     }
     let mut flag = |name: &'static str, setting: &'static str, value: Option<String>| {
@@ -214,13 +216,14 @@ fn load(arguments: &ServerArgs, mut sources: Sources) -> Result<Config, Failure>
     Config::load(&sources).map_err(|error| refuse(&error))
 }
 
-/// The variables of all options of all commands.
+/// The environment variable names of all long options, including those of subcommands.
 pub(super) fn variables(command: &clap::Command) -> Vec<String> {
     let own = command.get_arguments().filter_map(|argument| argument.get_long().map(variable));
     own.chain(command.get_subcommands().flat_map(variables)).collect()
 }
 
-/// Where `--ephemeral` listens, unless a variable or `--set` says otherwise: any number may run at once.
+/// Default listeners for `--ephemeral`, unless set in the environment. They use port 0, so that many brokers can run at
+/// once.
 fn ephemeral_defaults(sources: &Sources) -> Vec<(String, String)> {
     let by_variable = |name: &str| {
         sources.environment.contains_key(&environment_name(name))
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flag_of_a_setting_has_a_variable_that_set_beats() {
+    fn setting_flags_have_variables_that_set_overrides() {
         for (flag, setting) in SETTING_FLAGS {
             let (value, other) = match setting {
                 "node.id" => ("7", "8"),
@@ -268,7 +271,7 @@ mod tests {
                 _ => ("127.0.0.1:9999", "127.0.0.1:1"),
             };
             let name = variable(flag);
-            // the other settings of peers need it
+            // The other `peer.*` settings require `peer.listen`.
             let listens = ("ALLUVIUM_PEER_LISTEN", "127.0.0.1:9998");
             let listens = if setting == "peer.listen" { ("HOME", "/") } else { listens };
             let config = loaded(&[], &[listens, (&name, value)]).unwrap();
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn ephemeral_takes_free_ports_unless_something_says_which() {
+    fn ephemeral_uses_free_ports_unless_configured() {
         let port = |flags: &[&str], environment: &[(&str, &str)]| {
             loaded(&[&["--ephemeral"], flags].concat(), environment).unwrap().listeners[0].port
         };

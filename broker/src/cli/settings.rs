@@ -1,9 +1,9 @@
-//! The settings that every command has in common, and where each may come from.
+//! Client settings shared by all commands. Their sources, in order of precedence:
 //!
 //! ```text
 //! flag > -X key=value > ALLUVIUM_* variable > ./alluvium.toml > user's config > /etc/alluvium/alluvium.toml > default
 //! ```
-//! In files they stand in the table `[client]`; the rest of the file is the server's.
+//! In a file they go in the `[client]` table; the rest of the file configures the server.
 
 use std::path::{Path, PathBuf};
 
@@ -29,19 +29,19 @@ pub(crate) struct GlobalArgs {
     /// How to print results [default: table]
     #[arg(short = 'O', long, global = true, value_enum, value_name = "MODE")]
     pub(crate) output: Option<OutputMode>,
-    /// Brokers to begin with, HOST:PORT separated by commas [default: 127.0.0.1:9092]
+    /// Bootstrap brokers, as comma-separated HOST:PORT [default: 127.0.0.1:9092]
     #[arg(short = 'B', long, alias = "bootstrap-server", global = true, value_name = "HOST:PORT,..")]
     pub(crate) brokers: Option<String>,
-    /// How long a broker may take to answer, such as 500ms or 10s [default: 4s]
+    /// Request timeout, such as 500ms or 10s [default: 4s]
     #[arg(long, global = true, value_name = "DURATION")]
     pub(crate) timeout: Option<String>,
-    /// The client id that brokers see [default: alluvium-cli]
+    /// Client ID sent to brokers [default: alluvium-cli]
     #[arg(long, global = true, value_name = "ID")]
     pub(crate) client_id: Option<String>,
     /// When to use colour [default: auto]
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub(crate) color: Option<ColorChoice>,
-    /// With -O csv: put ' before texts that a spreadsheet would run as formulas
+    /// With -O csv: put ' before cells that a spreadsheet would run as formulas
     #[arg(long, global = true, env = "ALLUVIUM_ESCAPE_FORMULAS", hide_env = true, value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) escape_formulas: bool,
     /// A client setting: brokers, output, color, timeout, client-id, security, ca, certificate, user, password,
@@ -50,26 +50,23 @@ pub(crate) struct GlobalArgs {
     pub(crate) setting: Vec<String>,
 }
 
-/// The settings in force.
+/// The effective client settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// Brokers to begin with.
+    /// Bootstrap broker addresses.
     pub(crate) brokers: Vec<String>,
-    /// How results are printed.
     pub(crate) output: OutputMode,
-    /// When to use colour.
     pub(crate) color: ColorChoice,
-    /// How long a broker may take to answer, milliseconds.
+    /// Request timeout.
     pub(crate) timeout_ms: u64,
-    /// Whether `--timeout` gave it.
+    /// Whether the timeout was set by the `--timeout` flag.
     pub(crate) has_timeout_flag: bool,
-    /// The client id that brokers see.
     pub(crate) client_id: String,
-    /// What TLS needs; none: plain text.
+    /// `None` for plaintext connections.
     pub(crate) tls: Option<ClientTls>,
-    /// What to sign in with.
+    /// SASL credentials.
     pub(crate) credentials: Option<Credentials>,
-    /// The settings of these two as variables, for commands that this one runs.
+    /// The TLS and SASL settings as environment variables, to pass to child `alluvium` processes.
     pub(crate) security_variables: Vec<(&'static str, Secret)>,
 }
 
@@ -92,8 +89,7 @@ impl Default for Settings {
 impl Settings {
     /// Gathers the settings from flags, environment and files.
     ///
-    /// # Errors
-    /// A source holds an unknown key or a malformed value; it is named.
+    /// Fails on an unknown key or malformed value; the error names its source.
     pub(crate) fn gather(
         flags: &GlobalArgs,
         env: &dyn Fn(&str) -> Option<String>,
@@ -104,7 +100,7 @@ impl Settings {
             let (key, value) = setting
                 .split_once('=')
                 .ok_or_else(|| Failure::usage("-X", format!("-X {setting}: not KEY=VALUE")))?;
-            // The value of a misspelt key may be a password.
+            // Keep the value out of the error message: it may be a password.
             given.push((known(key, &format!("-X {key}"))?.name, value.to_owned()));
         }
         let tables = files.iter().map(|file| read_client_table(file)).collect::<Result<Vec<_>, _>>()?;
@@ -146,7 +142,7 @@ impl Settings {
                 .or_else(|| parse_duration(&value).and_then(|millis| u64::try_from(millis).ok()))
                 .filter(|millis| *millis > 0)
                 .ok_or_else(|| {
-                    Failure::usage(&origin, format!("{origin}: '{value}' is no duration"))
+                    Failure::usage(&origin, format!("{origin}: '{value}' is not a valid duration"))
                         .hint("a number with a unit: 500ms, 10s, 1m")
                 })?;
         }
@@ -163,7 +159,8 @@ impl Settings {
     }
 }
 
-/// TLS and sign-in. Without `security`, certificates imply the first, and a user or a token the second.
+/// Resolves the TLS and SASL settings. If `security` is unset, certificates imply TLS, and a user or token implies
+/// SASL.
 fn security(
     find: impl Fn(&ClientSetting) -> Option<(String, String)>,
 ) -> Result<(Option<ClientTls>, Option<Credentials>), Failure> {
@@ -177,7 +174,7 @@ fn security(
             known @ ("PLAINTEXT" | "SSL" | "SASL_PLAINTEXT" | "SASL_SSL") => {
                 (known.ends_with("SSL"), known.starts_with("SASL"))
             }
-            _ => return Err(wrong(&origin, "it takes PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
+            _ => return Err(wrong(&origin, "expected PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
         },
     };
     let mechanism = match find(&MECHANISM) {
@@ -187,7 +184,7 @@ fn security(
     };
     let needed = |key: &'static ClientSetting| {
         value(key)
-            .ok_or_else(|| wrong(mechanism.name(), &format!("it needs {} or -X {}", key.variable, key.name)))
+            .ok_or_else(|| wrong(mechanism.name(), &format!("needs {} or -X {}", key.variable, key.name)))
     };
     let (user, secret) = match mechanism {
         _ if !has_sasl => return Ok((has_tls.then_some(tls), None)),
@@ -197,7 +194,7 @@ fn security(
     Ok((has_tls.then_some(tls), Some(Credentials { mechanism, user, secret: Secret(secret.into()) })))
 }
 
-/// Files separated by commas.
+/// Splits a comma-separated list of paths.
 fn paths(text: &str) -> Vec<PathBuf> {
     text.split(',').map(str::trim).filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
@@ -216,7 +213,7 @@ fn parse_value<T: clap::ValueEnum>(value: &str, origin: &str) -> Result<T, Failu
     })
 }
 
-/// `HOST:PORT,HOST:PORT`; the port may be left out.
+/// Parses `HOST:PORT,HOST:PORT`. The port defaults to 9092.
 pub(super) fn parse_brokers(text: &str) -> Result<Vec<String>, String> {
     let mut brokers = Vec::new();
     for broker in text.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
@@ -234,7 +231,7 @@ pub(super) fn parse_brokers(text: &str) -> Result<Vec<String>, String> {
         brokers.push(format!("{host}:{port}"));
     }
     match brokers.is_empty() {
-        true => Err("no broker is named".to_owned()),
+        true => Err("no broker was specified".to_owned()),
         false => Ok(brokers),
     }
 }
@@ -250,26 +247,27 @@ fn known(key: &str, origin: &str) -> Result<&'static ClientSetting, Failure> {
     })
 }
 
-/// The table `[client]` of a configuration file that the user did not name; empty if there is no file or no such table.
+/// Reads the `[client]` table from a default configuration file. Empty if the file or the table is missing.
 fn read_client_table(file: &Path) -> Result<Vec<(&'static str, String)>, Failure> {
     use std::io::ErrorKind;
     let name = file.display().to_string();
-    let left_out = |why: &dyn std::fmt::Display| warn(format!("{name} is left out: {why}"));
+    let warn_ignored = |why: &dyn std::fmt::Display| warn(format!("{name} is ignored: {why}"));
     let bytes = match std::fs::read(file) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(Vec::new());
         }
         Err(error) => {
-            // The file may belong to another user, because it has the settings of a server, too: warn, and go on without it.
-            left_out(&error);
+            // The file also holds server settings, so it may be readable only by another user. Warn and continue
+            // without it.
+            warn_ignored(&error);
             return Ok(Vec::new());
         }
     };
     let text = match client_text(&bytes) {
         Ok(text) => text,
         Err(why) => {
-            left_out(&why);
+            warn_ignored(&why);
             return Ok(Vec::new());
         }
     };
@@ -307,7 +305,7 @@ mod tests {
     use super::{super::output::fixed_env, *};
 
     #[test]
-    fn a_file_is_read_however_it_was_saved() {
+    fn utf16_and_properties_files_are_accepted() {
         let text = "\u{feff}[client]\r\nbrokers = \"file:1\"\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let kafkas = b"process.roles=broker\nlisteners=PLAINTEXT://:9092\n".to_vec();
@@ -364,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_a_server_is_no_error_and_what_cannot_be_read_is_left_out() {
+    fn server_settings_and_unreadable_files_are_ignored() {
         let file = Some("log.retention.hours = 24\n[client]\nbrokers = \"file:1\"\n");
         assert_eq!(gather(&[], &[], file).unwrap().brokers, ["file:1"]);
         let only = GlobalArgs::default();

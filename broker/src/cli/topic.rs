@@ -1,4 +1,4 @@
-//! `alluvium topic`: list, create, describe, offsets; what changes or removes has a file of its own.
+//! `alluvium topic`: implements `list`, `create`, `describe` and `offsets`, and dispatches the other subcommands.
 
 mod add_partitions;
 mod config;
@@ -24,8 +24,8 @@ use alluvium_protocol::messages::{
 };
 use clap::{Args, Subcommand};
 pub(super) use config::parse_changes;
-pub(super) use named::{means, topics_named};
-use named::{means_topic, nothing_named};
+pub(super) use named::{matches_pattern, resolve_topics};
+use named::{matches_topic, no_matching_topic};
 use serde_json::json;
 
 use super::{
@@ -47,7 +47,7 @@ pub(super) enum TopicCommand {
     /// Show and change settings of topics
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Give topics more partitions; they cannot be taken away again, and keys may go to others
+    /// Add partitions to topics; this cannot be undone, and keys may then map to different partitions
     AddPartitions(add_partitions::AddPartitionsArgs),
     /// Change the replication factor of topics
     SetReplication(replication::ReplicationArgs),
@@ -56,12 +56,11 @@ pub(super) enum TopicCommand {
     /// Delete topics and all their records
     #[command(visible_alias = "rm")]
     Delete(delete::DeleteArgs),
-    /// Show where each partition starts and ends
+    /// Show the start and end offsets of each partition
     Offsets(OffsetsArgs),
 }
 
 impl TopicCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::List(_) => "topic list",
@@ -82,7 +81,7 @@ pub(super) struct ListArgs {
     /// Topics, or patterns such as 'orders.*' [default: all]
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Also list topics of the cluster's own, such as __consumer_offsets
+    /// Also list internal topics, such as __consumer_offsets
     #[arg(short, long)]
     internal: bool,
 }
@@ -101,10 +100,10 @@ pub(super) struct CreateArgs {
     /// A setting of the topic, such as -c retention.ms=-1; may be repeated
     #[arg(short, long, value_name = "KEY=VALUE")]
     config: Vec<String>,
-    /// Succeed also where the topic exists
+    /// Succeed if the topic already exists
     #[arg(long)]
     if_not_exists: bool,
-    /// Check everything and create nothing
+    /// Validate the request without creating anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -124,7 +123,7 @@ pub(super) struct OffsetsArgs {
     /// Topics, or patterns such as 'orders.*'
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Also show the offset of a place: start, end, +10, -5 or @TIME
+    /// Also show the offset at this position: start, end, +10, -5 or @TIME
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
     offset: Option<String>,
 }
@@ -160,8 +159,8 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
         ],
     );
     let meant = |text: &str, topic: &MetadataTopic| {
-        means_topic(text, topic)
-            || (arguments.internal && means(text, topic.name.as_deref().unwrap_or_default()))
+        matches_topic(text, topic)
+            || (arguments.internal && matches_pattern(text, topic.name.as_deref().unwrap_or_default()))
     };
     let shown = |topic: &MetadataTopic| match arguments.topics.is_empty() {
         true => arguments.internal || !topic.is_internal,
@@ -169,7 +168,7 @@ async fn list(context: &Context, arguments: &ListArgs) -> Result<Exit, CommandEr
     };
     for text in &arguments.topics {
         if !topics.iter().any(|topic| meant(text, topic)) {
-            report.fail(nothing_named(text));
+            report.fail(no_matching_topic(text));
         }
     }
     let disk = match context.terminal.mode {
@@ -243,7 +242,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
                 let what = format!("topic '{}' was not created", topic.name);
                 let failure = answered(code, &topic.name, &what, topic.error_message.as_deref());
                 report.fail(match code {
-                    36 => failure.hint("--if-not-exists takes it as it is"),
+                    36 => failure.hint("--if-not-exists accepts an existing topic"),
                     _ => failure,
                 });
                 continue;
@@ -262,7 +261,7 @@ async fn create(context: &Context, arguments: &CreateArgs) -> Result<Exit, Comma
 
 async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    let (topics, missing) = topics_named(&client, &arguments.topics).await?;
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     let response = client.metadata(Some(&topics)).await?;
     let mut report = Report::new(
         "topic describe",
@@ -317,8 +316,8 @@ async fn describe(context: &Context, arguments: &DescribeArgs) -> Result<Exit, C
     report.print(&context.terminal)
 }
 
-/// The one place that an option names.
-fn place(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure> {
+/// Parses an option's value as a single log position; ranges are rejected.
+fn log_position(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure> {
     let why = match OffsetSpec::parse(text, now_ms) {
         Ok((OffsetSpec { from, to: None }, utc_assumed)) => {
             if utc_assumed {
@@ -326,21 +325,22 @@ fn place(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure> {
             }
             return Ok(from);
         }
-        Ok(_) => "a range, where one place is asked for".to_owned(),
+        Ok(_) => "expected a single position, not a range".to_owned(),
         Err(why) => why,
     };
     Err(Failure::usage(option, format!("{option} {text}: {why}")))
 }
 
-/// Refuses an offset that no partition has reached: the user meant a time, or another topic. `limits` are start and end of each partition.
+/// Rejects an offset beyond the end of every partition, since the user probably meant a timestamp or another topic.
+/// `limits` holds each partition's start and end offsets.
 fn check_reached(
     option: &str,
-    place: Bound,
+    log_position: Bound,
     limits: &BTreeMap<TopicPartition, (i64, i64)>,
 ) -> Result<(), Failure> {
-    match place {
+    match log_position {
         Bound::Offset(offset) if !limits.is_empty() && limits.values().all(|(_, end)| offset > *end) => {
-            let message = format!("{option} {offset} is an offset, and no partition has come so far");
+            let message = format!("{option} {offset} is an offset, and no partition has reached it");
             let meant = meant_as_time(offset).unwrap_or_else(|| "end".to_owned());
             Err(Failure::usage(option, message).hint(format!("{option} {meant}")))
         }
@@ -349,10 +349,10 @@ fn check_reached(
 }
 
 async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, CommandError> {
-    let place = match &arguments.offset {
+    let log_position = match &arguments.offset {
         None => None,
         Some(text) => Some(
-            place("--offset", text, context.clock.now_ms())
+            log_position("--offset", text, context.clock.now_ms())
                 .map_err(|failure| failure.hint("start, end, 10, +10, -5, @2026-02-14 or @-1h"))?,
         ),
     };
@@ -364,11 +364,11 @@ async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, Com
         Column::right("LOG-END", "log_end"),
         Column::right("RECORDS", "records"),
     ];
-    if place.is_some() {
+    if log_position.is_some() {
         columns.push(Column::right("OFFSET", "offset"));
     }
     let mut report = Report::new("topic offsets", &columns);
-    let (topics, missing) = topics_named(&client, &arguments.topics).await?;
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     for name in topics {
         let partitions = match client.partitions(&[Arc::clone(&name)]).await {
@@ -386,13 +386,13 @@ async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, Com
                 Err(failure) => report.fail(failure),
             }
         }
-        let at = match place {
+        let at = match log_position {
             None => None,
-            Some(place) => {
-                if let Err(failure) = check_reached("--offset", place, &watermarks) {
+            Some(log_position) => {
+                if let Err(failure) = check_reached("--offset", log_position, &watermarks) {
                     note(failure);
                 }
-                Some(client.resolve(place, &watermarks).await?)
+                Some(client.resolve(log_position, &watermarks).await?)
             }
         };
         for (partition, (start, end)) in &watermarks {
@@ -404,7 +404,7 @@ async fn offsets(context: &Context, arguments: &OffsetsArgs) -> Result<Exit, Com
                 "records": end - start,
             });
             if let Some(at) = &at {
-                // as everywhere, the nearest offset that there is
+                // Clamp to the partition's range, as the other commands do.
                 row["offset"] = json!(at.get(partition).map(|offset| (*offset).clamp(*start, *end)));
             }
             report.row(row);

@@ -1,4 +1,5 @@
-//! `alluvium transaction`: the transactions of producers, as their coordinators know them. `hanging` has those that they do not know.
+//! `alluvium transaction`: lists, describes and aborts transactions through their coordinators. The `hanging` module
+//! handles transactions that no coordinator knows.
 
 mod hanging;
 
@@ -25,11 +26,11 @@ use super::{
     Context,
     ask::Consent,
     output::{Column, Report},
-    topic::means,
+    topic::matches_pattern,
 };
 use crate::cli::error::CommandError;
 
-/// The only state in which the outcome is not decided.
+/// The only transaction state in which commit or abort is still undecided.
 const ONGOING: &str = "Ongoing";
 /// The states in which a transaction holds back consumers with `read_committed`.
 const OPEN: [&str; 4] = [ONGOING, "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
@@ -74,7 +75,6 @@ pub(super) struct AbortArgs {
 }
 
 impl TransactionCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::List(_) => "transaction list",
@@ -108,13 +108,14 @@ async fn list(client: &Client, command: &'static str, arguments: &ListArgs) -> R
     let mut report = Report::new(command, &columns);
     let state_filters = if arguments.unfinished { OPEN.map(Str::from_static).into() } else { Vec::new() };
     let request = ListTransactionsRequest { state_filters, ..Default::default() };
-    let (responses, failures) = client.ask_each(&request, "transactions", |it| it.error_code).await?;
+    let (responses, failures) =
+        client.request_all_brokers(&request, "transactions", |it| it.error_code).await?;
     failures.into_iter().for_each(|failure| report.fail(failure));
     let listed = responses.iter().flat_map(|(node, response)| {
         response.transaction_states.iter().map(move |it| (&*it.transactional_id, (it, node)))
     });
     for (id, (transaction, node)) in BTreeMap::from_iter(listed) {
-        if arguments.ids.is_empty() || arguments.ids.iter().any(|text| means(text, id)) {
+        if arguments.ids.is_empty() || arguments.ids.iter().any(|text| matches_pattern(text, id)) {
             report.row(json!({
                 "transactional_id": id,
                 "state": &*transaction.transaction_state,
@@ -128,15 +129,16 @@ async fn list(client: &Client, command: &'static str, arguments: &ListArgs) -> R
 
 async fn description(client: &Client, id: &str) -> Result<TransactionDescription, Failure> {
     let request = DescribeTransactionsRequest { transactional_ids: vec![Str::from(id)] };
-    let response = client.ask_transactions(id, &request, |it| {
+    let response = client.request_txn_coordinator(id, &request, |it| {
         it.transaction_states.first().map_or(ErrorCode::UnknownServerError.number(), |first| first.error_code)
     });
     Ok(response.await?.transaction_states.swap_remove(0))
 }
 
-/// Describes each ID once. Those that fail go into the report.
+/// Describes each distinct transactional ID. Errors are added to `report`.
 async fn descriptions(client: &Client, ids: &[String], report: &mut Report) -> Vec<TransactionDescription> {
-    // FindCoordinator would create the topic and raise a feature level, which cannot be undone.
+    // Skip the lookup if the transaction state topic does not exist: FindCoordinator would create it and irreversibly
+    // raise a feature level.
     let is_unused = client.metadata(Some(&[TRANSACTION_STATE.into()])).await.is_ok_and(|metadata| {
         metadata.topics.iter().any(|it| it.error_code == ErrorCode::UnknownTopicOrPartition.number())
     });
@@ -187,8 +189,8 @@ async fn describe(context: &Context, client: &Client, command: &'static str, ids
     report
 }
 
-/// Aborts a transaction as a new instance of its producer would. Returns false if it has ended since it was described, as it may while the
-/// user is asked.
+/// Aborts a transaction by fencing its producer with InitProducerId. Returns false if the transaction has ended since
+/// `shown` was fetched, e.g. during the confirmation prompt.
 async fn fence(client: &Client, shown: &TransactionDescription) -> Result<bool, Failure> {
     let id = &shown.transactional_id;
     let now = description(client, id).await?;
@@ -201,7 +203,7 @@ async fn fence(client: &Client, shown: &TransactionDescription) -> Result<bool, 
         transaction_timeout_ms: now.transaction_timeout_ms,
         ..Default::default()
     };
-    client.ask_transactions(id, &request, |it| it.error_code).await.map(|_| true)
+    client.request_txn_coordinator(id, &request, |it| it.error_code).await.map(|_| true)
 }
 
 async fn abort(client: &Client, command: &'static str, arguments: &AbortArgs) -> Result<Report, Failure> {

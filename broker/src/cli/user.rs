@@ -1,4 +1,5 @@
-//! `alluvium user`: the users who sign in with a password. The command salts the password, so no broker sees it.
+//! `alluvium user`: manages password credentials. The password is salted and hashed locally, so this command never
+//! sends it to a broker.
 
 use std::io::{self, IsTerminal, Read};
 
@@ -32,24 +33,23 @@ use super::{
 };
 use crate::cli::error::CommandError;
 
-/// Bytes of the longest password.
-const LONGEST: u64 = 16 << 10;
+const MAX_PASSWORD_BYTES: u64 = 16 << 10;
 
 #[derive(Subcommand)]
 pub(super) enum UserCommand {
-    /// Create a user for SCRAM and PLAIN; the password is asked for, or read from standard input
+    /// Create a user for SCRAM and PLAIN; prompts for the password, or reads it from standard input
     Create {
-        /// The user's name
+        /// User name
         user: String,
-        /// Give a user who exists a new password
+        /// Replace the password if the user already exists
         #[arg(long)]
         replace: bool,
     },
     /// List the users
     List,
-    /// Delete users; their connections end, and their ACLs stay
+    /// Delete users and close their connections; their ACLs are kept
     Delete {
-        /// Their names
+        /// User names
         #[arg(required = true, value_name = "USER")]
         users: Vec<String>,
         #[command(flatten)]
@@ -91,15 +91,16 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
             report.fail(failure.hint("--replace sets a new password"));
         }
         UserCommand::Create { user, .. } => {
-            let password =
-                password().await.map_err(|why| Failure::usage("password", format!("the password: {why}")))?;
+            let password = password()
+                .await
+                .map_err(|why| Failure::usage("password", format!("cannot read the password: {why}")))?;
             create(&client, &user, &password).await?;
             report.row(
                 json!({"user": user, "result": if find(&user).is_some() { "replaced" } else { "created" }}),
             );
         }
         UserCommand::Delete { users, consent } => {
-            let (doomed, unknown): (Vec<_>, Vec<_>) =
+            let (to_delete, unknown): (Vec<_>, Vec<_>) =
                 users.into_iter().partition(|user| find(user).is_some());
             for user in unknown {
                 let failure = Failure::local(
@@ -110,8 +111,8 @@ pub(super) async fn run(context: &Context, command: UserCommand) -> Result<Exit,
                 );
                 report.fail(failure.hint("alluvium user list"));
             }
-            let is_real = consent.deletes(doomed.clone(), "user").await?;
-            for known in doomed.iter().filter_map(|user| find(user)) {
+            let is_real = consent.deletes(to_delete.clone(), "user").await?;
+            for known in to_delete.iter().filter_map(|user| find(user)) {
                 match if is_real { delete(&client, known).await } else { Ok(()) } {
                     Ok(()) => report.row(json!({"user": *known.user, "result": consent.result()})),
                     Err(failure) => report.fail(failure),
@@ -146,16 +147,16 @@ async fn delete(client: &Client, known: &DescribeUserScramCredentialsResult) -> 
     Ok(())
 }
 
-/// Changes one credential: a request may name a user only once.
+/// Alters one credential. Each mechanism needs its own request, because a user may appear only once per request.
 async fn alter(client: &Client, request: AlterUserScramCredentialsRequest) -> Result<(), Failure> {
-    let results = client.ask_admin(&request).await?.results;
+    let results = client.request_admin(&request).await?.results;
     results.iter().try_for_each(|it| succeeded(it.error_code, &it.user, it.error_message.as_deref()))
 }
 
-/// Keeps a terminal from showing what is typed, until it is dropped.
-struct Unseen(Termios);
+/// Disables terminal echo until dropped.
+struct NoEchoGuard(Termios);
 
-impl Unseen {
+impl NoEchoGuard {
     fn begin() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut quiet = before.clone();
@@ -165,30 +166,30 @@ impl Unseen {
     }
 }
 
-impl Drop for Unseen {
+impl Drop for NoEchoGuard {
     fn drop(&mut self) {
         // The terminal may be gone.
         _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-/// The one line of standard input.
+/// Reads the password from a terminal prompt, or as the only line of standard input.
 async fn password() -> io::Result<String> {
     let is_typed = io::stdin().is_terminal();
-    let _unseen = is_typed.then(Unseen::begin).transpose()?;
+    let _no_echo = is_typed.then(NoEchoGuard::begin).transpose()?;
     let read = tokio::task::spawn_blocking(move || {
         if is_typed {
             eprint!("Password: ");
             return io::stdin().lines().next().unwrap_or(Ok(String::new()));
         }
         let mut bytes = Vec::new();
-        if io::stdin().take(LONGEST + 1).read_to_end(&mut bytes)? as u64 > LONGEST {
-            return Err(io::Error::other(format!("it has more than {LONGEST} bytes")));
+        if io::stdin().take(MAX_PASSWORD_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_PASSWORD_BYTES {
+            return Err(io::Error::other(format!("it has more than {MAX_PASSWORD_BYTES} bytes")));
         }
         decode_text(&bytes).map_err(io::Error::other)
     });
     match read.await??.trim_end_matches(['\r', '\n']) {
-        "" => Err(io::Error::other("standard input has none")),
+        "" => Err(io::Error::other("standard input is empty")),
         several if several.contains('\n') => Err(io::Error::other("standard input has more than one line")),
         line => Ok(line.to_owned()),
     }

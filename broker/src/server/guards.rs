@@ -1,4 +1,4 @@
-//! Sets up TLS and sign-in for all ports of a server.
+//! Sets up TLS and SASL for all of a server's ports.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -16,7 +16,7 @@ use tokio::net::TcpSocket;
 
 use super::SideThread;
 
-/// What guards each port; none where it is open.
+/// The TLS and SASL state of each port; `None` for an unsecured port.
 pub(super) struct Guards {
     /// One for each listener.
     pub(super) entrances: Vec<Option<Arc<Entrance>>>,
@@ -25,12 +25,12 @@ pub(super) struct Guards {
 }
 
 impl Guards {
-    /// Reads certificates and keys; the admin thread reads them again when they change.
+    /// Loads certificates and keys. The admin thread reloads them when they change.
     pub(super) fn start(
         config: &Config,
         metrics: &Metrics,
         admin: &SideThread,
-        sign_in: Option<&SideThread>,
+        auth_thread: Option<&SideThread>,
     ) -> Result<Self, String> {
         let tls = |port: &str, settings: &Option<TlsSettings>| {
             let start = |settings| {
@@ -43,7 +43,10 @@ impl Guards {
                 return Ok(None);
             }
             let sasl = security.sasl.clone().map(|sasl| Sasl::start(sasl, &admin.runtime)).transpose()?;
-            let runtime = sign_in.expect("a guarded listener has this thread").runtime.clone();
+            let runtime = auth_thread
+                .expect("the authentication thread runs if any listener is secured")
+                .runtime
+                .clone();
             Ok(Some(Arc::new(Entrance { tls: tls(name, &security.tls)?, sasl, runtime })))
         });
         let Security { peer_tls, is_peer_tls_required, admin_tls, .. } = &config.security;
@@ -55,20 +58,23 @@ impl Guards {
     }
 }
 
-/// Warns of ports that are open to anybody. Returns who reaches the listeners, for the line `ready`.
-pub(super) fn say_who_gets_in(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> &'static str {
+/// Warns about unsecured ports. Returns whether the listeners are local-only or network-facing, as text for the `ready`
+/// log line.
+pub(super) fn warn_about_open_ports(config: &Config, sockets: &[(TcpSocket, SocketAddr)]) -> &'static str {
     let mut outside =
         config.listeners.iter().zip(sockets).filter(|(_, (_, bound))| !bound.ip().is_loopback()).peekable();
     let open_to = if outside.peek().is_none() { "only clients on this machine" } else { "the network" };
     for (listener, _) in outside.filter(|(listener, _)| listener.security.is_open()) {
         tracing::warn!(
-            "the listener {} has no TLS and no sign-in: keep it on a private network",
+            "the listener {} has no TLS and no authentication: keep it on a private network",
             listener.name
         );
     }
     let Security { peer_tls, is_peer_tls_required, .. } = &config.security;
     if config.is_guarded() && config.peers.is_some() && !(peer_tls.is_some() && *is_peer_tls_required) {
-        tracing::warn!("the peers' port trusts every caller: require TLS there with peer.ssl.*");
+        tracing::warn!(
+            "the peer port accepts unauthenticated connections: require TLS on it with peer.ssl.*"
+        );
     }
     open_to
 }

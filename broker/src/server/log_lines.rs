@@ -1,10 +1,10 @@
-//! Writes each event of the log as one line of printable text, whatever names it quotes.
+//! Writes each log event as a single printable line, escaping control characters in user-supplied names.
 
 use std::io::{self, Write};
 
 use alluvium_formats::printable;
 
-/// Gets a whole event in one write.
+/// A log writer that expects one complete event per `write` call.
 pub(super) struct Stderr {
     pub(super) is_json: bool,
 }

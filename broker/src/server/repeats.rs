@@ -1,4 +1,4 @@
-//! Limits how often the same line is logged. Lines are the same if their messages and all their fields are.
+//! Rate-limits repeated log lines. Two lines are identical if their message and all their fields are equal.
 
 use std::{
     collections::HashMap,
@@ -13,7 +13,7 @@ use tracing_subscriber::{Layer, layer::Context};
 
 const WINDOW: Duration = Duration::from_secs(60);
 const PER_WINDOW: u64 = 10;
-/// With more different lines in a window, the further ones are not counted.
+/// Maximum number of distinct lines tracked. Further lines are not rate-limited.
 const MOST_LINES: usize = 4096;
 
 static REPEATS: LazyLock<Mutex<Repeats>> = LazyLock::new(Mutex::default);
@@ -32,7 +32,7 @@ impl Repeats {
         *count <= PER_WINDOW
     }
 
-    /// Ends the windows that are over. Returns their lines that were suppressed, and how often.
+    /// Removes expired windows. Returns each line that was suppressed in them, with its suppressed count.
     fn expire(&mut self, now: Instant) -> Vec<(String, u64)> {
         let over = self.0.extract_if(|_, (_, begun)| now - *begun >= WINDOW);
         over.filter(|(_, (count, _))| *count > PER_WINDOW)
@@ -41,12 +41,12 @@ impl Repeats {
     }
 }
 
-/// The layer that suppresses repeats.
+/// A `tracing` layer that suppresses repeated lines.
 pub(super) struct Limit;
 
 impl<S: Subscriber> Layer<S> for Limit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        // the audit log is complete, and so is what somebody switched on for debugging
+        // Never suppress audit, debug or trace events.
         if *event.metadata().level() > Level::INFO || event.metadata().target().ends_with("audit") {
             return true;
         }

@@ -1,4 +1,4 @@
-//! Listening sockets that a broker is given instead of binding its own, and their transfer to a child process.
+//! Pre-bound listening sockets for a broker, and passing them to a child process.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -31,7 +31,7 @@ impl Sockets {
         [&self.kafka, &self.http, &self.admin, &self.peer]
     }
 
-    /// Sends duplicates over a Unix socket (`SCM_RIGHTS`).
+    /// Sends duplicates of the descriptors over a Unix socket (`SCM_RIGHTS`).
     pub(crate) fn send(&self, channel: impl AsFd) -> io::Result<()> {
         let descriptors = self.all().map(AsFd::as_fd);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];

@@ -1,4 +1,4 @@
-//! What administrators ask and change, besides topics as such.
+//! Differential cases for admin APIs other than topic creation and deletion.
 
 use alluvium::protocol::{
     Str,
@@ -13,14 +13,14 @@ use alluvium::protocol::{
     },
 };
 
-use super::Asked;
+use super::Prober;
 use crate::conformance::{
     batches::of_producer,
     requests::{batch, new_topic, produce},
 };
 
-impl Asked {
-    /// A topic that exists on both sides, and its id.
+impl Prober {
+    /// Creates a topic and returns its name and ID.
     pub(super) fn made(
         &mut self,
         what: &str,

@@ -1,4 +1,4 @@
-//! What administrators change of topics and brokers that exist.
+//! Differential cases for altering existing topics and brokers.
 
 use alluvium::protocol::{
     Str,
@@ -10,9 +10,9 @@ use alluvium::protocol::{
     },
 };
 
-use super::Asked;
+use super::Prober;
 
-/// Kafka's numbers of resource types and operations.
+/// Kafka's codes for config resource types and operations.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 const SET: i8 = 0;
@@ -20,9 +20,9 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-impl Asked {
-    /// What a resource has for a setting: its value and where that comes from. A Kafka that was changed a moment ago may still answer the
-    /// earlier value, so an answer counts once it stays the same for a while.
+impl Prober {
+    /// The value and source of a config. Kafka may return the old value just after a change, so this polls until the
+    /// response is stable.
     fn value(&mut self, kind: i8, name: &str, key: &str) -> Vec<(Option<Str>, i8)> {
         let request = DescribeConfigsRequest {
             resources: vec![DescribeConfigsResource {
@@ -120,7 +120,8 @@ impl Asked {
         self.replacements(&name);
     }
 
-    /// Defaults of topics, of one broker and of all. Everything is as before in the end: other tests may use this Kafka.
+    /// Alters topic defaults per broker and cluster-wide. Restores them afterwards, because other tests may share this
+    /// Kafka.
     fn alterations_of_brokers(&mut self, topic: &str) {
         for (what, broker, changes) in [
             ("of all brokers, set", "", vec![("log.segment.bytes", SET, Some("2000000"))]),
@@ -145,7 +146,7 @@ impl Asked {
         }
     }
 
-    /// The old request, which replaces everything; and CreatePartitions.
+    /// Cases for legacy AlterConfigs, which replaces all configs, and for CreatePartitions.
     fn replacements(&mut self, name: &str) {
         for (what, kind, resource, configs) in [
             ("one", TOPIC, name, vec![("segment.ms", Some("8888"))]),
@@ -197,7 +198,7 @@ impl Asked {
             let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments }];
             let request = CreatePartitionsRequest { topics, timeout_ms: 30_000, validate_only: false };
             let answer = self.wire.call(&request, 3).results.remove(0);
-            // Kafka says nothing about a topic that is unknown.
+            // Kafka returns no error message for an unknown topic.
             let explained = answer.error_code == 3 || answer.error_message.is_some();
             self.answers
                 .note(format!("CreatePartitions: {what}"), (answer.error_code, explained, answer.name));

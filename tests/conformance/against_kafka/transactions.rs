@@ -1,6 +1,7 @@
-//! Transactions: every request in every state from right and wrong producers, then what readers and operators see.
+//! Differential cases for transactions: every request in every state with valid and invalid producers, then the
+//! consumer and admin views.
 //!
-//! Producer ids, times and coordinator epochs differ between any two brokers, so only their relations are compared.
+//! Producer IDs, timestamps and coordinator epochs differ between brokers, so only relative values are compared.
 
 use alluvium::protocol::{
     Str,
@@ -18,17 +19,17 @@ use alluvium::protocol::{
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::Asked;
+use super::Prober;
 use crate::conformance::{
     batches::{headers, now, of_producer, records},
     requests::{batch_at, fetch_from, new_topic, produce_to},
-    transactions::{Transactional, add_offsets, commit_offset, patiently, stored_offset},
+    transactions::{Transactional, add_offsets, commit_offset, retry_coordinator_errors, stored_offset},
 };
 
 /// A topic's name and id.
 type Topic<'a> = (&'a str, Uuid);
 
-/// A request of a producer, with its version.
+/// A producer request and its API version.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Init(i16),
@@ -44,7 +45,7 @@ enum Step {
 use crate::support::wait::eventually;
 use Step::{Abort, AddOffsets, AddPartition, Commit, CommitOffset, Init, Produce, Verify};
 
-/// Each request in the versions between which its answers change.
+/// Each request, at the versions where its behaviour changes.
 const STEPS: &[&[Step]] = &[
     &[Init(3), Init(4)],
     &[AddPartition(1), AddPartition(2), AddPartition(5), Verify(4), Verify(5)],
@@ -54,7 +55,7 @@ const STEPS: &[&[Step]] = &[
     &[Commit(1), Commit(4), Commit(5), Abort(2), Abort(5)],
 ];
 
-/// The states of a transactional id, and the requests that lead there.
+/// Transaction states, each with the requests that reach it.
 const STATES: &[(&str, &[Step])] = &[
     ("empty", &[]),
     ("open", &[AddPartition(3), Produce(9)]),
@@ -64,7 +65,7 @@ const STATES: &[(&str, &[Step])] = &[
     ("aborted by v5", &[Produce(12), Abort(5)]),
 ];
 
-/// The sender of a request, and how far its producer id and epoch are from the current ones.
+/// Senders, as (name, producer ID delta, epoch delta) relative to the current producer.
 const SENDERS: &[(&str, i64, i16)] = &[
     ("the producer", 0, 0),
     ("the epoch before", 0, -1),
@@ -72,11 +73,12 @@ const SENDERS: &[(&str, i64, i16)] = &[
     ("another producer id", 1 << 40, 0),
 ];
 
-impl Asked {
+impl Prober {
     pub(super) fn transactions(&mut self) {
         let name = self.name("transactional");
         let topic = (name.as_str(), self.topic_of_two(&name));
-        // Kafka looks for time-outs every ten seconds, so the other questions are asked meanwhile.
+        // Kafka checks for transaction timeouts every 10 s, so start these transactions first and run the other cases
+        // meanwhile.
         let slow = [Init(4), Commit(4), Commit(5), Abort(5), Produce(12)].map(|step| {
             let mut producer = self.producer();
             assert_eq!(self.init(&mut producer, 4, 1).0, 0);
@@ -103,7 +105,7 @@ impl Asked {
         self.settled(name)
     }
 
-    /// A producer with a new transactional id, at epoch 1 so that there is an epoch before.
+    /// A producer with a new transactional id, at epoch 1 so that a previous epoch exists.
     fn producer(&mut self) -> Transactional {
         let id = self.name(&crate::conformance::requests::fresh("producer"));
         Transactional::begin(&mut self.wire, &id);
@@ -119,7 +121,7 @@ impl Asked {
         producer
     }
 
-    /// Sends a request. Returns the error code and the other fields of the answer.
+    /// Sends a request. Returns the error code and the other fields of the response.
     fn step(&mut self, producer: &mut Transactional, step: Step, topic: Topic<'_>) -> (i16, String) {
         let wire = &mut self.wire;
         let code = match step {
@@ -149,7 +151,7 @@ impl Asked {
             producer_id: producer.producer_id,
             producer_epoch: producer.epoch,
         };
-        let (code, answer) = patiently(|| {
+        let (code, answer) = retry_coordinator_errors(|| {
             let answer = self.wire.call(&request, version);
             (answer.error_code, answer)
         });
@@ -169,7 +171,7 @@ impl Asked {
         (answer.error_code, format!("{:?}", (answer.base_offset.min(0), answer.record_errors)))
     }
 
-    /// What DescribeTransactions says once the markers are written.
+    /// The DescribeTransactions result after the markers are written.
     fn state(&mut self, producer: &Transactional) -> String {
         let it = producer.ended(&mut self.wire);
         let mut partitions: Vec<_> = it
@@ -299,7 +301,8 @@ impl Asked {
         }
     }
 
-    /// Reads a partition with four ended transactions, a marker without records, an open transaction, and a plain record behind it.
+    /// Fetches a partition that holds four completed transactions, a marker without records, an open transaction, and
+    /// finally a non-transactional record.
     fn committed_reads(&mut self) {
         let name = self.name("read-committed");
         let topic = (name.as_str(), self.topic_of_two(&name));
@@ -413,7 +416,7 @@ impl Asked {
     }
 }
 
-/// Gives the producer the id and epoch that an answer names, if it names any. Returns both in a form that can be compared.
+/// Updates the producer with the ID and epoch from a response, if present. Returns them normalized for comparison.
 fn adopt(producer: &mut Transactional, id: i64, epoch: i16) -> String {
     if id < 0 {
         return format!("{id} {epoch}");

@@ -1,5 +1,5 @@
-//! Reads records into a broker's memory. A batch of a few kilobytes can decompress to gigabytes, so every reader says when it has enough, and
-//! a record above a limit is only named.
+//! Decodes records with bounded memory. A batch of a few kilobytes can decompress to gigabytes, so callers can stop
+//! early, and only the offset and timestamp of an oversized record are returned.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -8,31 +8,32 @@ use log_store::{RecordBatch, batch::RecordPlace, compression::Codec, record::Rec
 
 use super::json::ConsumedRecord;
 
-/// Most bytes that a record may take in memory, unless its batch is as large.
+/// Maximum in-memory size of a record. The limit is raised for a batch that is itself this large.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
-/// What a record, and each of its headers, takes in memory beside its bytes.
+/// The in-memory overhead of each record and each header.
 const OVERHEAD: usize = 200;
 
-/// A record, or the place of one that is too large.
+/// A record, or just its offset and timestamp if it is too large.
 pub type Bounded<'a> = Result<Record<'a>, RecordPlace>;
 
-/// About how much memory a copy of a record takes.
+/// Estimates the memory used by a copy of `record`.
 pub fn memory_of(record: &Record<'_>) -> usize {
     let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers: usize = record.headers.map(|(name, value)| OVERHEAD + name.len() + len(value)).sum();
     OVERHEAD + len(record.key) + len(record.value) + headers
 }
 
-/// The same while it is sent as JSON. A control character takes six bytes there, in the text and in the connection's buffer.
+/// Estimates the memory needed to send `record` as JSON. Each control character expands to six bytes, both in the JSON
+/// text and in the connection's buffer.
 pub fn memory_as_json(record: &Record<'_>) -> usize {
     let parts =
         record.headers.flat_map(|(name, value)| [Some(name), value]).chain([record.key, record.value]);
-    // other bytes are sent as base64
+    // Non-UTF-8 data is sent as base64, which needs no escapes.
     let texts = parts.flatten().filter(|part| str::from_utf8(part).is_ok());
     memory_of(record) + 10 * texts.map(|text| text.iter().filter(|byte| **byte < b' ').count()).sum::<usize>()
 }
 
-/// Calls `visit` with the records of a batch until it breaks.
+/// Calls `visit` for each record in a batch, until it returns `Break`.
 pub fn for_each(
     batch: &RecordBatch,
     mut visit: impl FnMut(Bounded<'_>) -> ControlFlow<()>,
@@ -66,19 +67,20 @@ pub fn for_each(
     Ok(())
 }
 
-/// What [`pick`] found.
+/// The result of `pick`.
 #[derive(Default)]
 pub struct Picked {
     pub records: Vec<ConsumedRecord>,
-    /// About how much memory they take.
+    /// The estimated memory used by `records`.
     pub memory: usize,
-    /// The offsets of wanted records above the limit.
+    /// The offsets of requested records that exceed the size limit.
     pub too_large: Vec<i64>,
-    /// The first wanted offset for which there was no room.
+    /// The first requested offset that was not read because the memory allowance ran out.
     pub rest: Option<i64>,
 }
 
-/// Copies the wanted records out of batches, and counts `room` down by their memory. The record that uses it up is the last.
+/// Copies the requested records out of the batches, subtracting their memory from `room`. Stops after the record that
+/// exhausts it.
 pub fn pick(
     bytes: Bytes,
     (topic, partition): (&Arc<str>, i32),

@@ -1,10 +1,10 @@
-//! Records as JSON, in and out.
+//! Converts records to and from JSON.
 //!
 //! ```text
 //! {"topic":"t","partition":0,"offset":7,"timestamp":1700000000000,"key":"k","value":"v","headers":[["h","x"]]}
 //! ```
-//! Bytes are a string where they are UTF-8, else `{"base64":".."}`; a null key, value or header value is `null`. A key or value
-//! that is other JSON is produced as its text.
+//! Bytes are written as a string if they are valid UTF-8, and otherwise as `{"base64":".."}`. A null key, value
+//! or header value is `null`. On input, a key or value of any other JSON type is produced as its JSON text.
 //!
 //! A record to produce needs only `value` or `key`. `topic` and `offset` are ignored: the command line names the topic, the
 //! broker gives the offset. Besides one object a line, an array of them is read, and objects over several lines. What
@@ -19,43 +19,34 @@ use serde_json::{Map, Value, value::RawValue};
 
 use super::json_text::{Fields, canonical};
 use crate::{
-    text_input::{TextInput, Wrong},
+    text_input::{InputError, TextInput},
     time::{Instant, TIME_FORMS},
 };
 
 /// A record as a consumer sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumedRecord {
-    /// Topic.
     pub topic: std::sync::Arc<str>,
-    /// Partition.
     pub partition: i32,
-    /// Offset.
     pub offset: i64,
-    /// Milliseconds since the epoch, -1 where the record has none.
+    /// Milliseconds since the epoch, or -1 if the record has no timestamp.
     pub timestamp: i64,
-    /// Key.
     pub key: Option<Bytes>,
-    /// Value.
     pub value: Option<Bytes>,
-    /// Headers in order.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
 /// A record to produce.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducedRecord {
-    /// Partition, or `None` for one by key.
+    /// `None` chooses the partition from the key.
     pub partition: Option<i32>,
     /// Milliseconds since the epoch, or `None` for now.
     pub timestamp: Option<i64>,
-    /// Key.
     pub key: Option<Bytes>,
-    /// Value.
     pub value: Option<Bytes>,
-    /// Headers in order.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
-    /// What to tell the user if something in the record was ambiguous.
+    /// A warning for the user if part of the input was ambiguous.
     pub remark: Option<&'static str>,
 }
 
@@ -73,12 +64,12 @@ pub fn to_json(record: &ConsumedRecord) -> Value {
     Value::Object(object)
 }
 
-/// Headers as they stand in a line.
+/// Encodes headers as an array of `[name, value]` pairs.
 pub fn headers_to_json<'a>(headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Value {
     headers.map(|(name, value)| Value::Array(vec![bytes_to_json(Some(name)), bytes_to_json(value)])).collect()
 }
 
-/// A key or a value as it stands in a line.
+/// Encodes a key or value as `null`, a string, or `{"base64": ..}` if it is not UTF-8.
 pub fn bytes_to_json(bytes: Option<&[u8]>) -> Value {
     match bytes {
         None => Value::Null,
@@ -89,61 +80,62 @@ pub fn bytes_to_json(bytes: Option<&[u8]>) -> Value {
     }
 }
 
-/// How the records are arranged in a text.
+/// How the records are arranged in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
-    /// One a line.
+    /// One record per line.
     Lines,
-    /// One after the other, each over several lines, as `jq .` prints them.
+    /// A sequence of multi-line objects, as `jq .` prints them.
     Objects,
-    /// In an array, where this may come next.
+    /// A JSON array, with the parser's current state.
     Array(Between),
 }
 
-/// What may stand next in an array.
+/// What the parser expects next in an array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Between {
     RecordOrEnd,
     Record,
     CommaOrEnd,
-    /// Nothing, or another array.
+    /// Outside an array: expects the end of the input or another array.
     Closed,
 }
 
-/// The largest record, as text.
+/// Maximum size of one record's JSON text.
 const MAX_RECORD_BYTES: usize = 100 << 20;
 
-/// Most text of a field beside key and value, which takes many times that as a tree.
+/// Maximum size of a field other than key and value. These fields are parsed into a tree, which uses many times more
+/// memory than the text.
 const FIELD_BYTES: usize = 1 << 20;
 
-/// The remark on a record without the field `value`.
-pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; \"value\":null says that on purpose";
-/// Begins advice that only holds on the command line.
+/// The warning for a record without a `value` field.
+pub const NO_VALUE: &str = "a record without 'value' is a tombstone, which deletes its key in a compacted topic; write \"value\":null if that is intended";
+/// Marks the start of the CLI-specific advice in an error message.
 pub const ADVICE: &str = "; to send";
 const LEAVE_OUT: &str = "; to send each line as it is, leave out --jsonl";
 
-/// Reads records out of a text; nothing but one record is in memory.
+/// A streaming JSON record reader that holds only one record in memory.
 #[derive(Debug, Default)]
 pub struct JsonReader {
     layout: Option<Layout>,
     record: Vec<u8>,
-    /// The number of the last record of an array.
+    /// The line number reported for the previous array element.
     number: u64,
 }
 
 impl JsonReader {
-    /// The next record and the line on which it begins; `None` at the end. Records that share a line count as the next lines, so that
-    /// each has a number of its own from which to go on.
+    /// Returns the next record and the line it starts on, or `None` at the end. Records that share a line get
+    /// consecutive line numbers, so that each has a unique position to resume from.
     ///
     /// # Errors
-    /// What is wrong, and with which line. The next record can be read nevertheless, unless it is the last error.
-    pub fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+    /// The error includes the line number. Reading can continue with the next record unless its `last` flag is set.
+    pub fn next(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         let mut read = self.read(text);
         let (number, why) = match &mut read {
             _ if !matches!(self.layout, Some(Layout::Array(_))) => return read,
             Ok(None) => return read,
             Ok(Some((number, _))) => (number, None),
-            Err(Wrong { number, why, .. }) => (number, Some(why)),
+            Err(InputError { number, why, .. }) => (number, Some(why)),
         };
         if let Some(why) = why.filter(|_| *number <= self.number) {
             why.insert_str(0, "counting each record as a line: ");
@@ -153,7 +145,7 @@ impl JsonReader {
         read
     }
 
-    fn read(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, Wrong> {
+    fn read(&mut self, text: &mut TextInput) -> Result<Option<(u64, ProducedRecord)>, InputError> {
         self.record.clear();
         let first = self.layout.is_none();
         let layout = match self.layout {
@@ -167,7 +159,7 @@ impl JsonReader {
         let number = match layout {
             Layout::Lines => match self.next_line(text)? {
                 false => return Ok(None),
-                // the first line of an object over several ones
+                // A lone `{` on the first line means that the input has multi-line objects.
                 true if self.record.trim_ascii() == b"{" && first => {
                     self.layout = Some(Layout::Objects);
                     let number = text.number();
@@ -180,7 +172,7 @@ impl JsonReader {
                 let Some(first) = first_byte(text)? else { return Ok(None) };
                 let number = text.number() + 1;
                 if first != b'{' {
-                    return Err(misplaced(number, first, "a record, in braces,"));
+                    return Err(misplaced(number, first, "a JSON object"));
                 }
                 self.next_object(text, number)?;
                 number
@@ -207,13 +199,13 @@ impl JsonReader {
                     }
                     _ => LEAVE_OUT,
                 };
-                Err(Wrong { number, why: why.replace(LEAVE_OUT, advice), last: false })
+                Err(InputError { number, why: why.replace(LEAVE_OUT, advice), last: false })
             }
         }
     }
 
     /// Reads the next line that is not blank.
-    fn next_line(&mut self, text: &mut TextInput) -> Result<bool, Wrong> {
+    fn next_line(&mut self, text: &mut TextInput) -> Result<bool, InputError> {
         loop {
             if !text.next_line(&mut self.record).map_err(|why| text.broken(why))? {
                 return Ok(false);
@@ -224,14 +216,14 @@ impl JsonReader {
         }
     }
 
-    /// Goes to the next record of an array, over brackets and commas; `false` at the end.
-    fn next_element(&mut self, text: &mut TextInput, mut between: Between) -> Result<bool, Wrong> {
+    /// Skips brackets and commas up to the next array element. Returns false at the end of the input.
+    fn next_element(&mut self, text: &mut TextInput, mut between: Between) -> Result<bool, InputError> {
         loop {
             between = match (first_byte(text)?, between) {
                 (None, Between::Closed) => return Ok(false),
                 (None, _) => {
-                    let why = "the array ends without its ']': is the file whole?".to_owned();
-                    return Err(Wrong { number: text.number() + 1, why, last: true });
+                    let why = "the array ends without its ']': is the file truncated?".to_owned();
+                    return Err(InputError { number: text.number() + 1, why, last: true });
                 }
                 (Some(b'{'), Between::Record | Between::RecordOrEnd) => return Ok(true),
                 (Some(b'['), Between::Closed) => Between::RecordOrEnd,
@@ -241,10 +233,10 @@ impl JsonReader {
                     return Err(misplaced(text.number() + 1, other, "a comma or ']'"));
                 }
                 (Some(other), Between::Closed) => {
-                    return Err(misplaced(text.number() + 1, other, "the end, or another array,"));
+                    return Err(misplaced(text.number() + 1, other, "the end of the input or another array"));
                 }
                 (Some(other), _) => {
-                    return Err(misplaced(text.number() + 1, other, "a record, in braces,"));
+                    return Err(misplaced(text.number() + 1, other, "a JSON object"));
                 }
             };
             text.consume(1);
@@ -252,15 +244,15 @@ impl JsonReader {
         }
     }
 
-    /// Reads up to the brace that closes the object, whose first bytes may have been read.
-    fn next_object(&mut self, text: &mut TextInput, number: u64) -> Result<(), Wrong> {
-        let last = |why: String| Wrong { number, why, last: true };
+    /// Reads up to the object's closing brace. The opening brace may already be in `self.record`.
+    fn next_object(&mut self, text: &mut TextInput, number: u64) -> Result<(), InputError> {
+        let last = |why: String| InputError { number, why, last: true };
         let mut depth = u32::from(!self.record.is_empty());
         let (mut quoted, mut escaped) = (false, false);
         loop {
             let piece = text.piece().map_err(last)?;
             if piece.is_empty() {
-                return Err(last("the record that begins here has no end".to_owned()));
+                return Err(last("the record that starts here has no closing brace".to_owned()));
             }
             let mut taken = 0;
             for byte in piece {
@@ -289,11 +281,11 @@ impl JsonReader {
     }
 }
 
-/// The next byte that is not blank, without consuming it.
-fn first_byte(text: &mut TextInput) -> Result<Option<u8>, Wrong> {
+/// Skips whitespace and peeks at the next byte.
+fn first_byte(text: &mut TextInput) -> Result<Option<u8>, InputError> {
     loop {
         let number = text.number() + 1;
-        let piece = text.piece().map_err(|why| Wrong { number, why, last: true })?;
+        let piece = text.piece().map_err(|why| InputError { number, why, last: true })?;
         let blanks = piece.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         let (first, ended) = (piece.get(blanks).copied(), piece.is_empty());
         text.consume(blanks);
@@ -303,21 +295,22 @@ fn first_byte(text: &mut TextInput) -> Result<Option<u8>, Wrong> {
     }
 }
 
-fn misplaced(number: u64, found: u8, wanted: &str) -> Wrong {
-    let why = format!("'{}' stands where {wanted} should", found.escape_ascii());
-    Wrong { number, why, last: true }
+fn misplaced(number: u64, found: u8, wanted: &str) -> InputError {
+    let why = format!("found '{}', expected {wanted}", found.escape_ascii());
+    InputError { number, why, last: true }
 }
 
-/// The fields that are used; those of `kcat -J` and of `dump segment` that mean nothing here are ignored.
+/// The known record fields, followed by the ignored ones, which include the extra fields of `kcat -J` and
+/// `dump segment`.
 const FIELDS: [&str; 7] = ["value", "key", "headers", "timestamp", "partition", "topic", "offset"];
-const READ_OVER: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"];
+const IGNORED_FIELDS: [&str; 5] = ["topic", "offset", "tstype", "broker", "file"];
 
 /// Parses one record.
 ///
 /// # Errors
-/// What is wrong with it, and what to write instead.
+/// Returns a message that describes the problem and suggests a fix.
 pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
-    // concatenated files have a byte-order mark in the middle
+    // Concatenating files can put a byte-order mark in the middle of the input.
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let Fields(fields) = serde_json::from_slice(text).map_err(|error| match error.is_data() {
         true => format!("it is not a JSON object{LEAVE_OUT}"),
@@ -332,7 +325,7 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
         } else {
             LEAVE_OUT
         };
-        return Err(format!("neither 'value' nor 'key' is there, only {there}{advice}"));
+        return Err(format!("found neither 'value' nor 'key', only {there}{advice}"));
     }
     let from_a_log = has("offset");
     let mut record = ProducedRecord::default();
@@ -358,7 +351,7 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
             "timestamp" | "ts" => {
                 let time = parse_time(value, from_a_log).ok_or_else(|| {
                     let value = value.to_string();
-                    format!("field '{field}' is {value:.100}, which is no time; write {TIME_FORMS}")
+                    format!("field '{field}' is {value:.100}, which is not a valid time; write {TIME_FORMS}")
                 })?;
                 record.timestamp = time.map(|time| time.ms);
                 record.remark = time.and_then(|time| time.remark);
@@ -369,13 +362,13 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
                 record.headers = parse_headers(value)
                     .ok_or_else(|| ill_typed("[[\"name\", \"value\"], ..] with text or null as values"))?;
             }
-            field if READ_OVER.contains(&field) => {}
+            field if IGNORED_FIELDS.contains(&field) => {}
             field => {
                 let field = &field[..field.floor_char_boundary(100)];
                 let near =
                     closest(field, FIELDS).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
                 return Err(format!(
-                    "unknown field '{field}'; {near}a record has {}; what else there is belongs into its value",
+                    "unknown field '{field}'; {near}a record has {}; put any other data in its value",
                     FIELDS[..5].join(", ")
                 ));
             }
@@ -387,21 +380,22 @@ pub fn parse_record(text: &[u8]) -> Result<ProducedRecord, String> {
     Ok(record)
 }
 
-/// Why a text is not JSON, for the user who has to correct it.
+/// Explains why the input is not valid JSON, with hints for common mistakes.
 fn not_json(text: &[u8], error: &serde_json::Error) -> String {
     let start = text.trim_ascii_start();
     let starts = |with: &str| start.starts_with(with.as_bytes());
     if std::str::from_utf8(text).is_err() {
-        return "it is not UTF-8; iconv -f WINDOWS-1252 -t UTF-8 FILE converts what Windows saved".to_owned();
+        return "it is not UTF-8; convert a Windows file with iconv -f WINDOWS-1252 -t UTF-8 FILE".to_owned();
     }
     if starts("{\"v\":") {
-        return "this is the document of -O json; jq -c '.data[]' FILE makes lines of it".to_owned();
+        return "this is the output of -O json; convert it to JSON Lines with jq -c '.data[]' FILE"
+            .to_owned();
     }
     if starts("{'") {
-        return "not JSON, but what Python prints of a dict; json.dumps writes JSON".to_owned();
+        return "not JSON, but a printed Python dict; use json.dumps".to_owned();
     }
     if start.trim_ascii_end().ends_with(b"},") {
-        return "a comma stands behind the record; lines have none, and an array has brackets around it"
+        return "trailing comma after the record; remove it, or wrap the records in brackets to form an array"
             .to_owned();
     }
     if !starts("{") {
@@ -409,7 +403,7 @@ fn not_json(text: &[u8], error: &serde_json::Error) -> String {
     }
     format!(
         "not JSON: it {} at column {}",
-        if error.is_eof() { "ends early" } else { "goes wrong" },
+        if error.is_eof() { "ends early" } else { "has a syntax error" },
         error.column()
     )
 }
@@ -423,7 +417,7 @@ fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
         Value::Number(number) => match number.as_i64() {
             Some(ms) if from_a_log => Some(Some(Instant::exact(ms))),
             Some(number) => Some(Some(Instant::from_number(number))),
-            // 1358244000000.0 and the like, which have no exponent this way
+            // A float such as 1358244000000.0. `to_string` formats it without an exponent.
             None => {
                 let text = number.as_f64()?.to_string();
                 match text.parse() {
@@ -436,7 +430,7 @@ fn parse_time(value: &Value, from_a_log: bool) -> Option<Option<Instant>> {
     }
 }
 
-/// A key or a value. `as_text` writes JSON that is no string.
+/// Parses a key or value. `as_text` serializes JSON values other than strings.
 fn parse_bytes(
     field: &str,
     json: &RawValue,
@@ -444,7 +438,7 @@ fn parse_bytes(
 ) -> Result<Option<Bytes>, String> {
     let string = |json: &RawValue| {
         serde_json::from_str::<String>(json.get())
-            .map_err(|_| format!("field '{field}' has half a Unicode character"))
+            .map_err(|_| format!("field '{field}' contains an unpaired Unicode surrogate"))
     };
     let fields = serde_json::from_str(json.get()).map(|Fields(fields)| fields).unwrap_or_default();
     let bytes = match (json.get(), &fields[..]) {
@@ -459,7 +453,8 @@ fn parse_bytes(
     Ok(Some(bytes.into()))
 }
 
-/// Headers as pairs, as `rpk` has them (`{"key": .., "value": ..}`), as an object, or as `kcat` has them (names and values in turn).
+/// Parses headers given as `[name, value]` pairs, as an object, in `rpk` format (`{"key": .., "value": ..}`), or in
+/// `kcat` format (alternating names and values).
 fn parse_headers(value: &Value) -> Option<Vec<(Bytes, Option<Bytes>)>> {
     let header = |name: &Value, value: &Value| Some((json_to_bytes(name)??, json_to_bytes(value)?));
     match value {
@@ -484,7 +479,7 @@ fn parse_headers(value: &Value) -> Option<Vec<(Bytes, Option<Bytes>)>> {
     }
 }
 
-/// `Some(None)` is null; `None` is an ill-typed value.
+/// Returns `Some(None)` for null, and `None` for a value of the wrong type.
 fn json_to_bytes(value: &Value) -> Option<Option<Bytes>> {
     match value {
         Value::Null => Some(None),
@@ -579,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_records_say_what_to_write() {
+    fn invalid_records_get_a_hint() {
         for (line, why) in [
             ("", "not JSON"),
             ("[1]", "not a JSON object"),
@@ -596,7 +591,7 @@ mod tests {
             (r#"{"value":"x","headers":[["a"]]}"#, "field 'headers'"),
             (r#"{"value":"x","headers":["a","b","c"]}"#, "field 'headers'"),
             (r#"{"value":"x""#, "at column 12"),
-            (r#"{"value":"x"}, "#, "a comma stands behind"),
+            (r#"{"value":"x"}, "#, "trailing comma after the record"),
             (r#"{"timestamp":1}"#, "neither"),
         ] {
             let error = parse_record(line.as_bytes()).unwrap_err();
@@ -622,18 +617,18 @@ mod tests {
                 parse_record(format!("{{\"value\":\"v\",\"timestamp\":{written}}}").as_bytes()).unwrap();
             assert_eq!(record.timestamp, Some(1_358_244_000_000), "{written}");
         }
-        // what came out of a log has milliseconds, also those of 1970
+        // A record exported from a log always has a millisecond timestamp, even if that puts it in 1970.
         let record = parse_record(br#"{"offset":0,"value":"v","timestamp":1358244000}"#).unwrap();
         assert_eq!(record.timestamp, Some(1_358_244_000));
         let record = parse_record(br#"{"value":"v","timestamp":"2013-01-15 10:00"}"#).unwrap();
         assert_eq!((record.timestamp, record.remark), (Some(1_358_244_000_000), Some(UTC_ASSUMED)));
-        // a number that looks like a date is read as milliseconds, but with a remark
+        // A number that looks like a date is read as milliseconds, with a warning.
         let record = parse_record(br#"{"value":"v","timestamp":20130115}"#).unwrap();
-        assert!(record.remark.is_some_and(|remark| remark.contains("a date is a text")));
+        assert!(record.remark.is_some_and(|remark| remark.contains("write a date as a string")));
     }
 
     #[test]
-    fn headers_as_others_write_them() {
+    fn other_tools_header_formats_are_accepted() {
         let shop = vec![(Bytes::from("source"), Some(Bytes::from("shop"))), (Bytes::from("x"), None)];
         for written in [
             r#"[["source","shop"],["x",null]]"#,
@@ -647,8 +642,8 @@ mod tests {
         }
     }
 
-    /// The records of a text with their lines, up to its first error.
-    fn read(text: &str) -> Result<Vec<(u64, ProducedRecord)>, Wrong> {
+    /// Reads all records with their line numbers, stopping at the first error.
+    fn read(text: &str) -> Result<Vec<(u64, ProducedRecord)>, InputError> {
         let mut text = TextInput::new("text".to_owned(), Box::new(Cursor::new(text.as_bytes().to_vec())));
         let mut reader = JsonReader::default();
         std::iter::from_fn(|| reader.next(&mut text).transpose()).collect()
@@ -690,7 +685,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn out_and_in_again(
+        fn json_round_trip(
             partition in 0..100_i32,
             offset in 0..i64::MAX,
             timestamp in any::<i64>(),
@@ -708,7 +703,7 @@ mod tests {
             prop_assert_eq!(parsed.headers, record.headers);
         }
 
-        /// One a line, an array in one line or many, pretty-printed or not: the same records, on the lines where they stand.
+        /// JSON Lines, arrays and pretty-printed objects all yield the same records, with the correct line numbers.
         #[test]
         fn the_layout_makes_no_difference(
             records in vec((option::of("[a-z{}\\[\\]\"\\\\,\n😀]{0,8}"), option::of("[a-z]{0,4}")), 0..6),

@@ -1,8 +1,8 @@
-//! Says what is wrong with JSON or a query in the terms of its author, and not in those of the parser.
+//! Rewrites JSON and query string parse errors for users, without Rust or serde terminology.
 
 use serde_json::error::Category;
 
-/// Most characters of a user's input that an error quotes.
+/// Maximum number of input characters quoted in an error.
 const QUOTED: usize = 300;
 
 pub fn explain(error: &serde_json::Error) -> String {
@@ -17,23 +17,23 @@ pub fn explain(error: &serde_json::Error) -> String {
     }
 }
 
-/// Rewords a message of serde, or of axum about a query or a path.
+/// Rewords a serde error, or an axum query or path error.
 pub fn in_words(message: &str) -> String {
     let message = ["Failed to deserialize query string: ", "Invalid URL: "]
         .iter()
         .fold(message, |rest, it| rest.trim_start_matches(it));
     let mistyped = message.strip_prefix("invalid type: ").or_else(|| message.strip_prefix("invalid value: "));
     let words = match mistyped.and_then(|it| it.rsplit_once(", expected ")) {
-        Some((found, wanted)) => format!("{:.QUOTED$} stands where {} belongs", kind(found), kind(wanted)),
+        Some((found, wanted)) => format!("found {:.QUOTED$}, expected {}", kind(found), kind(wanted)),
         None => format!("{message:.QUOTED$}"),
     };
     [
-        ("invalid digit found in string", "it takes a whole number"),
-        ("cannot parse integer from empty string", "it takes a whole number"),
+        ("invalid digit found in string", "expected a whole number"),
+        ("cannot parse integer from empty string", "expected a whole number"),
         ("number too large to fit in target type", "the number is too large"),
         ("number too small to fit in target type", "the number is too small"),
         ("a `i32`", "a whole number"),
-        ("unknown variant", "unknown word"),
+        ("unknown variant", "unknown value"),
         ("Cannot parse", "cannot read"),
         ("`", "'"),
     ]
@@ -46,7 +46,7 @@ fn kind(name: &str) -> &str {
         "map" | "a map" => "an object",
         "sequence" | "a sequence" => "a list",
         "unit value" => "null",
-        "a string" => "a text",
+        "a string" => "a string",
         "i16" | "i32" | "i64" | "u64" | "usize" => "a whole number",
         _ if name.starts_with("struct ") => "an object",
         _ => ["string ", "integer ", "floating point ", "boolean "]
@@ -60,16 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_have_no_words_of_the_parser() {
+    fn errors_avoid_parser_terminology() {
         #[derive(Debug, serde::Deserialize)]
         #[expect(dead_code, reason = "only errors are read")]
         struct Topic {
             partitions: i32,
         }
         for (json, words) in [
-            (r#"{"partitions": "two"}"#, r#""two" stands where a whole number belongs (line 1, column 20)"#),
-            (r#"{"partitions": {}}"#, "an object stands where a whole number belongs"),
-            ("7", "'7' stands where an object belongs"),
+            (r#"{"partitions": "two"}"#, r#"found "two", expected a whole number (line 1, column 20)"#),
+            (r#"{"partitions": {}}"#, "found an object, expected a whole number"),
+            ("7", "found '7', expected an object"),
             ("{}", "missing field 'partitions'"),
             ("{\n\"partitions\": 1,", "the JSON ends early, at line 2"),
             ("{partitions}", "it is not valid JSON at line 1, column 2"),

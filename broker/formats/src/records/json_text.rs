@@ -1,12 +1,13 @@
-//! JSON that stays text. As a tree it would take up to a hundred times its size, and lose digits and the order of fields.
+//! Processes JSON as raw text. A parsed tree would use up to a hundred times more memory, and would lose numeric
+//! precision and field order.
 
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// More fields than any record has.
+/// Fields beyond this count are ignored. No valid record has this many.
 const MOST_FIELDS: usize = 32;
 
-/// The first fields of an object.
+/// An object's fields with unparsed values, up to a fixed maximum count.
 pub(super) struct Fields<'a>(pub(super) Vec<(String, &'a RawValue)>);
 
 impl<'a> Deserialize<'a> for Fields<'a> {
@@ -36,7 +37,8 @@ impl<'a> Visitor<'a> for Fields<'a> {
 
 const PUNCTUATION: [char; 6] = ['[', ']', '{', '}', ':', ','];
 
-/// A number with a fraction or an exponent in its shortest plain form, unless that could lose a digit.
+/// Normalizes a number that has a fraction or exponent to its shortest decimal form. Returns `None` if that could lose
+/// precision.
 fn decimal(word: &str) -> Option<String> {
     let mantissa = word.split(['e', 'E']).next().filter(|_| word.contains(['.', 'e', 'E']))?;
     let digits = mantissa.trim_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
@@ -47,12 +49,13 @@ fn decimal(word: &str) -> Option<String> {
     (serde_json::from_str::<f64>(&text).ok() == serde_json::from_str(word).ok()).then_some(text)
 }
 
-/// The one text of a JSON value: without blanks and needless escapes. Equal keys then have equal bytes, and one partition.
+/// The canonical text of a JSON value, without whitespace or unnecessary escapes. Equal keys thus have equal bytes and
+/// go to the same partition.
 pub fn canonical(json: &RawValue) -> String {
     rewritten(json, |_| None)
 }
 
-/// The same, with one text for equal fractions too, because REST Proxy parses a key's numbers.
+/// Like `canonical`, but also normalizes decimals, to match REST Proxy, which parses the numbers in a key.
 pub fn canonical_with_numbers(json: &RawValue) -> String {
     rewritten(json, decimal)
 }
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_numbers_have_one_text_and_lose_no_digit() {
+    fn numbers_are_canonicalized_without_losing_precision() {
         let of = |text| canonical_with_numbers(serde_json::from_str(text).unwrap());
         assert_eq!(of(r#"[1.50, 15e-1 ,{"1.50":-1E2},0.00,true]"#), r#"[1.5,1.5,{"1.50":-100.0},0.0,true]"#);
         let kept = "[100,12345678901234567890123,0.12345678901234567890,1e999,1e-999]";
@@ -86,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_keys_have_one_text() {
+    fn equal_keys_have_the_same_canonical_text() {
         for text in [
             r#"{"z":[7.0,"Zoë \" a"],"a":null}"#,
             "{ \"z\" : [7.0,\n\t\"Zo\\u00eb \\\" \\u0061\"], \"a\": null }",

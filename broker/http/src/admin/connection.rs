@@ -1,4 +1,4 @@
-//! One HTTP connection, of the admin port or of `http.listen`, with its deadlines.
+//! Serves one HTTP connection, on the admin port or `http.listen`, and enforces its timeouts.
 
 use std::{
     convert::Infallible,
@@ -21,20 +21,20 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-/// A connection ends if the head of its first request has not come after this time, or that of a later one after that.
-const FIRST_REQUEST: Duration = Duration::from_secs(10);
-const IDLE: Duration = Duration::from_secs(60);
-/// A connection ends if its client reads nothing of a response for so long.
+/// Timeouts for receiving the headers of a connection's first request and of each later request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A connection is closed if writing a response makes no progress for this long.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes of a request's line and headers.
+/// Maximum size of the request line and headers.
 const HEAD_BYTES: usize = 128 << 10;
-/// So much of a connection's read buffer is not counted.
+/// This much of each connection's read buffer is exempt from the memory budget.
 const FREE_BYTES: usize = 16 << 10;
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Counts a connection's read buffer against the memory budget. The buffer does not shrink, so its largest size counts.
+/// Charges a connection's read buffer to the memory budget. The buffer never shrinks, so its peak size is charged.
 pub struct Buffered(Mutex<(usize, Share)>);
 
 impl Buffered {
@@ -42,12 +42,13 @@ impl Buffered {
         Arc::new(Self(Mutex::new((0, share))))
     }
 
-    /// A head, a piece of a body or a WebSocket message has left the buffer.
+    /// Resets the buffered byte count after request headers, a body chunk or a WebSocket message have been consumed.
     pub fn consumed(&self) {
         lock(&self.0).0 = 0;
     }
 
-    /// A WebSocket control frame has left the buffer. The fragments of a message around it have not.
+    /// Subtracts only a consumed WebSocket control frame, since fragments of an incomplete message may still be
+    /// buffered.
     pub fn consumed_control_frame(&self, payload: usize) {
         const HEADER_AND_MASK: usize = 6;
         let buffered = &mut lock(&self.0).0;
@@ -75,7 +76,11 @@ impl Timed {
         Self { stream, write_timeout, stalled: None, buffered }
     }
 
-    fn in_time<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn with_write_timeout<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if polled.is_ready() {
             self.stalled = None;
             return polled;
@@ -110,53 +115,54 @@ impl AsyncWrite for Timed {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.in_time(context, polled)
+        self.with_write_timeout(context, polled)
     }
 
-    /// Otherwise hyper copies each response into a buffer of its own, which the budget does not count.
+    /// Without vectored writes, hyper would copy each response into its own buffer, outside the memory budget.
     fn is_write_vectored(&self) -> bool {
         true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.stream).poll_flush(context) {
-            Poll::Pending => self.in_time(context, Poll::Pending),
+            Poll::Pending => self.with_write_timeout(context, Poll::Pending),
             flushed => flushed,
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.in_time(context, polled)
+        self.with_write_timeout(context, polled)
     }
 }
 
-/// Serves requests until the client leaves or is too slow. After `stop` the running request is the last.
+/// Serves requests until the client disconnects or times out. When `stop` resolves, finishes the current request and
+/// closes.
 pub async fn serve<F>(stream: Timed, respond: impl Fn(Request<Incoming>) -> F, stop: impl Future<Output = ()>)
 where
     F: Future<Output = Result<Response, Infallible>>,
 {
-    let has_asked = AtomicBool::new(false);
+    let has_request = AtomicBool::new(false);
     let service = service_fn(|request| {
-        has_asked.store(true, Ordering::Relaxed);
+        has_request.store(true, Ordering::Relaxed);
         respond(request)
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
+        .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection.with_upgrades());
-    let silence = async {
-        sleep(FIRST_REQUEST).await;
-        if has_asked.load(Ordering::Relaxed) {
+    let first_request_timeout = async {
+        sleep(FIRST_REQUEST_TIMEOUT).await;
+        if has_request.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
         biased;
         _ = &mut connection => {}
-        () = silence => {}
+        () = first_request_timeout => {}
         () = stop => {
             connection.as_mut().graceful_shutdown();
             let _ = connection.await;

@@ -1,7 +1,8 @@
-//! Which web pages may use an HTTP port.
+//! Origin and Host checks that restrict which web pages can use an HTTP port.
 //!
-//! A browser sends requests for any page that its user visits. A page of another origin shows in `Origin`. One that has pointed its own DNS
-//! name at the broker shows only in `Host`, so a port without TLS and authentication serves browsers under known names only.
+//! Any page that a user visits can make the browser send requests. Cross-origin requests are detected by `Origin`. DNS
+//! rebinding is visible only in `Host`, so a port with neither TLS nor authentication accepts browser requests only for
+//! known host names.
 
 use std::net::IpAddr;
 
@@ -19,7 +20,7 @@ pub fn text(headers: &HeaderMap, name: impl AsHeaderName) -> &str {
 
 /// Whether a request may come from a browser. A page can change `User-Agent` and `Accept-Language`, but can neither remove them nor set
 /// `Sec-Fetch-Mode`, which Node.js sends without `Sec-Fetch-Site`.
-pub fn is_of_a_browser(headers: &HeaderMap) -> bool {
+pub fn is_browser_request(headers: &HeaderMap) -> bool {
     let (has, agent) = (|name: &str| headers.contains_key(name), text(headers, header::USER_AGENT));
     has("origin")
         || has("referer")
@@ -30,12 +31,12 @@ pub fn is_of_a_browser(headers: &HeaderMap) -> bool {
 
 /// The origins and host names that the settings allow.
 #[derive(Debug)]
-pub struct Pages {
+pub struct OriginPolicy {
     origins: Vec<String>,
     hosts: Vec<String>,
 }
 
-impl Pages {
+impl OriginPolicy {
     pub fn new(config: &Config) -> Self {
         let origins = config.values["http.allowed.origins"].0.split(',');
         let origins = origins.map(|it| it.trim().trim_end_matches('/').to_ascii_lowercase());
@@ -56,7 +57,7 @@ impl Pages {
         self.origins.iter().any(|allowed| allowed == origin || allowed.strip_suffix(":*") == Some(any_port))
     }
 
-    /// Checks the name under which a request has reached the port.
+    /// Checks that the `Host` header is an IP address, one of this broker's names, or an allowed origin.
     pub fn check_host(&self, headers: &HeaderMap) -> Result<(), String> {
         let host = text(headers, header::HOST).to_ascii_lowercase();
         let is_own = |it: Authority| {
@@ -69,11 +70,11 @@ impl Pages {
             return Ok(());
         }
         Err(format!(
-            "'{host:.300}' is no name of this broker: to admit it, add http://{host:.300} to http.allowed.origins"
+            "'{host:.300}' is not a host name of this broker: to allow it, add http://{host:.300} to http.allowed.origins"
         ))
     }
 
-    /// Checks the page that has sent a request.
+    /// Checks that the `Origin` header is absent, same-origin, or listed in `http.allowed.origins`.
     pub fn check_origin(&self, headers: &HeaderMap) -> Result<(), String> {
         let origin = text(headers, header::ORIGIN);
         match origin.split_once("://") {

@@ -1,4 +1,5 @@
-//! Accepts the connections of the admin port. At its limit it closes the oldest one, so that idle clients keep no probe out.
+//! Accepts connections on the admin port. At the connection limit, the oldest is closed, so that idle clients cannot
+//! block health probes.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -17,19 +18,19 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 
 use super::{
     connection::{self, Stream, Timed, WRITE_TIMEOUT},
-    pages::{Pages, is_of_a_browser},
+    pages::{OriginPolicy, is_browser_request},
 };
 
 pub async fn serve(
     mut listener: TcpListener,
     router: Router,
     tls: Option<Arc<Tls>>,
-    pages: Pages,
-    most: usize,
+    pages: OriginPolicy,
+    max_connections: usize,
 ) {
     let (pages, is_open) = (Arc::new(pages), tls.is_none());
     let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let checked = if is_open && is_of_a_browser(request.headers()) {
+        let checked = if is_open && is_browser_request(request.headers()) {
             pages.check_host(request.headers())
         } else {
             Ok(())
@@ -45,11 +46,11 @@ pub async fn serve(
     loop {
         let (stream, _) = Listener::accept(&mut listener).await;
         open.retain(|connection| !connection.is_finished());
-        if open.len() >= most
+        if open.len() >= max_connections
             && let Some(oldest) = open.pop_front()
         {
             oldest.abort();
-            // its descriptor is closed before another one is taken
+            // Wait until the old socket is closed before accepting another, to bound file descriptor use.
             let _ = oldest.await;
         }
         let (routes, tls) = (TowerToHyperService::new(router.clone()), tls.clone());

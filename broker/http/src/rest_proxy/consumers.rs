@@ -1,4 +1,5 @@
-//! The paths of REST Proxy's consumers. An instance lives on the node that made it, for the user who made it.
+//! REST Proxy consumer endpoints. A consumer instance exists only on the node that created it, and is visible only to
+//! the user who created it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -9,8 +10,8 @@ use std::{
 use alluvium_formats::{time, time::Rfc3339};
 use alluvium_protocol::ErrorCode;
 use alluvium_service::{
-    access::{Asker, connections::part_of_one_user},
-    error::Refused,
+    access::{AccessCheck, connections::per_user_limit},
+    error::ServiceError,
     queues::lock,
 };
 use axum::{
@@ -41,15 +42,15 @@ use crate::{
 };
 
 const MOST_INSTANCES: usize = 10_000;
-/// About how much memory an instance takes.
+/// Approximate memory used by a consumer instance.
 const INSTANCE_BYTES: usize = 2 << 10;
-/// An instance that gets no request for so long ends.
-const UNUSED: Duration = Duration::from_secs(300);
+/// A consumer instance is deleted after this long without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const HEARTBEAT: Duration = Duration::from_secs(3);
-/// A request for records waits no longer, because no heartbeat is sent meanwhile.
-const LONGEST_WAIT_MS: u64 = 20_000;
+/// Cap on the poll timeout, because the instance sends no group heartbeats during a poll.
+const MAX_WAIT_MS: u64 = 20_000;
 
-/// User, group and name.
+/// Identifies a consumer instance: user, group and instance name.
 type Key = (String, String, String);
 type Shared = Arc<tokio::sync::Mutex<Instance>>;
 type Done = Result<StatusCode, HttpError>;
@@ -75,14 +76,15 @@ pub(super) fn routes(scheme: &'static str) -> Router {
     routes.with_state(Arc::new(Instances { scheme, all: Mutex::default() }))
 }
 
-/// The instance that a path names.
-struct Named(OwnedMutexGuard<Instance>, Key);
+/// Extractor that looks up and locks the consumer instance in the request path.
+struct LockedInstance(OwnedMutexGuard<Instance>, Key);
 
-impl FromRequestParts<Arc<Instances>> for Named {
+impl FromRequestParts<Arc<Instances>> for LockedInstance {
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, state: &Arc<Instances>) -> Result<Self, HttpError> {
-        let unknown = || Refused::new(ErrorCode::ResourceNotFound, "this node has no such consumer instance");
+        let unknown =
+            || ServiceError::new(ErrorCode::ResourceNotFound, "this node has no such consumer instance");
         let (user, Path((group, name))) =
             <(User, Path<_>)>::from_request_parts(parts, state).await.map_err(|_| unknown())?;
         let key = (user.context.principal.as_str().to_owned(), group, name);
@@ -113,23 +115,24 @@ async fn create(
     headers: HeaderMap,
     Sent(new): Sent<New>,
 ) -> Reply<Value> {
-    Asker::new(&user.broker, &user.context).joins(&group)?;
+    AccessCheck::new(&user.broker, &user.context).joins(&group)?;
     let name = new.id.or(new.name).unwrap_or_else(|| format!("rest-consumer-{}", Uuid::new_v4()));
     if alluvium_service::topics::name_error(&name).is_some() {
-        return Err(
-            Refused::invalid("an instance's name has 1 to 249 letters, digits, '.', '_' and '-'").into()
-        );
+        return Err(ServiceError::invalid(
+            "an instance name must consist of 1 to 249 letters, digits, '.', '_' and '-'",
+        )
+        .into());
     }
     let reset = match new.reset.map(|it| it.to_ascii_lowercase()).as_deref() {
         Some("earliest" | "smallest") => "start",
         Some("latest" | "largest") | None => "end",
-        Some(_) => return Err(Refused::invalid("auto.offset.reset is earliest or latest").into()),
+        Some(_) => return Err(ServiceError::invalid("auto.offset.reset must be earliest or latest").into()),
     };
     let commits =
         match new.commits.map(|it| it.get().trim_matches('"').trim().to_ascii_lowercase()).as_deref() {
             None | Some("true") => true,
             Some("false") => false,
-            Some(_) => return Err(Refused::invalid("auto.commit.enable is true or false").into()),
+            Some(_) => return Err(ServiceError::invalid("auto.commit.enable must be true or false").into()),
         };
     let key = (user.context.principal.as_str().to_owned(), group.clone(), name.clone());
     let is_anonymous = user.context.principal.is_anonymous();
@@ -150,18 +153,20 @@ async fn create(
     };
     let mut all = lock(&state.all);
     if all.contains_key(&key) {
-        return Err(Refused::new(
+        return Err(ServiceError::new(
             ErrorCode::DuplicateResource,
-            format!("the group has an instance '{name}' already"),
+            format!("the group already has an instance '{name}'"),
         )
         .into());
     }
-    let most = part_of_one_user(MOST_INSTANCES);
+    let max_per_user = per_user_limit(MOST_INSTANCES);
     if all.len() >= MOST_INSTANCES
-        || !is_anonymous && all.len() >= most && all.keys().filter(|it| it.0 == key.0).count() >= most
+        || !is_anonymous
+            && all.len() >= max_per_user
+            && all.keys().filter(|it| it.0 == key.0).count() >= max_per_user
     {
-        let reason = format!("a node has at most {MOST_INSTANCES} instances, and {most} of one user");
-        return Err(Refused::new(ErrorCode::ThrottlingQuotaExceeded, reason).into());
+        let reason = format!("a node allows at most {MOST_INSTANCES} instances, and {max_per_user} per user");
+        return Err(ServiceError::new(ErrorCode::ThrottlingQuotaExceeded, reason).into());
     }
     let (instance, instances) =
         (Arc::downgrade(all.entry(key.clone()).or_insert(Arc::new(instance.into()))), Arc::clone(&state));
@@ -169,14 +174,14 @@ async fn create(
         let _memory = memory;
         while let ((), Some(instance)) = (tokio::time::sleep(HEARTBEAT).await, instance.upgrade()) {
             let mut instance = instance.lock_owned().await;
-            if instance.used.elapsed() > UNUSED {
-                // Its client may have died with the last records.
+            if instance.used.elapsed() > IDLE_TIMEOUT {
+                // Do not auto-commit: the client may have died before processing the last records.
                 instance.commits = false;
-                end(State(instances), Named(instance, key)).await;
+                end(State(instances), LockedInstance(instance, key)).await;
                 return;
             }
-            // The next request for records finds the error, too.
-            let _ = instance.beat().await;
+            // Ignore the error here; the client's next poll will report it.
+            let _ = instance.heartbeat().await;
         }
     });
     let base_uri =
@@ -184,30 +189,33 @@ async fn create(
     Ok(Json(json!({"instance_id": name, "base_uri": base_uri})))
 }
 
-async fn end(State(state): State<Arc<Instances>>, named: Named) -> StatusCode {
+async fn end(State(state): State<Arc<Instances>>, named: LockedInstance) -> StatusCode {
     lock(&state.all).remove(&named.1);
     unsubscribe(named).await
 }
 
-async fn unsubscribe(Named(mut instance, _): Named) -> StatusCode {
+async fn unsubscribe(LockedInstance(mut instance, _): LockedInstance) -> StatusCode {
     instance.leave().await;
     StatusCode::NO_CONTENT
 }
 
-async fn subscribe(Named(mut instance, _): Named, Sent(subscription): Sent<Subscription>) -> Done {
+async fn subscribe(
+    LockedInstance(mut instance, _): LockedInstance,
+    Sent(subscription): Sent<Subscription>,
+) -> Done {
     let mut memory = instance.caller.budget().charge(0);
     memory.grow(subscription.memory()).await?;
     instance.leave().await;
     (instance.subscription, instance.memory) = (Some(subscription), Some(memory));
     instance
-        .beat()
+        .heartbeat()
         .await
         .inspect_err(|_| instance.subscription = None)
         .map(|()| StatusCode::NO_CONTENT)
         .map_err(HttpError)
 }
 
-async fn subscription(Named(instance, _): Named) -> Json<Value> {
+async fn subscription(LockedInstance(instance, _): LockedInstance) -> Json<Value> {
     Json(json!({"topics": instance.subscription.clone().unwrap_or_default().topics.unwrap_or_default()}))
 }
 
@@ -216,7 +224,7 @@ async fn subscription(Named(instance, _): Named) -> Json<Value> {
 struct Places {
     #[serde(alias = "offsets")]
     partitions: Option<Vec<Place>>,
-    /// Only for a seek.
+    /// Used only by seek requests.
     timestamps: Option<Vec<Place>>,
 }
 
@@ -230,16 +238,16 @@ struct Place {
 }
 
 impl Place {
-    fn offset(&self) -> Result<i64, Refused> {
+    fn offset(&self) -> Result<i64, ServiceError> {
         self.offset.map(|it| it.0).filter(|it| (0..i64::MAX).contains(it)).ok_or_else(|| {
-            Refused::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0))
+            ServiceError::invalid(format!("{:.250}-{} has no offset", self.topic, self.partition.0))
         })
     }
 }
 
-async fn assign(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Done {
+async fn assign(LockedInstance(mut instance, _): LockedInstance, Sent(places): Sent<Places>) -> Done {
     if instance.subscription.is_some() {
-        return Err(Refused::new(
+        return Err(ServiceError::new(
             ErrorCode::NonEmptyGroup,
             "an instance with a subscription gets its partitions from its group",
         )
@@ -250,24 +258,25 @@ async fn assign(Named(mut instance, _): Named, Sent(places): Sent<Places>) -> Do
         let topic = find(&instance.caller, &place.topic, false).await?;
         wanted.insert((topic.info.id, partition_of(&topic, place.partition.0)?));
     }
-    instance.commit_by_itself().await;
+    instance.auto_commit().await;
     instance.assign(wanted).await.map(|()| StatusCode::NO_CONTENT).map_err(HttpError)
 }
 
-async fn assignments(Named(instance, _): Named) -> Json<Value> {
+async fn assignments(LockedInstance(instance, _): LockedInstance) -> Json<Value> {
     let all = instance.cursors.values().flat_map(|it| {
         it.positions.keys().map(|index| json!({"topic": *it.topic.info.name, "partition": index}))
     });
     Json(json!({"partitions": Value::from_iter(all)}))
 }
 
-/// The offsets are those of the last records that were handled. Only a request without a body commits all that were fetched.
-async fn commit(Named(mut instance, _): Named, body: Bytes) -> Reply<Value> {
+/// Commits offsets. The request gives the last processed offsets, so 1 is added to each. Only a request with no body
+/// commits everything fetched.
+async fn commit(LockedInstance(mut instance, _): LockedInstance, body: Bytes) -> Reply<Value> {
     if body.trim_ascii().is_empty() {
         return instance.commit_all().await.map(|()| Json(json!([]))).map_err(HttpError);
     }
     let places = parse::<Places>(&body)?.partitions.ok_or_else(|| {
-        Refused::invalid(
+        ServiceError::invalid(
             "the body has no list 'offsets'; a request without a body commits all records that were fetched",
         )
     })?;
@@ -283,9 +292,9 @@ async fn commit(Named(mut instance, _): Named, body: Bytes) -> Reply<Value> {
     Ok(Json(json!([])))
 }
 
-async fn offsets(Named(instance, _): Named, Sent(places): Sent<Places>) -> Reply<Value> {
+async fn offsets(LockedInstance(instance, _): LockedInstance, Sent(places): Sent<Places>) -> Reply<Value> {
     let stored = commits_of(&instance.caller, &instance.group).await?;
-    // each is answered once, because its metadata may be far larger than its place in the request
+    // Deduplicate the partitions, because commit metadata can be far larger than a partition's entry in the request.
     let asked = BTreeSet::from_iter(places.partitions.iter().flatten().map(|it| (&it.topic, it.partition.0)));
     let offsets = asked.into_iter().filter_map(|(topic, partition)| {
         let (offset, metadata) = stored.get(topic)?.get(&partition)?;
@@ -294,7 +303,7 @@ async fn offsets(Named(instance, _): Named, Sent(places): Sent<Places>) -> Reply
     Ok(Json(json!({"offsets": Value::from_iter(offsets)})))
 }
 
-async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places>) -> Done {
+async fn seek(LockedInstance(mut instance, _): LockedInstance, uri: Uri, Sent(places): Sent<Places>) -> Done {
     let mut cursors = instance.cursors.clone();
     for place in places.partitions.into_iter().chain(places.timestamps).flatten() {
         let Number(partition) = place.partition;
@@ -302,7 +311,7 @@ async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places
             .values_mut()
             .find(|it| *it.topic.info.name == place.topic && it.positions.contains_key(&partition));
         let cursor = cursor.ok_or_else(|| {
-            Refused::invalid(format!("the instance does not read {}-{}", place.topic, partition))
+            ServiceError::invalid(format!("the instance is not assigned {}-{}", place.topic, partition))
         })?;
         let to = match uri.path().rsplit('/').next() {
             Some("beginning") => "start".to_owned(),
@@ -323,7 +332,7 @@ async fn seek(Named(mut instance, _): Named, uri: Uri, Sent(places): Sent<Places
 
 #[derive(Deserialize)]
 struct Poll {
-    /// A negative number means the default, here and below.
+    /// For both fields, a negative value selects the default.
     timeout: Option<i64>,
     max_bytes: Option<i64>,
 }
@@ -337,11 +346,14 @@ struct Polled {
     offset: i64,
 }
 
-async fn records(Named(mut instance, _): Named, Query(poll): Query<Poll>) -> Result<Response, HttpError> {
+async fn records(
+    LockedInstance(mut instance, _): LockedInstance,
+    Query(poll): Query<Poll>,
+) -> Result<Response, HttpError> {
     let (format, wait) = (
         instance.format,
         Duration::from_millis(
-            poll.timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(1000).min(LONGEST_WAIT_MS),
+            poll.timeout.and_then(|it| u64::try_from(it).ok()).unwrap_or(1000).min(MAX_WAIT_MS),
         ),
     );
     let records = instance

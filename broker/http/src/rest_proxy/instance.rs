@@ -1,4 +1,5 @@
-//! A consumer that this node runs for a client of REST Proxy: a member of a group of KIP-848, or a reader of named partitions.
+//! A consumer that this node runs on behalf of a REST Proxy client. It is either a member of a KIP-848 group or has
+//! manually assigned partitions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +13,8 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     budget::Share,
-    caller::{Caller, Site},
-    error::Refused,
+    caller::{Caller, RouteTarget},
+    error::ServiceError,
 };
 use consumer_groups::assigned::{LEAVES, PartitionId};
 use serde::Deserialize;
@@ -22,7 +23,7 @@ use uuid::Uuid;
 
 use super::Format;
 use crate::{
-    cursor::{Cursor, Positions, locate, turned},
+    cursor::{Cursor, Positions, locate, rotate_randomly},
     groups::{Commits, commit, committed, without_metadata},
 };
 
@@ -34,7 +35,7 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    /// About how much memory it takes.
+    /// Approximate memory used by the subscription, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.topics.iter().flatten().chain(&self.topic_pattern).map(|name| name.len() + 50).sum()
     }
@@ -44,24 +45,25 @@ pub(super) struct Instance {
     pub(super) caller: Caller,
     pub(super) group: String,
     pub(super) format: Format,
-    /// Where a partition without a commit begins.
+    /// Where to start in a partition with no committed offset (`auto.offset.reset`).
     pub(super) reset: &'static str,
-    /// Whether records are committed when the next ones are asked for, and when the client gives up their partitions.
+    /// Whether auto-commit is enabled. Offsets are then committed on the next poll, and when the client releases its
+    /// partitions.
     pub(super) commits: bool,
     pub(super) subscription: Option<Subscription>,
     /// The member's id and epoch.
     pub(super) member: (Str, i32),
     pub(super) cursors: BTreeMap<Uuid, Cursor>,
-    /// Whether the client got records that are not committed.
+    /// Whether the client has received records whose offsets are not committed yet.
     pub(super) has_uncommitted: bool,
     pub(super) used: Instant,
-    /// Counts its subscription against the memory budget.
+    /// The subscription's share of the memory budget.
     pub(super) memory: Option<Share>,
 }
 
 impl Instance {
-    /// Sends a heartbeat with all that there is to say, and takes up the assignment.
-    pub(super) async fn beat(&mut self) -> Result<(), Refused> {
+    /// Sends a full (non-incremental) group heartbeat and applies the returned assignment.
+    pub(super) async fn heartbeat(&mut self) -> Result<(), ServiceError> {
         let Some(Subscription { topics, topic_pattern }) = self.subscription.clone() else { return Ok(()) };
         let owned = self.cursors.iter().map(|(id, it)| TopicPartitions {
             topic_id: *id,
@@ -77,9 +79,10 @@ impl Instance {
             topic_partitions: Some(owned.collect()),
             ..Default::default()
         };
-        let answer = self.caller.insist(Site::Coordinator(&self.group), &request, 1, |it| {
-            Refused::check(it.error_code, it.error_message.as_deref()).map(|()| it)
-        });
+        let answer =
+            self.caller.send_with_retries(RouteTarget::Coordinator(&self.group), &request, 1, |it| {
+                ServiceError::check(it.error_code, it.error_message.as_deref()).map(|()| it)
+            });
         match answer.await {
             Ok(answer) => {
                 self.member.1 = answer.member_epoch;
@@ -94,18 +97,18 @@ impl Instance {
         }
     }
 
-    /// Gives up its partitions and its place in the group.
+    /// Releases the assigned partitions and leaves the group.
     pub(super) async fn leave(&mut self) {
-        self.commit_by_itself().await;
+        self.auto_commit().await;
         self.member.1 = LEAVES;
-        // If this fails, its session runs out.
-        let _ = self.beat().await;
+        // If this fails, the member is removed when its session times out.
+        let _ = self.heartbeat().await;
         (self.member.1, self.cursors, self.subscription, self.memory) = Default::default();
     }
 
-    /// Reads these partitions from now on. It commits no records that the client got: a heartbeat calls this, too, and the client may
-    /// have died with them.
-    pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), Refused> {
+    /// Replaces the assignment. It does not commit delivered records, because background heartbeats also call it and
+    /// the client may have died before processing them.
+    pub(super) async fn assign(&mut self, mut wanted: BTreeSet<PartitionId>) -> Result<(), ServiceError> {
         self.cursors.retain(|id, cursor| {
             cursor.positions.retain(|index, _| wanted.remove(&(*id, *index)));
             !cursor.positions.is_empty()
@@ -125,7 +128,8 @@ impl Instance {
                     None => _ = first.insert(*index, *position),
                 }
             }
-            // Else the next owner would begin at a later end.
+            // Commit the initial positions. Otherwise the partition's next owner would reset to a later end offset and
+            // skip records.
             if self.commits && !first.is_empty() {
                 self.has_uncommitted |=
                     self.commit(&topic.info.name, without_metadata(&first)).await.is_err();
@@ -142,7 +146,7 @@ impl Instance {
         Ok(())
     }
 
-    pub(super) async fn commit(&self, topic: &str, commits: Commits) -> Result<(), Refused> {
+    pub(super) async fn commit(&self, topic: &str, commits: Commits) -> Result<(), ServiceError> {
         commit(
             &self.caller,
             &self.group,
@@ -153,7 +157,7 @@ impl Instance {
         .await
     }
 
-    pub(super) async fn commit_all(&mut self) -> Result<(), Refused> {
+    pub(super) async fn commit_all(&mut self) -> Result<(), ServiceError> {
         for cursor in self.cursors.values() {
             self.commit(&cursor.topic.info.name, without_metadata(&cursor.positions)).await?;
         }
@@ -161,28 +165,28 @@ impl Instance {
         Ok(())
     }
 
-    pub(super) async fn commit_by_itself(&mut self) {
+    pub(super) async fn auto_commit(&mut self) {
         if self.commits && self.has_uncommitted {
-            // If this fails, the records may come again.
+            // If the commit fails, the records may be delivered again.
             let _ = self.commit_all().await;
         }
     }
 
-    /// The next records of one of its topics.
+    /// Returns the next records from one of the assigned topics.
     pub(super) async fn poll(
         &mut self,
         max_bytes: usize,
         wait: Duration,
-    ) -> Result<Vec<ConsumedRecord>, Refused> {
+    ) -> Result<Vec<ConsumedRecord>, ServiceError> {
         if self.member.1 == 0 {
-            self.beat().await?;
+            self.heartbeat().await?;
         }
-        self.commit_by_itself().await;
+        self.auto_commit().await;
         let end = Instant::now() + wait;
         loop {
             let wait = if self.cursors.len() == 1 { end - Instant::now() } else { Duration::ZERO };
-            for cursor in turned(self.cursors.values_mut().collect()) {
-                // A copy reads, because the client may give up meanwhile.
+            for cursor in rotate_randomly(self.cursors.values_mut().collect()) {
+                // Read with a clone of the cursor, so that a cancelled request leaves the positions unchanged.
                 let mut next = Cursor { max_bytes, ..cursor.clone() };
                 let records = next.next(&self.caller, 500, wait).await?;
                 *cursor = Cursor { memory: None, ..next };

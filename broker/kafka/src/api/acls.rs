@@ -1,6 +1,7 @@
 //! DescribeAcls (29), CreateAcls (30) and DeleteAcls (31), versions 1 to 3 (KIP-140, KIP-290).
 //!
-//! A malformed ACL or filter gets error 42, and the others of its request stand. To create an ACL twice is no error.
+//! A malformed ACL or filter fails with INVALID_REQUEST without affecting the others in the request. Creating an
+//! existing ACL succeeds.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use alluvium_protocol::{
 use alluvium_security::authorizer::CLUSTER;
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
 };
 use replication::access::{
     AccessChange,
@@ -24,9 +25,9 @@ use replication::access::{
 
 use super::alter_configs::outcome;
 
-/// In a filter: any resource type, pattern, operation or permission.
+/// Filter value that matches any resource type, pattern type, operation or permission.
 pub const ANY: i8 = 1;
-/// In a filter: every pattern that covers the named resource.
+/// Pattern type filter that matches every pattern that applies to the named resource.
 const MATCH: i8 = 2;
 
 pub(super) async fn describe(
@@ -36,7 +37,8 @@ pub(super) async fn describe(
 ) -> DescribeAclsResponse {
     let image = broker.node.metadata();
     let resources = image.access.acls.patterns().filter_map(|pattern| {
-        let mut found = pattern.values().flatten().filter(|acl| finds(&filter, acl)).map(to_wire).peekable();
+        let mut found =
+            pattern.values().flatten().filter(|acl| filter_matches(&filter, acl)).map(to_wire).peekable();
         let AclCreation { resource_type, resource_name, resource_pattern_type: pattern_type, .. } =
             found.peek()?.clone();
         let acls = found.map(|AclCreation { principal, host, operation, permission_type, .. }| {
@@ -51,7 +53,7 @@ pub(super) async fn describe(
 pub(super) async fn create(broker: &Broker, _: &Context, request: CreateAclsRequest) -> CreateAclsResponse {
     let acls: Vec<_> = request.creations.iter().map(from_wire).collect();
     let changes = acls.iter().flatten().cloned().map(AccessChange::AclAdded).collect();
-    let made = broker.node.change_access(|_| (changes, ())).await.map_err(Refused::from);
+    let made = broker.node.change_access(|_| (changes, ())).await.map_err(ServiceError::from);
     let results = acls.into_iter().map(|acl| outcome(acl.and(made.clone())));
     let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
     CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
@@ -60,32 +62,33 @@ pub(super) async fn create(broker: &Broker, _: &Context, request: CreateAclsRequ
 pub(super) async fn delete(broker: &Broker, _: &Context, request: DeleteAclsRequest) -> DeleteAclsResponse {
     let filters = request.filters.clone();
     let removed = broker.node.change_access(move |access| {
-        let found = access.acls.iter().filter(|acl| filters.iter().any(|filter| finds(filter, acl)));
+        let found = access.acls.iter().filter(|acl| filters.iter().any(|filter| filter_matches(filter, acl)));
         found.map(|acl| (AccessChange::AclRemoved(acl.clone()), acl.clone())).unzip()
     });
-    let removed: Result<Vec<Acl>, _> = removed.await.map_err(Refused::from);
+    let removed: Result<Vec<Acl>, _> = removed.await.map_err(ServiceError::from);
     let results = request.filters.iter().map(|filter| {
         let (error_code, error_message) =
-            outcome(check(filter).and(removed.as_ref().map(|_| ()).map_err(Refused::clone)));
-        let matching = removed.iter().flatten().filter(|acl| finds(filter, acl)).map(to_wire).map(|acl| {
-            DeleteAclsMatchingAcl {
-                resource_type: acl.resource_type,
-                resource_name: acl.resource_name,
-                pattern_type: acl.resource_pattern_type,
-                principal: acl.principal,
-                host: acl.host,
-                operation: acl.operation,
-                permission_type: acl.permission_type,
-                ..Default::default()
-            }
-        });
+            outcome(check(filter).and(removed.as_ref().map(|_| ()).map_err(ServiceError::clone)));
+        let matching =
+            removed.iter().flatten().filter(|acl| filter_matches(filter, acl)).map(to_wire).map(|acl| {
+                DeleteAclsMatchingAcl {
+                    resource_type: acl.resource_type,
+                    resource_name: acl.resource_name,
+                    pattern_type: acl.resource_pattern_type,
+                    principal: acl.principal,
+                    host: acl.host,
+                    operation: acl.operation,
+                    permission_type: acl.permission_type,
+                    ..Default::default()
+                }
+            });
         DeleteAclsFilterResult { error_code, error_message, matching_acls: matching.collect() }
     });
     DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }
 }
 
-/// Whether a filter finds an ACL. A malformed one finds none.
-pub(super) fn finds(filter: &DescribeAclsRequest, acl: &Acl) -> bool {
+/// Whether a filter matches an ACL. A malformed filter matches nothing.
+pub(super) fn filter_matches(filter: &DescribeAclsRequest, acl: &Acl) -> bool {
     let number = |wanted: i8, own: i8| wanted == ANY || wanted == own;
     let text = |wanted: &Option<Str>, own: &str| wanted.as_deref().is_none_or(|wanted| wanted == own);
     let has_name = match filter.pattern_type_filter {
@@ -100,51 +103,50 @@ pub(super) fn finds(filter: &DescribeAclsRequest, acl: &Acl) -> bool {
         && number(filter.permission_type, acl.permission as i8)
 }
 
-fn check(filter: &DescribeAclsRequest) -> Result<(), Refused> {
+fn check(filter: &DescribeAclsRequest) -> Result<(), ServiceError> {
     if filter.resource_type_filter != ANY {
-        known("resource type", filter.resource_type_filter, ResourceType::from_number)?;
+        parse_code("resource type", filter.resource_type_filter, ResourceType::from_number)?;
     }
     if ![ANY, MATCH].contains(&filter.pattern_type_filter) {
-        known("pattern type", filter.pattern_type_filter, Pattern::from_number)?;
+        parse_code("pattern type", filter.pattern_type_filter, Pattern::from_number)?;
     }
     if filter.operation != ANY {
-        known("operation", filter.operation, Operation::from_number)?;
+        parse_code("operation", filter.operation, Operation::from_number)?;
     }
     if filter.permission_type != ANY {
-        known("permission type", filter.permission_type, Permission::from_number)?;
+        parse_code("permission type", filter.permission_type, Permission::from_number)?;
     }
     Ok(())
 }
 
-fn known<T>(what: &str, number: i8, find: fn(i8) -> Option<T>) -> Result<T, Refused> {
+fn parse_code<T>(what: &str, number: i8, find: fn(i8) -> Option<T>) -> Result<T, ServiceError> {
     find(number)
-        .ok_or_else(|| Refused::new(ErrorCode::InvalidRequest, format!("no ACL has the {what} {number}")))
+        .ok_or_else(|| ServiceError::new(ErrorCode::InvalidRequest, format!("invalid ACL {what} {number}")))
 }
 
-/// The ACL that a request names.
-pub fn from_wire(wire: &AclCreation) -> Result<Acl, Refused> {
+/// Parses and validates an ACL from a request.
+pub fn from_wire(wire: &AclCreation) -> Result<Acl, ServiceError> {
     let acl = Acl {
-        resource_type: known("resource type", wire.resource_type, ResourceType::from_number)?,
-        pattern: known("pattern type", wire.resource_pattern_type, Pattern::from_number)?,
+        resource_type: parse_code("resource type", wire.resource_type, ResourceType::from_number)?,
+        pattern: parse_code("pattern type", wire.resource_pattern_type, Pattern::from_number)?,
         name: Arc::from(&*wire.resource_name),
         principal: Arc::from(&*wire.principal),
         host: Arc::from(&*wire.host),
-        operation: known("operation", wire.operation, Operation::from_number)?,
-        permission: known("permission type", wire.permission_type, Permission::from_number)?,
+        operation: parse_code("operation", wire.operation, Operation::from_number)?,
+        permission: parse_code("permission type", wire.permission_type, Permission::from_number)?,
     };
     let wrong = if acl.name.is_empty() {
-        "the resource has no name"
+        "the resource name must not be empty"
     } else if acl.resource_type == ResourceType::Cluster && &*acl.name != CLUSTER {
-        "the name of the cluster is kafka-cluster"
+        "the cluster resource must be named kafka-cluster"
     } else if !acl.principal.contains(':') {
-        "a principal begins with its type: User:NAME"
+        "a principal must start with its type: User:NAME"
     } else {
         return Ok(acl);
     };
-    Err(Refused::new(ErrorCode::InvalidRequest, wrong))
+    Err(ServiceError::new(ErrorCode::InvalidRequest, wrong))
 }
 
-/// An ACL as a request names it.
 pub fn to_wire(acl: &Acl) -> AclCreation {
     AclCreation {
         resource_type: acl.resource_type as i8,

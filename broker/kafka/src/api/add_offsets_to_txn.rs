@@ -1,10 +1,10 @@
-//! AddOffsetsToTxn (25), versions 0 to 4: the offsets of a group become part of a producer's transaction.
+//! AddOffsetsToTxn (25), versions 0 to 4: adds a group's offsets partition to a producer's transaction.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 | error 90 for a producer that another one has shut out (KIP-588) |
-//! | 3 | flexible |
-//! | 4 | error 120 (KIP-890) |
+//! | 2 | PRODUCER_FENCED (KIP-588) |
+//! | 3 | flexible encoding |
+//! | 4 | TRANSACTION_ABORTABLE (KIP-890) |
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,7 +18,6 @@ use consumer_groups::transactions::Partitions;
 
 use super::find_coordinator::offsets_partition;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,

@@ -1,13 +1,14 @@
-//! AddPartitionsToTxn (24), versions 0 to 5: partitions become part of a producer's transaction, which begins with the first.
+//! AddPartitionsToTxn (24), versions 0 to 5: adds partitions to a producer's transaction. Adding the first partition
+//! begins the transaction.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 | error 90 for a producer that another one has shut out (KIP-588) |
-//! | 3 | flexible |
-//! | 4 | several transactions, and questions whether partitions belong to them: leaders of partitions ask so (KIP-890) |
-//! | 5 | error 120: the transaction has to be aborted |
+//! | 2 | PRODUCER_FENCED (KIP-588) |
+//! | 3 | flexible encoding |
+//! | 4 | batched transactions and verify-only requests, sent by partition leaders (KIP-890) |
+//! | 5 | TRANSACTION_ABORTABLE |
 //!
-//! If one partition does not exist or belongs to the brokers, none is added.
+//! If any partition does not exist or belongs to an internal topic, none is added.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,7 +21,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     broker::{Broker, Context},
     coordinators::memory,
     error::HasErrorCode,
@@ -30,11 +31,10 @@ use alluvium_service::{
 };
 use consumer_groups::transactions::Partitions;
 
-/// What a topic and a partition of an open transaction take at its coordinator.
+/// Coordinator memory used per topic and per partition of an open transaction.
 const TOPIC_BYTES: usize = 128;
 const PARTITION_BYTES: usize = 12;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -48,19 +48,22 @@ pub(crate) async fn handle(
         return AddPartitionsToTxnResponse { results_by_transaction: results, ..Default::default() };
     }
     let topics = request.v3_and_below_topics;
-    let asker = Asker::new(broker, context);
+    let access = AccessCheck::new(broker, context);
     let denied: BTreeSet<&Str> =
-        topics.iter().map(|topic| &topic.name).filter(|name| asker.writes(name).is_err()).collect();
-    let unfit = |topic: &AddPartitionsToTxnTopic, index: i32| match broker.partitions.topic(&topic.name) {
-        _ if topics::is_internal(&topic.name) || denied.contains(&topic.name) => {
-            Some(ErrorCode::TopicAuthorizationFailed)
-        }
-        Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => None,
-        _ => Some(ErrorCode::UnknownTopicOrPartition),
-    };
-    let fits = topics.iter().all(|topic| topic.partitions.iter().all(|index| unfit(topic, *index).is_none()));
+        topics.iter().map(|topic| &topic.name).filter(|name| access.writes(name).is_err()).collect();
+    let partition_error =
+        |topic: &AddPartitionsToTxnTopic, index: i32| match broker.partitions.topic(&topic.name) {
+            _ if topics::is_internal(&topic.name) || denied.contains(&topic.name) => {
+                Some(ErrorCode::TopicAuthorizationFailed)
+            }
+            Some(known) if !matches!(broker.partitions.partition(&known, index), Lookup::Unknown) => None,
+            _ => Some(ErrorCode::UnknownTopicOrPartition),
+        };
+    let all_valid = topics
+        .iter()
+        .all(|topic| topic.partitions.iter().all(|index| partition_error(topic, *index).is_none()));
     let id = &request.v3_and_below_transactional_id;
-    let code = match fits {
+    let code = match all_valid {
         false => ErrorCode::OperationNotAttempted,
         true if !has_memory(broker, context, &topics, request.v3_and_below_producer_id) => {
             ErrorCode::CoordinatorNotAvailable
@@ -70,14 +73,14 @@ pub(crate) async fn handle(
             add(broker, id, producer, partitions(&topics), context.version >= 2).await
         }
     };
-    let results = topics
-        .iter()
-        .map(|topic| results(topic, |index| if fits { code } else { unfit(topic, index).unwrap_or(code) }));
+    let results = topics.iter().map(|topic| {
+        results(topic, |index| if all_valid { code } else { partition_error(topic, index).unwrap_or(code) })
+    });
     AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results.collect(), ..Default::default() }
 }
 
-/// Whether there is memory for partitions that a client adds itself. Each gets a marker, and so keeps state of the producer, even without
-/// a batch.
+/// Whether the memory limits allow a client to add these partitions. Each partition will get a transaction marker, so
+/// it keeps producer state even if the producer never writes to it.
 fn has_memory(broker: &Broker, context: &Context, topics: &[AddPartitionsToTxnTopic], producer: i64) -> bool {
     let bytes = topics.iter().map(|it| TOPIC_BYTES + it.name.len() + PARTITION_BYTES * it.partitions.len());
     memory::admit(broker, context, bytes.sum()).is_ok()
@@ -94,7 +97,7 @@ fn has_memory(broker: &Broker, context: &Context, topics: &[AddPartitionsToTxnTo
         })
 }
 
-/// Answers a broker that leads partitions of a transaction.
+/// Adds or verifies the partitions of one transaction on behalf of a partition leader (v4 and later).
 async fn join(
     broker: &Broker,
     version: i16,

@@ -1,6 +1,7 @@
 //! AlterClientQuotas (49), versions 0 and 1: sets and removes quotas (KIP-546).
 //!
-//! An entity with any mistake gets error 42 and stays as it is; the others of its request change. An address is a number, not a host's name.
+//! An invalid entry fails with INVALID_REQUEST and leaves its entity unchanged; the other entries are still applied. An
+//! `ip` entity must be an IP address, not a host name.
 
 use std::{collections::HashSet, net::IpAddr};
 
@@ -15,7 +16,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
 };
 use replication::access::{AccessChange, Entity, Part, Quota, Rate};
 
@@ -24,7 +25,6 @@ use super::{
     describe_client_quotas::{CLIENT_ID, IP, USER},
 };
 
-/// Answers a request.
 pub(super) async fn handle(
     broker: &Broker,
     _: &Context,
@@ -34,15 +34,15 @@ pub(super) async fn handle(
     let checked = request.entries.iter().map(|entry| {
         let entity = entity(&entry.entity)?;
         if !seen.insert(entity.clone()) {
-            return Err("the request names this entity twice".to_owned());
+            return Err("duplicate entity in the request".to_owned());
         }
         all.extend(changes(&entity, &entry.ops)?.into_iter().filter(|_| !request.validate_only));
         Ok(())
     });
     let checked: Vec<_> = checked.collect();
-    let made = broker.node.change_access(|_| (all, ())).await.map_err(Refused::from);
+    let made = broker.node.change_access(|_| (all, ())).await.map_err(ServiceError::from);
     let entries = request.entries.into_iter().zip(checked).map(|(entry, checked)| {
-        let checked = checked.map_err(|reason| Refused::new(ErrorCode::InvalidRequest, reason));
+        let checked = checked.map_err(|reason| ServiceError::new(ErrorCode::InvalidRequest, reason));
         let (error_code, error_message) = outcome(checked.and(made.clone()));
         QuotaAlterationResult { error_code, error_message, entity: entry.entity }
     });
@@ -60,10 +60,11 @@ fn entity(parts: &[EntityData]) -> Result<Entity, String> {
             _ => return Err(format!("the entity types are '{USER}', '{CLIENT_ID}' and '{IP}'")),
         };
         *part = match entity_name.as_deref() {
-            _ if *part != Part::Absent => return Err(format!("the entity names '{entity_type}' twice")),
+            _ if *part != Part::Absent => return Err(format!("duplicate entity type '{entity_type}'")),
             None => Part::Default,
             Some(name) if entity_type.as_str() == IP => {
-                let address: IpAddr = name.parse().map_err(|_| format!("'{name:.100}' is no IP address"))?;
+                let address: IpAddr =
+                    name.parse().map_err(|_| format!("'{name:.100}' is not an IP address"))?;
                 Part::Named(address.to_canonical().to_string().into())
             }
             Some(name) => Part::Named(name.into()),
@@ -78,14 +79,18 @@ fn changes(entity: &Entity, ops: &[OpData]) -> Result<Vec<AccessChange>, String>
     let changes = ops.iter().map(|OpData { key, value, remove }| {
         let quota = Quota::from_name(key).filter(fits).ok_or_else(|| {
             let known: Vec<_> = Quota::VALUES.iter().copied().filter(fits).map(Quota::name).collect();
-            format!("'{:.100}' is none of this entity's quotas: {}", key.as_str(), known.join(", "))
+            format!(
+                "invalid quota '{:.100}' for this entity; valid quotas: {}",
+                key.as_str(),
+                known.join(", ")
+            )
         })?;
         let is_whole = !matches!(quota, Quota::Request | Quota::Mutation);
         let rate = match Rate::new(*value) {
-            _ if !seen.insert(quota) => return Err(format!("{key} is named twice")),
+            _ if !seen.insert(quota) => return Err(format!("duplicate quota {key}")),
             _ if *remove => None,
-            None => return Err(format!("{key} takes a number above 0")),
-            Some(_) if is_whole && value.fract() != 0.0 => return Err(format!("{key} takes a whole number")),
+            None => return Err(format!("{key} must be greater than 0")),
+            Some(_) if is_whole && value.fract() != 0.0 => return Err(format!("{key} must be an integer")),
             rate => rate,
         };
         Ok(AccessChange::Quota(entity.clone(), quota, rate))

@@ -1,10 +1,11 @@
 //! AlterPartitionReassignments (45), versions 0 and 1: moves replicas to other brokers (KIP-455).
 //!
-//! The answer comes once the moves are written down; `ListPartitionReassignments` tells which are under way. A partition without a list of
-//! brokers gets those back that it had before (85 if nothing moves). With `allow_replication_factor_change` false (v1), another number
-//! of replicas is refused with 38.
+//! The response is sent once the reassignments are committed to the metadata; ListPartitionReassignments shows those in
+//! progress. A null replica list cancels a reassignment (NO_REASSIGNMENT_IN_PROGRESS if there is none). If
+//! `allow_replication_factor_change` is false (v1), changing the replica count fails with INVALID_REPLICATION_FACTOR.
 //!
-//! The balancer leaves the new assignment alone, unless the request's own field `pinning` says otherwise.
+//! The new assignment is pinned, so the balancer will not change it, unless the Alluvium-specific `pinning` field says
+//! otherwise.
 
 use std::sync::Arc;
 
@@ -25,10 +26,9 @@ use replication::{
     placement::{Move, Pinning},
 };
 
-/// A partition, and why it is refused before it is asked for.
+/// A partition index and its validation error, if any.
 type Planned = (i32, Option<MetadataError>);
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,

@@ -1,7 +1,8 @@
 //! AlterUserScramCredentials (51), version 0: sets and removes the credentials of users (KIP-554).
 //!
-//! The request has salted passwords, and the broker keeps only the two keys that it derives from each. As in Kafka, a request names a user
-//! once. A new password ends no connection; those of a user whose last credential is removed end at their next request.
+//! The request carries salted passwords, and the broker stores only the two keys derived from each. As in Kafka, a user
+//! may appear only once per request. Changing a password does not close connections. Removing a user's last credential
+//! closes each of that user's connections at its next request.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,16 +20,15 @@ use alluvium_security::{
 use alluvium_service::{
     broker::{Broker, Context},
     clock::entropy,
-    error::Refused,
+    error::ServiceError,
 };
 use replication::access::{AccessChange, Credential, Scram, Secret};
 
 use super::alter_configs::outcome;
 
-/// The credential that a user is to have for a mechanism.
-type Wanted = Result<(Scram, Option<Credential>), Refused>;
+/// The requested credential for one mechanism. `None` deletes the credential.
+type CredentialChange = Result<(Scram, Option<Credential>), ServiceError>;
 
-/// Answers a request.
 pub(super) async fn handle(
     broker: &Broker,
     _: &Context,
@@ -41,7 +41,10 @@ pub(super) async fn handle(
         let results = wanted.into_iter().map(|(user, wanted)| {
             let (scram, credential) = wanted?;
             if credential.is_none() && !access.users.contains_key(&(Arc::clone(&user), scram)) {
-                return Err(Refused::new(ErrorCode::ResourceNotFound, "the user has no such credential"));
+                return Err(ServiceError::new(
+                    ErrorCode::ResourceNotFound,
+                    "the user has no such credential",
+                ));
             }
             let user_id = StoredUser::find(access, &user).map_or_else(entropy, |known| known.id);
             let credential = credential.map(|new| Credential { user_id, ..new });
@@ -64,33 +67,34 @@ pub(super) async fn handle(
     AlterUserScramCredentialsResponse { throttle_time_ms: 0, results: results.collect() }
 }
 
-fn by_user(request: &AlterUserScramCredentialsRequest) -> BTreeMap<Arc<str>, Wanted> {
+fn by_user(request: &AlterUserScramCredentialsRequest) -> BTreeMap<Arc<str>, CredentialChange> {
     let deletions = request
         .deletions
         .iter()
         .map(|it| (&it.name, mechanism(&it.name, it.mechanism).map(|scram| (scram, None))));
     let mut wanted = BTreeMap::new();
     for (user, change) in deletions.chain(request.upsertions.iter().map(|it| (&it.name, upsertion(it)))) {
-        let twice = Refused::new(ErrorCode::DuplicateResource, "the request names this user twice");
+        let twice = ServiceError::new(ErrorCode::DuplicateResource, "duplicate user in the request");
         wanted.entry(Arc::from(&**user)).and_modify(|first| *first = Err(twice)).or_insert(change);
     }
     wanted
 }
 
-fn mechanism(user: &str, number: i8) -> Result<Scram, Refused> {
+fn mechanism(user: &str, number: i8) -> Result<Scram, ServiceError> {
     if user.is_empty() {
-        return Err(Refused::new(ErrorCode::UnacceptableCredential, "the user has no name"));
+        return Err(ServiceError::new(ErrorCode::UnacceptableCredential, "the user name must not be empty"));
     }
     Scram::from_number(number).ok_or_else(|| {
-        Refused::new(ErrorCode::UnsupportedSaslMechanism, format!("there is no SCRAM mechanism {number}"))
+        ServiceError::new(ErrorCode::UnsupportedSaslMechanism, format!("unknown SCRAM mechanism {number}"))
     })
 }
 
-fn upsertion(new: &ScramCredentialUpsertion) -> Wanted {
+fn upsertion(new: &ScramCredentialUpsertion) -> CredentialChange {
     let scram = mechanism(&new.name, new.mechanism)?;
     let Some(iterations) = u32::try_from(new.iterations).ok().filter(|it| ITERATIONS.contains(it)) else {
-        let reason = format!("a credential has {} to {} iterations", ITERATIONS.start(), ITERATIONS.end());
-        return Err(Refused::new(ErrorCode::UnacceptableCredential, reason));
+        let reason =
+            format!("the iteration count must be between {} and {}", ITERATIONS.start(), ITERATIONS.end());
+        return Err(ServiceError::new(ErrorCode::UnacceptableCredential, reason));
     };
     Ok((scram, Some(scram::credential(scram, &new.salted_password, &new.salt, iterations))))
 }

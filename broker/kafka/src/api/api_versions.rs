@@ -1,14 +1,14 @@
-//! ApiVersions (18), versions 0 to 4: which APIs and versions are served.
+//! ApiVersions (18), versions 0 to 4: lists the supported APIs and versions.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
 //! | 1 | throttle time |
-//! | 3 | flexible body (its response header never is), the client's software (KIP-511), features (KIP-584) |
-//! | 4 | supported features with minimum 0 (KIP-1022) |
+//! | 3 | flexible body (but not response header), client software name (KIP-511), features (KIP-584) |
+//! | 4 | supported features with minimum version 0 (KIP-1022) |
 //!
-//! A request in a version that is not served is answered in version 0 with error 35 and the range of ApiVersions itself,
-//! without a look at its body; the client tries again within that range. The answer names the features of `replication::features`: by
-//! `transaction.version` producers choose how they work (KIP-890).
+//! A request with an unsupported version is not parsed. It gets a v0 response with UNSUPPORTED_VERSION and the version
+//! range of ApiVersions, so that the client can retry within that range. A normal response also lists `FEATURES`;
+//! producers use `transaction.version` to choose their transaction protocol (KIP-890).
 
 use std::sync::Arc;
 
@@ -22,14 +22,13 @@ use alluvium_protocol::{
 use alluvium_service::broker::{Broker, Context};
 use replication::features::{FEATURES, FeatureLevels};
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: ApiVersionsRequest,
 ) -> ApiVersionsResponse {
     let software = [&request.client_software_name, &request.client_software_version];
-    if context.version >= 3 && !software.into_iter().all(is_software) {
+    if context.version >= 3 && !software.into_iter().all(is_valid_software_field) {
         return ApiVersionsResponse {
             error_code: ErrorCode::InvalidRequest.number(),
             ..ApiVersionsResponse::default()
@@ -48,7 +47,7 @@ pub async fn handle(
     });
     ApiVersionsResponse {
         api_keys: keys(),
-        // version 3 may not have a lowest level of 0 (KAFKA-17011)
+        // Version 3 does not allow a minimum feature level of 0 (KAFKA-17011).
         supported_features: if context.version >= 4 { supported.collect() } else { Vec::new() },
         finalized_features_epoch: *epoch,
         finalized_features: finalized.collect(),
@@ -56,7 +55,7 @@ pub async fn handle(
     }
 }
 
-/// The answer to a version that is not served, to be sent in version 0.
+/// The response to an unsupported request version. It must be encoded as version 0.
 pub fn unsupported() -> ApiVersionsResponse {
     ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.number(),
@@ -71,8 +70,8 @@ fn keys() -> Vec<ApiVersion> {
         .collect()
 }
 
-/// Whether a software name or version is `[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?`.
-fn is_software(text: &Str) -> bool {
+/// Whether a software name or version matches `[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?`.
+fn is_valid_software_field(text: &Str) -> bool {
     let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
     ends(bytes.first())
@@ -88,10 +87,10 @@ mod tests {
     #[test]
     fn software_names_are_letters_digits_dots_and_hyphens_inside() {
         for good in ["a", "1", "librdkafka", "apache-kafka-java", "4.3.1", "v1.0.0-rc.1", "a--b"] {
-            assert!(is_software(&good.into()), "{good}");
+            assert!(is_valid_software_field(&good.into()), "{good}");
         }
         for bad in ["", "-", "a-", "-a", ".1", "a b", "a_b", "\u{e9}", "a\n"] {
-            assert!(!is_software(&bad.into()), "{bad}");
+            assert!(!is_valid_software_field(&bad.into()), "{bad}");
         }
     }
 

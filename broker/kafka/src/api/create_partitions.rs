@@ -1,8 +1,8 @@
-//! CreatePartitions (37), versions 0 to 3: more partitions for topics that exist (KIP-195).
+//! CreatePartitions (37), versions 0 to 3: adds partitions to existing topics (KIP-195).
 //!
-//! - `count` is the number afterwards. Success means that every partition serves, as with CreateTopics.
-//! - An internal topic keeps its number: which partition stores the offsets of a group depends on it.
-//! - Partitions that are not ready at `timeout_ms` get error 7; their creation goes on.
+//! - `count` is the new total. As with CreateTopics, success means that every partition is available.
+//! - Internal topics cannot grow, because the partition count determines where a group's offsets are stored.
+//! - If the partitions are not ready within `timeout_ms`, the error is REQUEST_TIMED_OUT, but creation continues.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,13 +25,12 @@ use alluvium_service::{
 use replication::metadata::TopicInfo;
 use tokio::time::Instant;
 
-/// Most partitions that are added to a topic at once, as many as one CreateTopics may make.
+/// Maximum number of partitions added to a topic in one request. CreateTopics has the same limit.
 const MOST_PARTITIONS: usize = 10_000;
 
-/// Why a topic keeps its number of partitions: a code and what to tell the user.
+/// Error code and message for a rejected topic.
 type Refusal = (ErrorCode, String);
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -45,11 +44,9 @@ pub(crate) async fn handle(
     let mut results = Vec::new();
     for topic in &request.topics {
         let added = match named.remove(&topic.name) {
-            // A topic that is named twice is answered once.
+            // A topic listed twice gets only one result.
             None => continue,
-            Some(2..) => {
-                Err((ErrorCode::InvalidRequest, "the request names this topic more than once".to_owned()))
-            }
+            Some(2..) => Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned())),
             Some(_) => add(broker, topic, request.validate_only, deadline).await,
         };
         let (error, message) = added.err().unzip();
@@ -73,11 +70,11 @@ async fn add(
         .topics
         .get(topic.name.as_str())
         .ok_or((ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{}'", topic.name)))?;
-    let added = placed(broker, info, topic)?;
+    let added = assign_replicas(broker, info, topic)?;
     if validate_only {
         return Ok(());
     }
-    // In a task of its own, so that it goes on when the client leaves or the request times out.
+    // Spawn a task so that creation continues if the client disconnects or the request times out.
     let addition = tokio::spawn({
         let (broker, id, total) = (Arc::clone(broker), info.id, info.partitions.len() + added.len());
         let is_pinned = topic.assignments.is_some();
@@ -88,44 +85,49 @@ async fn add(
         Ok(Ok(Err(error))) => Err((error.code(), error.to_string())),
         Ok(Err(_)) => Err((
             ErrorCode::UnknownServerError,
-            "the partitions' creation ended early; see the log".to_owned(),
+            "partition creation was aborted; see the broker log".to_owned(),
         )),
         Err(_) => {
-            let reason = "not ready within the request's time; they will be there later".to_owned();
+            let reason = "timed out; partition creation continues in the background".to_owned();
             Err((ErrorCode::RequestTimedOut, reason))
         }
     }
 }
 
-/// The brokers of each new partition.
-fn placed(
+/// Returns the replica assignment of each new partition.
+fn assign_replicas(
     broker: &Broker,
     info: &TopicInfo,
     topic: &CreatePartitionsTopic,
 ) -> Result<Vec<Vec<i32>>, Refusal> {
     if topics::is_internal(&info.name) {
-        let reason = format!("the number of partitions of '{}' is fixed: groups are found by it", info.name);
+        let reason = format!(
+            "the partition count of '{}' is fixed, because coordinator lookup depends on it",
+            info.name
+        );
         return Err((ErrorCode::InvalidTopicException, reason));
     }
     let (current, wanted) = (info.partitions.len(), usize::try_from(topic.count).unwrap_or(0));
     if wanted <= current {
         let reason = format!(
-            "the topic has {current} partitions; {} would not be more, and partitions cannot be removed",
+            "the topic has {current} partitions; {} is not an increase, and partitions cannot be removed",
             topic.count
         );
         return Err((ErrorCode::InvalidPartitions, reason));
     }
     if wanted - current > MOST_PARTITIONS {
-        let reason = format!("{} partitions at once; {MOST_PARTITIONS} are the most", wanted - current);
+        let reason =
+            format!("cannot add {} partitions at once; the maximum is {MOST_PARTITIONS}", wanted - current);
         return Err((ErrorCode::PolicyViolation, reason));
     }
     let factor = info.partitions.first().map_or(1, Vec::len);
     match &topic.assignments {
         Some(assignments) => {
-            assigned(assignments, wanted - current, factor, &broker.node.metadata().takers())
+            manual_assignment(assignments, wanted - current, factor, &broker.node.metadata().takers())
         }
         None => {
-            // Place all partitions together, so that the new ones go on where the old ones ended.
+            // Compute the placement of all partitions, so that the new ones continue the round-robin order of the
+            // existing ones.
             let factor = i16::try_from(factor).unwrap_or(i16::MAX);
             let brokers = topics::takers(broker, factor);
             let leader = info.partitions.first().and_then(|replicas| replicas.first());
@@ -137,8 +139,8 @@ fn placed(
     }
 }
 
-/// Partitions as the request assigns them.
-fn assigned(
+/// Validates and returns the replica assignment given in the request.
+fn manual_assignment(
     assignments: &[CreatePartitionsAssignment],
     added: usize,
     factor: usize,
@@ -146,11 +148,11 @@ fn assigned(
 ) -> Result<Vec<Vec<i32>>, Refusal> {
     let refuse = |reason: String| Err((ErrorCode::InvalidReplicaAssignment, reason));
     if assignments.len() != added {
-        return refuse(format!("{added} new partitions, but brokers for {}", assignments.len()));
+        return refuse(format!("{added} new partitions, but {} replica assignments", assignments.len()));
     }
     for replicas in assignments.iter().map(|assignment| &assignment.broker_ids) {
         if replicas.iter().collect::<HashSet<_>>().len() != replicas.len() {
-            return refuse(format!("a partition names a broker twice: {replicas:?}"));
+            return refuse(format!("duplicate broker in a replica assignment: {replicas:?}"));
         }
         if replicas.len() != factor {
             return refuse(format!(

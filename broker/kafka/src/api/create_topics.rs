@@ -1,9 +1,11 @@
-//! CreateTopics (19), versions 0 to 7: each topic succeeds or fails alone, and success means that every partition serves.
+//! CreateTopics (19), versions 0 to 7. Each topic succeeds or fails independently. Success means that every partition
+//! is available.
 //!
-//! - Partitions or replication -1: the broker's defaults (KIP-464). Assignments want both at -1.
-//! - v5 and later answer with the configurations (KIP-525), v7 with the topic's id (KIP-516).
-//! - More than [`MOST_PARTITIONS`] partitions in one request are refused as a whole.
-//! - A topic that is not ready at `timeout_ms` gets error 7; its creation goes on.
+//! - A partition count or replication factor of -1 selects the broker default (KIP-464). With a manual assignment, both
+//!   must be -1.
+//! - The response includes the configs from v5 (KIP-525) and the topic ID from v7 (KIP-516).
+//! - A request for more than `MOST_PARTITIONS` partitions in total is rejected entirely.
+//! - A topic that is not ready within `timeout_ms` gets REQUEST_TIMED_OUT, but its creation continues.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -29,10 +31,9 @@ use replication::metadata::{MetadataError, NewTopic};
 
 use super::describe_configs;
 
-/// Why a topic is not created: a code and what to tell the user.
+/// Error code and message for a rejected topic.
 type Refusal = (ErrorCode, String);
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -42,7 +43,7 @@ pub(crate) async fn handle(
     for topic in &request.topics {
         *named.entry(topic.name.clone()).or_insert(0) += 1;
     }
-    let asked: i64 = request.topics.iter().map(|topic| asked_partitions(broker, topic)).sum();
+    let asked: i64 = request.topics.iter().map(|topic| requested_partitions(broker, topic)).sum();
     let mut answered = HashSet::new();
     let mut results = Vec::new();
     let mut accepted = Vec::new();
@@ -53,10 +54,12 @@ pub(crate) async fn handle(
         let checked = if asked > MOST_PARTITIONS {
             Err((
                 ErrorCode::PolicyViolation,
-                format!("{asked} partitions in one request; {MOST_PARTITIONS} are the most: split it"),
+                format!(
+                    "{asked} partitions in one request exceed the maximum of {MOST_PARTITIONS}; split the request"
+                ),
             ))
         } else if named[&topic.name] > 1 {
-            Err((ErrorCode::InvalidRequest, "the request names this topic twice".to_owned()))
+            Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned()))
         } else {
             check(broker, topic)
         };
@@ -72,7 +75,7 @@ pub(crate) async fn handle(
     CreateTopicsResponse { throttle_time_ms: 0, topics: results }
 }
 
-pub(super) fn asked_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
+pub(super) fn requested_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
     if !topic.assignments.is_empty() {
         return topic.assignments.len() as i64;
     }
@@ -82,7 +85,7 @@ pub(super) fn asked_partitions(broker: &Broker, topic: &CreatableTopic) -> i64 {
     }
 }
 
-/// Checks everything that needs no look at other topics of the request.
+/// Runs the checks that do not depend on the other topics in the request.
 fn check(broker: &Broker, topic: &CreatableTopic) -> Result<NewTopic, Refusal> {
     if let Some(reason) = topics::creation_error(&topic.name) {
         return Err((ErrorCode::InvalidTopicException, reason));
@@ -91,8 +94,11 @@ fn check(broker: &Broker, topic: &CreatableTopic) -> Result<NewTopic, Refusal> {
     if image.topics.contains_key(topic.name.as_str()) {
         return Err((ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name)));
     }
-    let partitions =
-        if topic.assignments.is_empty() { placed(broker, topic)? } else { assigned(broker, topic)? };
+    let partitions = if topic.assignments.is_empty() {
+        assign_replicas(broker, topic)?
+    } else {
+        manual_assignment(broker, topic)?
+    };
     let mut configs = BTreeMap::new();
     for config in &topic.configs {
         let Some(value) = &config.value else {
@@ -109,8 +115,8 @@ fn check(broker: &Broker, topic: &CreatableTopic) -> Result<NewTopic, Refusal> {
     })
 }
 
-/// Partitions by count and replication factor, spread over the brokers.
-fn placed(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Refusal> {
+/// Spreads replicas over the brokers, using the requested partition count and replication factor.
+fn assign_replicas(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Refusal> {
     let count = match topic.num_partitions {
         -1 => broker.config.num_partitions,
         count if count > 0 => count,
@@ -136,12 +142,12 @@ fn placed(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Refu
         .map_err(|error| (error.code(), error.to_string()))
 }
 
-/// Partitions as the request assigns them.
-fn assigned(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Refusal> {
+/// Validates and returns the replica assignment given in the request.
+fn manual_assignment(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Refusal> {
     if topic.num_partitions != -1 || topic.replication_factor != -1 {
         return Err((
             ErrorCode::InvalidRequest,
-            "an assignment says both numbers: partitions and replication factor must be -1 beside it"
+            "the partition count and replication factor must be -1 when a replica assignment is given"
                 .to_owned(),
         ));
     }
@@ -154,11 +160,13 @@ fn assigned(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Re
         let replicas = &assignment.broker_ids;
         if assignment.partition_index != expected {
             return refuse(format!(
-                "partitions are numbered from 0 without gaps; {expected} is missing or there twice"
+                "partitions must be numbered consecutively from 0; {expected} is missing or duplicated"
             ));
         }
         if replicas.is_empty() || replicas.iter().collect::<HashSet<_>>().len() != replicas.len() {
-            return refuse(format!("partition {expected} names no broker, or one twice"));
+            return refuse(format!(
+                "the replica list of partition {expected} is empty or has a duplicate broker"
+            ));
         }
         if let Some(unknown) = replicas.iter().find(|id| !image.brokers.contains_key(id)) {
             return refuse(format!("there is no broker {unknown}"));
@@ -171,7 +179,7 @@ fn assigned(broker: &Broker, topic: &CreatableTopic) -> Result<Vec<Vec<i32>>, Re
     Ok(partitions)
 }
 
-/// Creates the topics that passed the checks, all at once, within the request's time.
+/// Creates the validated topics in one batch, waiting at most the request timeout.
 async fn create(
     broker: &Arc<Broker>,
     accepted: Vec<NewTopic>,
@@ -181,7 +189,7 @@ async fn create(
         return Vec::new();
     }
     let validate_only = request.validate_only;
-    // In a task of its own, so that it goes on when the client leaves or the request times out.
+    // Spawn a task so that creation continues if the client disconnects or the request times out.
     let creation = tokio::spawn({
         let (broker, accepted) = (Arc::clone(broker), accepted.clone());
         async move { topics::create_within_limits(&broker, accepted, validate_only).await }
@@ -189,7 +197,7 @@ async fn create(
     let limit = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let created = tokio::time::timeout(limit, creation).await;
     let Ok(Ok(created)) = created else {
-        let reason = "not ready within the request's time; it will be there later";
+        let reason = "timed out; topic creation continues in the background";
         let late = accepted.into_iter();
         return late
             .map(|new| refused(Str::from(new.name), (ErrorCode::RequestTimedOut, reason.to_owned())))

@@ -12,13 +12,12 @@ use alluvium_service::{
 };
 use consumer_groups::{GroupError, Request, Response};
 
-/// Answers a request.
 pub async fn handle(broker: &Arc<Broker>, _: &Context, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
         let error_code = match delete(broker, &group_id).await {
             Ok(()) => {
-                alluvium_service::queues::calls::tell_leaders(broker, &group_id).await;
+                alluvium_service::queues::calls::notify_leaders(broker, &group_id).await;
                 0
             }
             Err(error) => error.code().number(),
@@ -34,6 +33,6 @@ async fn delete(broker: &Broker, group_id: &str) -> Result<(), GroupError> {
     }
     match broker.groups.ask(broker, group_id, Request::DeleteGroup(Arc::from(group_id))).await? {
         Response::DeleteGroup(result) => result,
-        other => unreachable!("{other:?} to DeleteGroup"),
+        other => unreachable!("unexpected response to DeleteGroup: {other:?}"),
     }
 }

@@ -1,10 +1,11 @@
-//! DeleteRecords (21), versions 0 to 2: moves the start of a partition, which deletes everything before an offset (KIP-107).
+//! DeleteRecords (21), versions 0 to 2: advances a partition's log start offset, deleting all earlier records
+//! (KIP-107).
 //!
-//! - Offset -1 is the high watermark: it deletes everything that is committed. An offset at or below the start changes nothing.
-//! - The start may be inside a batch: the batch is still fetched whole, and clients skip the records before the start. Disk space is freed
-//!   in whole segments.
-//! - Topics that are only compacted keep their records (error 44), and so do internal topics (error 17).
-//! - A deletion that takes longer than the request's time gets error 7, and is completed all the same.
+//! - Offset -1 means the high watermark. An offset at or below the log start offset has no effect.
+//! - The log start offset may fall inside a batch. Fetch still returns the whole batch, and clients skip the earlier
+//!   records. Disk space is freed in whole segments.
+//! - Compact-only topics fail with POLICY_VIOLATION, and internal topics with INVALID_TOPIC_EXCEPTION.
+//! - A deletion that exceeds the request timeout gets REQUEST_TIMED_OUT, but still completes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,10 +27,9 @@ use tokio::time::Instant;
 
 /// The offset that stands for the high watermark.
 const HIGH_WATERMARK: i64 = -1;
-/// The start of a partition whose records could not be deleted.
+/// The low watermark reported when the deletion fails.
 const UNKNOWN: i64 = -1;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -63,7 +63,7 @@ async fn result(
     }
 }
 
-/// Moves the start of one partition; returns where it is then.
+/// Advances one partition's log start offset and returns the new value.
 async fn delete(
     broker: &Broker,
     topic: Option<&Topic>,

@@ -1,6 +1,6 @@
 //! DeleteTopics (20), versions 0 to 6: by name, from v6 also by id (KIP-516).
 //!
-//! Fetches and produces of a deleted topic fail at once; its files are removed in the background.
+//! Fetch and Produce requests for a deleted topic fail immediately. Its files are removed in the background.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -18,10 +18,9 @@ use replication::metadata::{MetadataError, MetadataImage, TopicInfo};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// Why a topic is not deleted.
+/// Error code and message for a rejected topic.
 type Refusal = (ErrorCode, String);
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -43,17 +42,17 @@ pub(crate) async fn handle(
     }
     let mut answers = Vec::new();
     for topic in wanted {
-        // A topic that is named twice, or once by its name and once by its id, is answered once.
+        // A topic listed twice (even once by name and once by ID) gets only one result.
         let key = identity(&topic, &image);
         let Some(same) = named.remove(&key) else { continue };
         let found = if !broker.config.delete_topics {
             Err((disabled, "delete.topic.enable is false".to_owned()))
         } else if same.len() > 1 {
-            Err((ErrorCode::InvalidRequest, "the request names this topic twice".to_owned()))
+            Err((ErrorCode::InvalidRequest, "duplicate topic in the request".to_owned()))
         } else {
             find(&image, &topic)
         };
-        // If the request names the topic in both ways, the answer has both its name and its id.
+        // If the request lists the topic both by name and by ID, the response includes both.
         let named = if same.iter().any(|other| *other != topic) { key } else { (topic.name, topic.topic_id) };
         answers.push((named, found));
     }
@@ -76,7 +75,8 @@ pub(crate) async fn handle(
     DeleteTopicsResponse { throttle_time_ms: 0, responses: responses.collect() }
 }
 
-/// Name and id of the topic that the request means; just as in the request if there is no such topic, or both are given.
+/// Resolves a requested topic to its name and ID. Returns the request's values unchanged if the topic is unknown or
+/// both are given.
 fn identity(topic: &DeleteTopicState, image: &MetadataImage) -> (Option<Str>, Uuid) {
     let found = match (&topic.name, topic.topic_id.is_nil()) {
         (Some(name), true) => image.topics.get(name.as_str()),
@@ -89,7 +89,7 @@ fn identity(topic: &DeleteTopicState, image: &MetadataImage) -> (Option<Str>, Uu
     }
 }
 
-/// The topic that is to be deleted.
+/// Looks up the topic to delete, by name or by ID.
 fn find(image: &MetadataImage, topic: &DeleteTopicState) -> Result<Arc<TopicInfo>, Refusal> {
     match (&topic.name, topic.topic_id.is_nil()) {
         (Some(name), true) => image
@@ -101,8 +101,8 @@ fn find(image: &MetadataImage, topic: &DeleteTopicState) -> Result<Arc<TopicInfo
             .topics_by_id
             .get(&topic.topic_id)
             .cloned()
-            .ok_or((ErrorCode::UnknownTopicId, "there is no topic of this id".to_owned())),
-        _ => Err((ErrorCode::InvalidRequest, "a topic is named either by its name or by its id".to_owned())),
+            .ok_or((ErrorCode::UnknownTopicId, "unknown topic ID".to_owned())),
+        _ => Err((ErrorCode::InvalidRequest, "specify either a topic name or a topic ID".to_owned())),
     }
 }
 
@@ -113,12 +113,12 @@ async fn delete(
     deadline: Instant,
 ) -> Vec<Result<(), Refusal>> {
     let count = topics.len();
-    // In a task of its own, so that a deletion that began goes on when the client leaves or the request times out.
+    // Spawn a task so that deletion continues if the client disconnects or the request times out.
     let deletion = tokio::spawn({
         let broker = Arc::clone(broker);
         async move {
             let deleted = broker.node.delete_topics(topics.iter().map(|info| info.id).collect()).await;
-            // After an error, too: the record that deletes the topic may have been written before it.
+            // Clean up even after an error, because the deletion may already have been written to the metadata log.
             let image = broker.node.metadata();
             for info in topics.iter().filter(|info| !image.topics_by_id.contains_key(&info.id)) {
                 broker.groups.topic_deleted(&broker, &info.name, info.id);
@@ -133,9 +133,11 @@ async fn delete(
             return deleted.into_iter().map(|result| result.map_err(refused)).collect();
         }
         Err(_) => {
-            (ErrorCode::RequestTimedOut, "not gone within the request's time; it will be later".to_owned())
+            (ErrorCode::RequestTimedOut, "timed out; topic deletion continues in the background".to_owned())
         }
-        Ok(Err(_)) => (ErrorCode::UnknownServerError, "the deletion ended early; see the log".to_owned()),
+        Ok(Err(_)) => {
+            (ErrorCode::UnknownServerError, "topic deletion was aborted; see the broker log".to_owned())
+        }
     };
     vec![Err(refusal); count]
 }

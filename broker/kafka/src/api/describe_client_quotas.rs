@@ -1,6 +1,6 @@
 //! DescribeClientQuotas (48), versions 0 and 1: quotas of users, clients and addresses (KIP-546).
 //!
-//! An entity is found if it has each part that the filter names; with `strict`, if it has no other.
+//! An entity matches if it has every component in the filter. With `strict`, it must have no other components.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -18,12 +18,11 @@ pub(super) const USER: &str = "user";
 pub(super) const CLIENT_ID: &str = "client-id";
 pub(super) const IP: &str = "ip";
 
-/// Match types: the entity of this name, the default entity, any entity of the type.
+/// Match types: exact name, the default entity, or any entity of the type.
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
 const ANY: i8 = 2;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -31,7 +30,7 @@ pub(crate) async fn handle(
 ) -> DescribeClientQuotasResponse {
     match refusal(&request.components) {
         None => DescribeClientQuotasResponse {
-            // Kafka's message is empty here, not null.
+            // On success, Kafka returns an empty message rather than null.
             error_message: Some(Str::default()),
             entries: Some(entries(&broker.node.metadata().access, &request)),
             ..DescribeClientQuotasResponse::default()
@@ -78,21 +77,20 @@ fn parts(Entity { user, client, ip }: &Entity) -> Vec<EntityData> {
     parts.collect()
 }
 
-/// Why a filter is refused.
+/// Returns the error code and message if the filter is invalid.
 fn refusal(components: &[ComponentData]) -> Option<(ErrorCode, String)> {
     let invalid = |reason: String| Some((ErrorCode::InvalidRequest, reason));
     let mut types = HashSet::new();
     for component in components {
         let kind = component.entity_type.as_str();
         if kind.is_empty() {
-            return invalid("a component of the filter names no entity type".to_owned());
+            return invalid("a filter component has an empty entity type".to_owned());
         }
         if !types.insert(kind) {
-            return invalid(format!("the filter names the entity type '{kind}' twice"));
+            return invalid(format!("duplicate entity type '{kind}' in the filter"));
         }
         if ![USER, CLIENT_ID, IP].contains(&kind) {
-            let reason =
-                format!("there is no entity type '{kind}': '{USER}', '{CLIENT_ID}' and '{IP}' have quotas");
+            let reason = format!("unknown entity type '{kind}': expected '{USER}', '{CLIENT_ID}' or '{IP}'");
             return Some((ErrorCode::UnsupportedVersion, reason));
         }
         match (component.match_type, &component.matched) {
@@ -101,7 +99,7 @@ fn refusal(components: &[ComponentData]) -> Option<(ErrorCode, String)> {
             (DEFAULT | ANY, Some(_)) => {
                 return invalid(format!("match type {} takes no name", component.match_type));
             }
-            (other, _) => return invalid(format!("there is no match type {other}")),
+            (other, _) => return invalid(format!("unknown match type {other}")),
         }
     }
     if types.contains(IP) && types.len() > 1 {

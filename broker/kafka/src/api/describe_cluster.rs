@@ -1,8 +1,9 @@
-//! DescribeCluster (60), versions 0 to 2: the brokers, as Metadata names them (KIP-700).
+//! DescribeCluster (60), versions 0 to 2: lists the same brokers as Metadata does (KIP-700).
 //!
-//! Endpoint types (KIP-919, v1): this is a broker, so only type 1 is answered; controllers (2) get error 114 and unknown types 115, as
-//! from Kafka 4.3, with which a differential test compares it (A11 of the checklist has the two swapped). Fenced brokers (KIP-1073, v2)
-//! are those that are down. On request the response also has each broker's state and the cluster's health, in fields of Alluvium's own.
+//! Only the broker endpoint type is supported (KIP-919, v1). The controller type gets MISMATCHED_ENDPOINT_TYPE and
+//! unknown types get UNSUPPORTED_ENDPOINT_TYPE; a differential test checks this against Kafka 4.3 (conformance
+//! checklist item A11 has the two swapped). Brokers that are down are reported as fenced (KIP-1073, v2). On request,
+//! Alluvium-specific fields report each broker's state and the cluster's health.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     broker::{Broker, Context},
     health,
 };
@@ -26,7 +27,6 @@ use super::metadata;
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -37,7 +37,7 @@ pub(crate) async fn handle(
         CONTROLLERS => {
             Some((ErrorCode::MismatchedEndpointType, "this is a broker, not a controller".to_owned()))
         }
-        other => Some((ErrorCode::UnsupportedEndpointType, format!("there is no endpoint type {other}"))),
+        other => Some((ErrorCode::UnsupportedEndpointType, format!("unsupported endpoint type {other}"))),
     };
     if let Some((error, message)) = refused {
         return DescribeClusterResponse {
@@ -73,8 +73,8 @@ pub(crate) async fn handle(
     let brokers = brokers.collect();
     let mut checks = Vec::new();
     if request.include_health {
-        let (assessment, asker) = (health::assess(broker).await, Asker::new(broker, context));
-        checks.extend(health::checks(&assessment, |topic| asker.sees(topic)).into_iter().map(|check| {
+        let (assessment, access) = (health::assess(broker).await, AccessCheck::new(broker, context));
+        checks.extend(health::checks(&assessment, |topic| access.sees(topic)).into_iter().map(|check| {
             HealthCheck {
                 name: Str::from_static(check.name),
                 failures: i32::try_from(check.failures).unwrap_or(i32::MAX),

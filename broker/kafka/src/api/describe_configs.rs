@@ -1,11 +1,13 @@
 //! DescribeConfigs (32), versions 0 to 4: topics (type 2), brokers (4), groups (32), with sources, synonyms on demand (KIP-226), types and
 //! documentation (KIP-569).
 //!
-//! Values come in Kafka's normal form (tools compare them with what they want, and alter what differs), synonyms as they were written.
-//! Every topic setting that Kafka knows is listed, also those that have no effect here (tools read and assert them). Keys: null or
-//! empty = all, unknown ones are left out. The settings of a broker come from the file, the environment and the flags; those that were set
-//! at run time on this broker win over them, and after these the ones set on all brokers. The cluster-wide default (empty name) lists only
-//! the last. A resource that is named twice is described once, by the first keys.
+//! - Values use Kafka's normalized form, because tools compare them with the desired values and alter any that differ.
+//!   Synonyms are returned as written.
+//! - Every Kafka topic setting is listed, even if it has no effect here, because tools check for them.
+//! - A null or empty key list selects all settings. Unknown keys are omitted.
+//! - Broker settings take precedence in this order: dynamic per-broker, dynamic cluster-wide, static (file, environment
+//!   and flags). The empty broker name lists only the dynamic cluster-wide settings.
+//! - A resource listed twice is described once, using the keys of its first entry.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -35,39 +37,38 @@ const BROKER: i8 = 4;
 const CLIENT_METRICS: i8 = 16;
 const GROUP: i8 = 32;
 
-/// Settings of Kafka's brokers whose default is to be unset, so that coarser ones (`.minutes`, `.hours`) count: they are no synonym
-/// with a value.
+/// Broker settings that Kafka leaves unset by default, so that the coarser variants (`.minutes`, `.hours`) apply. No
+/// default value is listed for them among the synonyms.
 const UNSET_BY_DEFAULT: [&str; 4] =
     ["log.retention.ms", "log.roll.ms", "log.roll.jitter.ms", "log.flush.interval.ms"];
-/// Settings whose default Kafka shows as an empty text, and not as unset.
+/// Settings whose default Kafka reports as an empty string rather than null.
 const EMPTY_BY_DEFAULT: [&str; 2] = ["authorizer.class.name", "sasl.oauthbearer.expected.audience"];
 
-/// Where a value comes from, by Kafka's numbers.
+/// The source of a config value, with Kafka's `ConfigSource` IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     Topic = 1,
-    /// Set at run time on this broker.
+    /// Dynamic per-broker config.
     Broker = 2,
-    /// Set at run time on all brokers.
+    /// Dynamic cluster-wide default.
     AllBrokers = 3,
     StaticBroker = 4,
     Default = 5,
     Group = 8,
 }
 
-/// A setting as it is described.
+/// One setting in a DescribeConfigs response.
 pub(crate) struct ConfigEntry {
     pub(crate) name: Str,
     pub(crate) value: Option<Str>,
     pub(crate) source: Source,
-    /// True for the settings of a broker that need a restart.
+    /// True for broker settings that can only be changed by a restart.
     read_only: bool,
     synonyms: Vec<(Str, Str, Source)>,
     kind: i8,
     documentation: &'static str,
 }
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _context: &Context,
@@ -90,11 +91,11 @@ pub(crate) async fn handle(
             Err(refusal) => (Some(refusal), Vec::new()),
         };
         let (error, message) = error.unzip();
-        let configs: Vec<_> = configs.into_iter().map(|entry| on_the_wire(entry, &request)).collect();
+        let configs: Vec<_> = configs.into_iter().map(|entry| to_wire(entry, &request)).collect();
         memory_left = memory_left.saturating_sub(configs.iter().map(memory_of).sum());
         DescribeConfigsResult {
             error_code: error.unwrap_or(ErrorCode::None).number(),
-            // Kafka's message is empty here, not null.
+            // On success, Kafka returns an empty message rather than null.
             error_message: Some(message.map(Str::from).unwrap_or_default()),
             resource_type: resource.resource_type,
             resource_name: resource.resource_name.clone(),
@@ -104,14 +105,14 @@ pub(crate) async fn handle(
     DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
 }
 
-/// About how much memory an entry takes, with its encoding.
+/// Estimates the memory used by an entry, including its encoded form.
 fn memory_of(entry: &DescribeConfigsResourceResult) -> usize {
     let len = |text: &Option<Str>| text.as_deref().map_or(0, str::len);
     (size_of_val(entry) + entry.name.len() + len(&entry.value)) * (1 + entry.synonyms.len())
         + len(&entry.documentation)
 }
 
-fn on_the_wire(entry: ConfigEntry, request: &DescribeConfigsRequest) -> DescribeConfigsResourceResult {
+fn to_wire(entry: ConfigEntry, request: &DescribeConfigsRequest) -> DescribeConfigsResourceResult {
     let is_sensitive = config::is_secret(&entry.name);
     let synonyms = if request.include_synonyms && !is_sensitive { entry.synonyms } else { Vec::new() };
     DescribeConfigsResourceResult {
@@ -155,25 +156,24 @@ fn describe(
                 .ok_or((ErrorCode::UnknownTopicOrPartition, format!("there is no topic '{name}'")))?;
             Ok(topic_entries(broker, &topic.configs, keys.as_ref()))
         }
-        BROKER if name.is_empty() => Ok(entries_of_all_brokers(broker, keys.as_ref())),
-        // Only the exact number names the broker: with other spellings (`01`, `+1`) one request could ask for everything many times.
+        BROKER if name.is_empty() => Ok(cluster_default_entries(broker, keys.as_ref())),
+        // Accept only the canonical form of the node ID. Other spellings (`01`, `+1`) would bypass deduplication and
+        // let one request list all settings many times.
         BROKER if name.as_str() == broker.config.node_id.to_string() => {
             Ok(broker_entries(broker, keys.as_ref()))
         }
         BROKER => {
             let reason =
-                format!("this is broker {}; broker '{name}' has to be asked itself", broker.config.node_id);
+                format!("this is broker {}; send the request to broker '{name}'", broker.config.node_id);
             Err((ErrorCode::InvalidRequest, reason))
         }
         GROUP => Ok(group_entries(broker, name, keys.as_ref())),
         CLIENT_METRICS => Ok(Vec::new()),
-        other => {
-            Err((ErrorCode::InvalidRequest, format!("resources of type {other} have no configurations here")))
-        }
+        other => Err((ErrorCode::InvalidRequest, format!("unsupported config resource type {other}"))),
     }
 }
 
-/// All settings of a topic that sets `own`, or those of `keys`.
+/// Describes the settings of a topic with the overrides `own`, restricted to `keys` if given.
 pub(crate) fn topic_entries(
     broker: &Broker,
     own: &BTreeMap<String, String>,
@@ -182,7 +182,7 @@ pub(crate) fn topic_entries(
     let wanted = |setting: &&TopicSetting| {
         !setting.name.starts_with("internal.") && keys.is_none_or(|keys| keys.contains(setting.name))
     };
-    // Those that Kafka lacks are listed only where they are set, so that tools can copy a topic's settings to it.
+    // Alluvium-specific settings are listed only when set, so that tools can copy a topic's config to a Kafka cluster.
     let of_queues = QUEUE_SETTINGS.iter().filter(|setting| own.contains_key(setting.name));
     TOPIC_SETTINGS
         .iter()
@@ -201,16 +201,17 @@ fn topic_entry(
         Some((value, origin)) if *origin != Origin::Default => Some(value.clone()),
         _ => None,
     };
-    // Values that were stored before this broker normalized them are normalized here.
+    // Older versions stored values without normalizing them, so normalize on read.
     let normal = |value: &str| setting.normalize(value).unwrap_or_else(|_| value.to_owned());
     let mut synonyms = Vec::new();
     if let Some(value) = own.get(setting.name) {
         synonyms.push((Str::from_static(setting.name), Str::from(normal(value)), Source::Topic));
     }
     if let Some((name, _)) = setting.synonyms.first() {
-        synonyms.extend(set_at_run_time(broker, name));
+        synonyms.extend(dynamic_values(broker, name));
     }
-    // To Kafka only the first of the broker's settings is a synonym: a value set by a coarser one (`log.retention.hours`) is a default.
+    // Kafka lists only the primary broker setting as a synonym. A value from a coarser one (`log.retention.hours`) is
+    // reported as a default.
     let of_broker = setting.broker_value(configured);
     let (fine, coarse) = match of_broker {
         Some((name, value)) if setting.synonyms.first().is_some_and(|(first, _)| *first == name) => {
@@ -276,7 +277,7 @@ fn group_entries(broker: &Broker, group: &str, keys: Option<&HashSet<&str>>) -> 
     GROUP_SETTINGS.iter().filter(|it| keys.is_none_or(|keys| keys.contains(it.name))).map(entry).collect()
 }
 
-/// Kafka's number of a type.
+/// Returns Kafka's `ConfigType` ID for a topic setting.
 fn topic_type(kind: SettingKind) -> i8 {
     match kind {
         SettingKind::Boolean | SettingKind::OneOf(&["false"]) => 1,
@@ -288,8 +289,8 @@ fn topic_type(kind: SettingKind) -> i8 {
     }
 }
 
-/// The values of a broker's setting that were set at run time, the strongest first.
-fn set_at_run_time(broker: &Broker, name: &'static str) -> Vec<(Str, Str, Source)> {
+/// Returns the dynamic values of a broker setting, highest precedence first.
+fn dynamic_values(broker: &Broker, name: &'static str) -> Vec<(Str, Str, Source)> {
     let image = broker.node.metadata();
     let places = [(Some(broker.config.node_id), Source::Broker), (None, Source::AllBrokers)];
     let values = places.into_iter().filter_map(|(place, source)| {
@@ -299,8 +300,8 @@ fn set_at_run_time(broker: &Broker, name: &'static str) -> Vec<(Str, Str, Source
     values.collect()
 }
 
-/// What was set at run time on all brokers.
-fn entries_of_all_brokers(broker: &Broker, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
+/// Describes the dynamic cluster-wide defaults.
+fn cluster_default_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> Vec<ConfigEntry> {
     let mut entries = broker_entries(broker, keys);
     entries.retain_mut(|entry| {
         entry.synonyms.retain(|(_, _, source)| *source == Source::AllBrokers);
@@ -316,7 +317,7 @@ fn broker_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> Vec<ConfigEn
         let is_unset = UNSET_BY_DEFAULT.contains(&setting.name) || setting.name == "node.id";
         (setting.name, setting, if is_unset { "" } else { setting.default })
     });
-    // Under Kafka's other names nothing is set by default.
+    // Aliases have no default value.
     let aliases = config::ALIASES.iter().filter_map(|(alias, own)| Some((*alias, config::find(own)?, "")));
     let wants = |name: &str| keys.is_none_or(|keys| keys.contains(name));
     let states = NODE_SETTINGS.iter().filter(|it| config::find(it.name).is_none());
@@ -327,9 +328,9 @@ fn broker_entries(broker: &Broker, keys: Option<&HashSet<&str>>) -> Vec<ConfigEn
         .collect()
 }
 
-/// A setting that exists only at run time.
+/// Describes a node setting that can only be set dynamically.
 fn node_entry(broker: &Broker, setting: &'static TopicSetting) -> ConfigEntry {
-    let mut synonyms = set_at_run_time(broker, setting.name);
+    let mut synonyms = dynamic_values(broker, setting.name);
     synonyms.push((Str::from_static(setting.name), Str::from_static(setting.default), Source::Default));
     let (_, value, source) = synonyms[0].clone();
     ConfigEntry {
@@ -353,11 +354,11 @@ fn broker_entry(
         Some((value, origin)) => (value.as_str(), *origin == Origin::Default),
         None => (setting.default, true),
     };
-    let mut synonyms = set_at_run_time(broker, name);
+    let mut synonyms = dynamic_values(broker, name);
     if !is_default {
         synonyms.push((Str::from_static(name), Str::from(value), Source::StaticBroker));
     }
-    // What is unset by default has no default to show.
+    // Omit the default synonym for settings that are unset by default.
     let may_be_empty = EMPTY_BY_DEFAULT.contains(&name);
     if !default.is_empty() || may_be_empty {
         synonyms.push((Str::from_static(name), Str::from_static(default), Source::Default));
@@ -371,7 +372,7 @@ fn broker_entry(
         name: Str::from_static(name),
         value: (!value.is_empty() || may_be_empty).then(|| Str::from(setting.normalize(&value))),
         source,
-        // As `alter_configs` has it: defaults of topics, and the settings of `replication`, can be set at run time.
+        // Must match AlterConfigs: only topic defaults and `NODE_SETTINGS` are dynamic.
         read_only: setting.topic.is_none() && NODE_SETTINGS.iter().all(|it| it.name != name),
         synonyms,
         kind: broker_type(name, setting),
@@ -379,7 +380,7 @@ fn broker_entry(
     }
 }
 
-/// Kafka's number of the type that it gives a setting.
+/// Returns Kafka's `ConfigType` ID for a broker setting.
 fn broker_type(name: &str, setting: &config::Setting) -> i8 {
     match (name, setting.topic, setting.kind) {
         ("listener.security.protocol.map", ..) => 2,

@@ -1,7 +1,8 @@
 //! DescribeGroups (15), versions 0 to 6: members and state of groups.
 //!
-//! Version 4 shows static members, 5 is flexible, from 6 on an unknown group has error 69 (before: state Dead and no
-//! error). A group that is named twice is described once: it may be far larger than its name.
+//! Version 4 adds static members and version 5 is flexible. From version 6 an unknown group gets GROUP_ID_NOT_FOUND;
+//! earlier versions report state Dead without an error. A group listed twice is described once, so that a small request
+//! cannot produce a huge response.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -17,10 +18,9 @@ use alluvium_service::{
 };
 use consumer_groups::{GroupError, Request, Response, request::GroupDescription};
 
-/// Every operation on a group that Kafka knows: read, delete, describe, as bits of their numbers.
+/// Bit set of all group operations: READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS.
 pub(super) const ALL_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -36,8 +36,8 @@ pub async fn handle(
         let mut group = match broker.groups.ask(broker, &group_id, asked).await {
             Ok(Response::DescribeGroup(Some(description))) => described(description),
             Ok(Response::DescribeGroup(None)) => unknown(context.version, &group_id),
-            Ok(other) => unreachable!("{other:?} to DescribeGroup"),
-            // Without an offsets topic there is no group.
+            Ok(other) => unreachable!("unexpected response to DescribeGroup: {other:?}"),
+            // No group can exist before the offsets topic has been created.
             Err(GroupError::NotCoordinator)
                 if broker.partitions.topic(alluvium_service::topics::CONSUMER_OFFSETS).is_none() =>
             {

@@ -1,7 +1,8 @@
-//! DescribeLogDirs (35), versions 1 to 4: what each partition takes on the disk (KIP-113), and how much room there is (KIP-827, v4).
+//! DescribeLogDirs (35), versions 1 to 4: disk usage per partition (KIP-113), and total and usable disk space (KIP-827,
+//! v4).
 //!
-//! A broker answers only for itself, and has one directory. The size of a partition is that of its segments, without indexes and without
-//! the write-ahead log. Partitions that are asked for but are not on this broker are left out.
+//! Each broker reports only its own, single data directory. A partition's size counts its segments, but not indexes or
+//! the write-ahead log. Requested partitions that this broker does not host are omitted.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -17,14 +18,13 @@ use alluvium_protocol::{
 };
 use alluvium_service::broker::{Broker, Context};
 
-/// The lag of a replica that neither leads nor follows, which is unknown.
+/// The lag reported for a replica that is currently neither leader nor follower.
 const UNKNOWN_LAG: i64 = -1;
 
 fn bytes(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -47,7 +47,7 @@ pub(crate) async fn handle(
         topics.entry(Arc::clone(&topic.name)).or_default().push(DescribeLogDirsPartition {
             partition_index: index,
             partition_size: bytes(partition.size()),
-            // A replica has all records that it knows to be committed.
+            // The lag is 0 because a replica always has every record below its own high watermark.
             offset_lag: match partition.offsets().or_else(|_| partition.follower_offsets()) {
                 Ok(_) => 0,
                 Err(_) => UNKNOWN_LAG,
@@ -67,17 +67,17 @@ pub(crate) async fn handle(
     let log_dir = Str::from(absolute.to_string_lossy().into_owned());
     let result = match rustix::fs::statvfs(directory) {
         Ok(disk) => {
-            let room = |blocks: u64| bytes(blocks.saturating_mul(disk.f_frsize));
+            let blocks_to_bytes = |blocks: u64| bytes(blocks.saturating_mul(disk.f_frsize));
             DescribeLogDirsResult {
                 log_dir,
                 topics: topics.collect(),
-                total_bytes: room(disk.f_blocks),
-                usable_bytes: room(disk.f_bavail),
+                total_bytes: blocks_to_bytes(disk.f_blocks),
+                usable_bytes: blocks_to_bytes(disk.f_bavail),
                 ..DescribeLogDirsResult::default()
             }
         }
         Err(error) => {
-            tracing::warn!(directory = %absolute.display(), "the data directory cannot be looked at: {error}");
+            tracing::warn!(directory = %absolute.display(), "failed to stat the data directory: {error}");
             DescribeLogDirsResult {
                 error_code: ErrorCode::KafkaStorageError.number(),
                 log_dir,

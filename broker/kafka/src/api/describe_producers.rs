@@ -1,6 +1,6 @@
-//! DescribeProducers (61), version 0: what partitions remember of idempotent producers (KIP-664).
+//! DescribeProducers (61), version 0: the idempotent producer state of partitions (KIP-664).
 //!
-//! Tools look here for the producer of a transaction that hangs.
+//! Tools use this API to find the producer of a hanging transaction.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -17,7 +17,6 @@ use alluvium_service::{
     topics,
 };
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -59,7 +58,7 @@ fn producers(
         Lookup::Elsewhere => return Err(ErrorCode::NotLeaderOrFollower),
         Lookup::Unknown => return Err(ErrorCode::UnknownTopicOrPartition),
     };
-    // followers answer, too
+    // Followers serve this request too.
     partition.offsets().or_else(|_| partition.follower_offsets()).map_err(|error| error.code())?;
     let producers = partition.producers().into_iter().map(|(producer_id, producer)| ProducerState {
         producer_id,
@@ -69,7 +68,7 @@ fn producers(
             Some(batch) if producer.coordinator_epoch < 0 || producer.transaction_start.is_some() => {
                 batch.timestamp
             }
-            // the marker came last
+            // The producer's last write was a transaction marker.
             _ => producer.last_write_ms,
         },
         coordinator_epoch: producer.coordinator_epoch,

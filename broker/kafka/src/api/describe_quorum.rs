@@ -1,4 +1,5 @@
-//! DescribeQuorum (55), versions 0 to 2: who votes about the metadata, and how far each replica of it is (KIP-595, KIP-836).
+//! DescribeQuorum (55), versions 0 to 2: the voters and observers of the metadata quorum, with their replication
+//! progress (KIP-595, KIP-836).
 
 use std::sync::Arc;
 
@@ -12,7 +13,6 @@ use alluvium_protocol::{
 use alluvium_service::broker::{Broker, Context};
 use replication::metadata::METADATA_TOPIC;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,

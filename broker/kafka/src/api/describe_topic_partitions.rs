@@ -1,9 +1,10 @@
-//! DescribeTopicPartitions (75), version 0: topics a page at a time (KIP-966), so that one answer does not hold all partitions of a large
-//! cluster. `kafka-topics --describe` asks for them here.
+//! DescribeTopicPartitions (75), version 0: paginated topic metadata (KIP-966), so that one response need not hold
+//! every partition of a large cluster. Used by `kafka-topics --describe`.
 //!
-//! Topics come in the order of their names; all of them if the request names none. A page ends after as many partitions as the client wants
-//! (no more than [`MOST_PARTITIONS`]); `next_cursor` is where the next one begins. Unknown topics carry an error as in Metadata. There are
-//! no eligible leader replicas: a Raft group elects among its voters.
+//! Topics are sorted by name, and an empty topic list selects all. A page holds up to the requested number of
+//! partitions, capped at `MOST_PARTITIONS`; `next_cursor` marks the start of the next page. Unknown topics get the same
+//! errors as in Metadata. The eligible leader replica lists are always empty, because Raft elects the leader from the
+//! voters.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,7 +19,7 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     broker::{Broker, Context},
     topics,
 };
@@ -28,13 +29,12 @@ use super::metadata;
 /// Kafka's `max.request.partition.size.limit`.
 const MOST_PARTITIONS: i32 = 2_000;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    let asker = Asker::new(broker, context);
+    let access = AccessCheck::new(broker, context);
     let image = broker.node.metadata();
     let is_first_page = request.cursor.is_none();
     let cursor = request.cursor.unwrap_or_default();
@@ -42,27 +42,28 @@ pub(crate) async fn handle(
     let all = request.topics.is_empty();
     let names: BTreeSet<Str> = match all {
         true => {
-            let rest = image.topics.keys().filter(|name| ***name >= *first && asker.sees(name));
-            // Every topic has a partition, so a page has no more topics than this, and the next one begins with one more.
+            let rest = image.topics.keys().filter(|name| ***name >= *first && access.sees(name));
+            // Every topic has at least one partition, so the partition limit also bounds the topics per page. Take one
+            // more for `next_cursor`.
             rest.take(MOST_PARTITIONS as usize + 1).map(|name| Str::from(&**name)).collect()
         }
         false => {
             request.topics.iter().map(|topic| topic.name.clone()).filter(|name| *name >= first).collect()
         }
     };
-    let begins_in_them = all || is_first_page || names.contains(&first);
-    if !begins_in_them || first_partition < 0 {
+    let is_cursor_valid = all || is_first_page || names.contains(&first);
+    if !is_cursor_valid || first_partition < 0 {
         let refused = request.topics.into_iter().map(|topic| refused(topic.name, ErrorCode::InvalidRequest));
         return DescribeTopicPartitionsResponse { topics: refused.collect(), ..Default::default() };
     }
     let mut response = DescribeTopicPartitionsResponse::default();
-    let mut room = request.response_partition_limit.clamp(1, MOST_PARTITIONS) as usize;
+    let mut remaining = request.response_partition_limit.clamp(1, MOST_PARTITIONS) as usize;
     for name in names {
-        if room == 0 {
+        if remaining == 0 {
             response.next_cursor = Some(Cursor { topic_name: name, partition_index: 0 });
             break;
         }
-        if let Err(code) = asker.describes(&name) {
+        if let Err(code) = access.describes(&name) {
             response.topics.push(refused(name, code));
             continue;
         }
@@ -79,9 +80,9 @@ pub(crate) async fn handle(
             continue;
         };
         let begin = if name == first { first_partition as usize } else { 0 };
-        let topic = page(metadata::describe(broker, info, true), begin, room);
+        let topic = page(metadata::describe(broker, info, true), begin, remaining);
         let end = begin + topic.partitions.len();
-        room -= topic.partitions.len();
+        remaining -= topic.partitions.len();
         response.topics.push(topic);
         if end < info.partitions.len() {
             response.next_cursor =
@@ -92,11 +93,11 @@ pub(crate) async fn handle(
     response
 }
 
-/// A topic with `room` of its partitions, from `begin` on.
-fn page(topic: MetadataTopic, begin: usize, room: usize) -> DescribeTopicPartitionsResponseTopic {
-    let partitions = topic.partitions.into_iter().skip(begin).take(room).map(|partition| {
+/// Builds a topic's entry with at most `room` partitions, starting at index `begin`.
+fn page(topic: MetadataTopic, begin: usize, remaining: usize) -> DescribeTopicPartitionsResponseTopic {
+    let partitions = topic.partitions.into_iter().skip(begin).take(remaining).map(|partition| {
         DescribeTopicPartitionsResponsePartition {
-            // As in Kafka, only leader -1 shows that a partition has no leader.
+            // As in Kafka, a leaderless partition has leader ID -1 but no error code.
             error_code: ErrorCode::None.number(),
             partition_index: partition.partition_index,
             leader_id: partition.leader_id,

@@ -1,4 +1,4 @@
-//! DescribeTransactions (65), version 0: how far transactions are (KIP-664).
+//! DescribeTransactions (65), version 0: the current state of transactions (KIP-664).
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -14,7 +14,6 @@ use alluvium_service::{
 };
 use consumer_groups::transactions::{Request, Response, Transaction};
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -26,7 +25,7 @@ pub(crate) async fn handle(
     for id in request.transactional_ids {
         let described = match broker.transactions.ask(broker, &id, Request::Describe(Arc::from(&*id))).await {
             Ok(Response::Describe(transaction)) => transaction.ok_or(ErrorCode::TransactionalIdNotFound),
-            Ok(other) => unreachable!("{other:?} to Describe"),
+            Ok(other) => unreachable!("unexpected response to Describe: {other:?}"),
             Err(error) => Err(error.code()),
         };
         transaction_states.push(match described {

@@ -1,6 +1,6 @@
-//! DescribeUserScramCredentials (50), version 0: with which SCRAM mechanisms users can log in (KIP-554).
+//! DescribeUserScramCredentials (50), version 0: the SCRAM mechanisms for which users have credentials (KIP-554).
 //!
-//! A request that names no user gets all of them. No salt and no key is shown.
+//! An empty user list selects all users. Salts and keys are never returned.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,7 +13,6 @@ use alluvium_protocol::{
 };
 use alluvium_service::broker::{Broker, Context};
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -39,9 +38,7 @@ pub(crate) async fn handle(
                 return DescribeUserScramCredentialsResult { user, credential_infos, ..Default::default() };
             }
             1 => (ErrorCode::ResourceNotFound, format!("the user '{user}' has no credentials")),
-            _ => {
-                (ErrorCode::DuplicateResource, format!("the request names the user '{user}' more than once"))
-            }
+            _ => (ErrorCode::DuplicateResource, format!("duplicate user '{user}' in the request")),
         };
         DescribeUserScramCredentialsResult {
             user,

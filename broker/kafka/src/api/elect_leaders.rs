@@ -1,11 +1,12 @@
 //! ElectLeaders (43), versions 0 to 2.
 //!
-//! - A preferred election (KIP-183) also happens by itself within seconds. ELECTION_NOT_NEEDED: the preferred replica leads already.
-//!   PREFERRED_LEADER_NOT_AVAILABLE: it is down or not in sync.
-//! - An unclean election (KIP-460) continues a partition that has lost its majority from its best surviving replica. The controller holds it.
-//!   ELECTION_NOT_NEEDED: a majority is online. ELIGIBLE_LEADERS_NOT_AVAILABLE: no replica can lead.
+//! - Preferred elections (KIP-183) also happen automatically within seconds. The error is ELECTION_NOT_NEEDED if the
+//!   preferred replica already leads, and PREFERRED_LEADER_NOT_AVAILABLE if it is down or out of sync.
+//! - An unclean election (KIP-460) runs on the controller. It recovers a partition that has lost its majority, using
+//!   the best surviving replica. The error is ELECTION_NOT_NEEDED if a majority is online, and
+//!   ELIGIBLE_LEADERS_NOT_AVAILABLE if no replica can lead.
 //!
-//! A request without partitions means all of them, and those that need no election are left out of its response.
+//! A null partition list selects all partitions. The response then omits those that need no election.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,17 +20,16 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, Context},
     error::HasErrorCode,
-    routing::ask_decider,
+    routing::send_to_controller,
 };
 use futures_util::{StreamExt, stream};
 use replication::{Loss, NotElected, NotMoved, UncleanElection, metadata::TopicInfo};
 
-/// Most preferred elections at the same time.
-const AT_ONCE: usize = 32;
-/// The version in which a request is forwarded to the controller. It has tagged fields.
+/// Maximum number of concurrent preferred leader elections.
+const MAX_CONCURRENT: usize = 32;
+/// The API version used to forward a request to the controller. It must support tagged fields.
 const FORWARDED_VERSION: i16 = 2;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -42,9 +42,9 @@ pub(crate) async fn handle(
     }
     let timeout = Duration::from_millis(request.timeout_ms.max(1000).unsigned_abs().into());
     if kind != PREFERRED
-        && !context.is_passed_on
+        && !context.is_forwarded
         && broker.node.deciding().await.is_none()
-        && let Ok(response) = ask_decider(broker, &request, FORWARDED_VERSION, timeout).await
+        && let Ok(response) = send_to_controller(broker, &request, FORWARDED_VERSION, timeout).await
     {
         return response;
     }
@@ -66,7 +66,7 @@ pub(crate) async fn handle(
     let results: Vec<_> = if kind == PREFERRED {
         stream::iter(partitions)
             .map(|(topic, index)| elect_preferred(broker, topic, index))
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT)
             .collect()
             .await
     } else {
@@ -95,7 +95,7 @@ async fn elect_preferred(broker: &Broker, topic: Option<Arc<TopicInfo>>, partiti
     match broker.node.move_leader(topic, partition, *preferred).await {
         Ok(()) => PartitionResult { error_message: None, ..PartitionResult::default() },
         Err(NotMoved::LeadsAlready) => {
-            failed(ErrorCode::ElectionNotNeeded, "the preferred replica leads already")
+            failed(ErrorCode::ElectionNotNeeded, "the preferred replica is already the leader")
         }
         Err(NotMoved::CannotLead) => {
             failed(ErrorCode::PreferredLeaderNotAvailable, "the preferred replica is down or not in sync")

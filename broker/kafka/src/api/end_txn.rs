@@ -1,14 +1,14 @@
 //! EndTxn (26), versions 0 to 5: a producer commits or aborts its transaction.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 | error 90 for a producer that another one has shut out (KIP-588) |
-//! | 3 | flexible |
-//! | 4 | error 120 (KIP-890) |
-//! | 5 | the epoch of the next transaction |
+//! | 2 | PRODUCER_FENCED (KIP-588) |
+//! | 3 | flexible encoding |
+//! | 4 | TRANSACTION_ABORTABLE (KIP-890) |
+//! | 5 | the producer epoch for the next transaction |
 //!
-//! The answer says that the decision is committed. The markers in the partitions follow; until they are there, the producer's next requests
-//! may get error 51.
+//! The response is sent once the commit or abort decision is durable. The transaction markers are written afterwards;
+//! until then, the producer's requests may get CONCURRENT_TRANSACTIONS.
 
 use std::sync::Arc;
 
@@ -18,13 +18,12 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    transactions::old_code,
+    transactions::compatible_error_code,
 };
 use consumer_groups::transactions::{Request, Response};
 
 use super::init_producer_id::new_id;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -55,12 +54,12 @@ async fn end(
     };
     let ended = match broker.transactions.ask(broker, &id, end).await {
         Ok(Response::End(ended)) => ended,
-        Ok(other) => unreachable!("{other:?} to End"),
+        Ok(other) => unreachable!("unexpected response to End: {other:?}"),
         Err(error) => Err(error),
     };
-    let (producer, decision) = ended.map_err(|error| old_code(&error, context.version >= 2))?;
+    let (producer, decision) = ended.map_err(|error| compatible_error_code(&error, context.version >= 2))?;
     if let Some(decision) = decision {
-        broker.transactions.carry_out(broker, decision);
+        broker.transactions.spawn_marker_writes(broker, decision);
     }
     Ok(producer)
 }

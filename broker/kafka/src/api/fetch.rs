@@ -1,24 +1,25 @@
-//! Fetch (1), versions 4 to 17: record batches from offsets on.
+//! Fetch (1), versions 4 to 17: reads record batches starting at the given offsets.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 4 | record batch v2, isolation level (KIP-98); the first that is served |
+//! | 4 | record batch v2, isolation level (KIP-98); the oldest supported version |
 //! | 5 | log start offset (KIP-107) |
-//! | 7 | incremental sessions (KIP-227), see [`session`] |
-//! | 9 | the leader epoch that the client knows (KIP-320) |
-//! | 10 | zstd (KIP-110); like Kafka 4, batches go out as they are stored at every version |
-//! | 12 | flexible; divergence by the epoch fetched last (KIP-595) |
-//! | 13 | topic ids (KIP-516) |
-//! | 16 | the current leader where this is not it (KIP-951) |
+//! | 7 | incremental fetch sessions (KIP-227) |
+//! | 9 | the client's current leader epoch (KIP-320) |
+//! | 10 | zstd (KIP-110); as in Kafka 4, batches are never down-converted |
+//! | 12 | flexible encoding; divergence detection by last fetched epoch (KIP-595) |
+//! | 13 | topic IDs (KIP-516) |
+//! | 16 | the current leader in leadership errors (KIP-951) |
 //!
-//! A fetch is answered when there are `min_bytes`, when a partition has an answer that must not wait (an error, a
-//! divergence), or after `max_wait_ms`. It waits on the watermarks of its partitions, by one waiter registered with all of
-//! them, and on one timer. Reads take what is in memory; a read that would wait for the disk is repeated on a thread that may.
+//! A fetch completes when `min_bytes` are available, when a partition has an error or a diverging epoch, or after
+//! `max_wait_ms`. A delayed fetch uses one timer and one waiter, which is registered for watermark changes on all its
+//! partitions. Reads are tried from memory first; a read that needs disk I/O is repeated on a blocking thread.
 //!
-//! A client that names its rack is sent to a replica in sync in that rack, if there is one and the leader is elsewhere (KIP-392). That replica
-//! serves what it knows to be committed.
+//! If the client sends a rack ID and the leader is in another rack, the client is redirected to an in-sync replica in
+//! its own rack, if there is one (KIP-392). That follower serves records up to its own high watermark.
 //!
-//! Records count against `consumer_byte_rate`. A client whose quota has no room for them gets an empty answer with the time to wait.
+//! Fetched bytes count against `consumer_byte_rate`. If they would exceed the quota, the client gets an empty response
+//! with a throttle time.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -34,8 +35,8 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     access::{
-        Asker,
-        quotas::{Account, throttle_time_ms},
+        AccessCheck,
+        quotas::{TokenBucket, throttle_time_ms},
     },
     broker::{Broker, Context},
     error::HasErrorCode,
@@ -48,69 +49,69 @@ use super::produce::node_endpoints;
 
 pub mod session;
 
-use session::{Named, Target};
+use session::{Target, TopicKey};
 
-/// From this version on topics are named by id.
+/// The first version that identifies topics by ID.
 const TOPIC_IDS: i16 = 13;
-/// A waiting fetch keeps its frame's share of the byte budget. A frame of this many bytes waits no longer than
-/// [`LARGE_FRAME_WAIT`]: else a few hundred fetches that ask to wait for ever would use up the budget, and no other request
-/// could be read.
+/// A fetch request of at least this many bytes waits at most `LARGE_FRAME_WAIT`. A delayed fetch holds its share of the
+/// request memory budget, so a few hundred large ones with long waits could otherwise exhaust the budget and block all
+/// other requests.
 const LARGE_FRAME: usize = 64 << 10;
 const LARGE_FRAME_WAIT: Duration = Duration::from_secs(1);
 
-/// Answers a fetch.
 pub async fn handle(
     broker: &crate::KafkaBroker,
     context: &Context,
     mut request: FetchRequest,
 ) -> FetchResponse {
-    let begun =
+    let fetch_context =
         match broker.fetch_sessions.begin(&request, context.version >= TOPIC_IDS, broker.clock.now_ms()) {
-            Ok(begun) => begun,
+            Ok(fetch_context) => fetch_context,
             Err(code) => return FetchResponse { error_code: code.number(), ..FetchResponse::default() },
         };
-    let account = Account::of(broker, context, Quota::Fetch);
+    let account = TokenBucket::of(broker, context, Quota::Fetch);
     if let Some(account) = &account {
         request.max_bytes = request.max_bytes.min(account.capacity() as i32);
     }
     let (reads, pass) = loop {
-        let asker = Asker::new(broker, context);
-        let reads = Arc::new(Reads::new(broker, context, &asker, &request, &begun.targets));
+        let access = AccessCheck::new(broker, context);
+        let reads = Arc::new(Reads::new(broker, context, &access, &request, &fetch_context.targets));
         let pass = reads.read_and_wait(broker, &request, context.frame_bytes).await;
-        if !asker.is_outdated() {
+        if !access.is_outdated() {
             break (reads, pass);
         }
-        // The client may have lost its permission while it waited.
+        // The client's permissions may have changed during the wait. Authorize and read again, without waiting.
         request.max_wait_ms = 0;
     };
     if let Some(Err(delay)) = account.map(|account| account.take_within(pass.bytes as f64, Duration::ZERO)) {
         return FetchResponse {
             throttle_time_ms: throttle_time_ms(delay),
-            session_id: begun.session_id(),
+            session_id: fetch_context.session_id(),
             ..FetchResponse::default()
         };
     }
-    let (send, session_id) = broker.fetch_sessions.finish(begun, &pass.answers, broker.clock.now_ms());
+    let (send, session_id) =
+        broker.fetch_sessions.finish(fetch_context, &pass.answers, broker.clock.now_ms());
     let mut response = FetchResponse { session_id, ..FetchResponse::default() };
     let mut leaders = BTreeSet::new();
     let mut last = None;
     for ((read, mut answer), send) in reads.list.iter().zip(pass.answers).zip(send) {
-        let waited_in_vain = answer.error_code == 0 && answer.records.is_empty();
-        if waited_in_vain && read.partition.as_ref().is_ok_and(|it| broker.node.may_be_replaced(it)) {
-            // what comes next may be written elsewhere: with this error clients look for the leader again
+        let has_no_records = answer.error_code == 0 && answer.records.is_empty();
+        if has_no_records && read.partition.as_ref().is_ok_and(|it| broker.node.may_be_replaced(it)) {
+            // Another broker may have become the leader. This error makes the client refresh its metadata.
             answer.error_code = ErrorCode::NotLeaderOrFollower.number();
         }
         read.count(&answer);
         if !send && answer.error_code == 0 {
             continue;
         }
-        read.name_leader(broker, context.version, &mut answer, &mut leaders);
+        read.set_current_leader(broker, context.version, &mut answer, &mut leaders);
         if last.replace(&read.target.topic) == Some(&read.target.topic)
             && let Some(topic) = response.responses.last_mut()
         {
             topic.partitions.push(answer);
         } else {
-            let Named { name, topic_id } = &*read.target.topic;
+            let TopicKey { name, topic_id } = &*read.target.topic;
             let (name, topic_id) = (name.clone(), *topic_id);
             response.responses.push(TopicRecords { name, topic_id, partitions: vec![answer] });
         }
@@ -119,35 +120,37 @@ pub async fn handle(
     response
 }
 
-/// All reads of one request.
+/// The partition reads of one Fetch request.
 struct Reads {
     version: i16,
-    /// Whether the client names its rack, and so may read from a follower.
+    /// Whether the client sent a rack ID, which allows it to fetch from a follower.
     has_rack: bool,
     isolation: Isolation,
     max_bytes: usize,
     list: Vec<Read>,
 }
 
-/// One partition of a request.
+/// One partition of a Fetch request.
 struct Read {
     target: Target,
     topic: Option<Arc<Topic>>,
     partition: Result<Arc<Partition>, ErrorCode>,
-    /// The broker in the client's rack that it should read from instead.
-    nearer: Option<i32>,
+    /// The replica in the client's rack that the client should be redirected to.
+    preferred_replica: Option<i32>,
 }
 
-/// The answers of all partitions at one moment.
+/// The result of reading every requested partition once.
 #[derive(Default)]
-struct Pass {
+struct ReadPass {
     answers: Vec<PartitionRecords>,
     bytes: usize,
-    /// Bytes that count for `min_bytes`: of a partition that has more than whole batches fill, all that was asked for.
+    /// Bytes counted towards `min_bytes`. A partition with more data than fits counts with its full byte limit, even if
+    /// the whole batches returned add up to less.
     available: usize,
-    /// Whether an answer among them must not wait.
+    /// Whether the response must be sent immediately: a partition has an error, a diverging epoch or a preferred read
+    /// replica.
     urgent: bool,
-    /// Whether something would have to be read from the disk first.
+    /// Whether any partition needs a blocking disk read.
     would_wait: bool,
 }
 
@@ -155,18 +158,18 @@ impl Reads {
     fn new(
         broker: &Broker,
         context: &Context,
-        asker: &Asker<'_>,
+        access: &AccessCheck<'_>,
         request: &FetchRequest,
         targets: &[Target],
     ) -> Self {
         let mut list: Vec<Read> = Vec::with_capacity(targets.len());
         for targets in targets.chunk_by(|left, right| left.topic == right.topic) {
-            let Named { name, topic_id } = &*targets[0].topic;
+            let TopicKey { name, topic_id } = &*targets[0].topic;
             let topic = if context.version >= TOPIC_IDS {
                 let topic = broker.partitions.topic_by_id(*topic_id).ok_or(ErrorCode::UnknownTopicId);
-                topic.and_then(|topic| asker.reads(request, &topic.info.name).map(|()| topic))
+                topic.and_then(|topic| access.reads(request, &topic.info.name).map(|()| topic))
             } else {
-                asker
+                access
                     .reads(request, name)
                     .and_then(|()| broker.partitions.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition))
             };
@@ -192,10 +195,10 @@ impl Reads {
         broker: &Broker,
         request: &FetchRequest,
         frame_bytes: usize,
-    ) -> Pass {
-        // An answer has at most `max_bytes`, so waiting for more would be in vain.
+    ) -> ReadPass {
+        // A response holds at most `max_bytes`, so never wait for more than that.
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0).min(self.max_bytes);
-        let enough = |pass: &Pass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
+        let enough = |pass: &ReadPass| pass.urgent || pass.available >= min_bytes || self.list.is_empty();
         let pass = self.read().await;
         if enough(&pass) || request.max_wait_ms <= 0 {
             return pass;
@@ -204,7 +207,7 @@ impl Reads {
         for partition in self.list.iter().filter_map(|read| read.partition.as_ref().ok()) {
             partition.wait(&waiter);
         }
-        // A client that leaves may be noticed only at the end of the wait, so that is no longer than an idle connection may live.
+        // A disconnect may go unnoticed until the wait ends, so cap the wait at the idle connection timeout.
         let asked = Duration::from_millis(u64::from(request.max_wait_ms.unsigned_abs()));
         let mut longest = asked.min(broker.config.connections_max_idle);
         if frame_bytes >= LARGE_FRAME {
@@ -213,7 +216,7 @@ impl Reads {
         let time_out = tokio::time::sleep(longest);
         tokio::pin!(time_out);
         loop {
-            // Read again: records may have come before the waiter was registered, or with the last wake.
+            // Read again: records may have arrived before the waiter was registered, or since the previous pass.
             let pass = self.read().await;
             if enough(&pass) {
                 return pass;
@@ -226,7 +229,7 @@ impl Reads {
         }
     }
 
-    async fn read(self: &Arc<Self>) -> Pass {
+    async fn read(self: &Arc<Self>) -> ReadPass {
         let pass = self.read_now(Waiting::Never);
         if !pass.would_wait {
             return pass;
@@ -234,23 +237,23 @@ impl Reads {
         let reads = Arc::clone(self);
         match tokio::task::spawn_blocking(move || reads.read_now(Waiting::ForDisk)).await {
             Ok(pass) => pass,
-            // The thread panicked, or the runtime is shutting down: answer with what was in memory.
+            // The thread panicked or the runtime is shutting down. Return the records that were in memory.
             Err(_) => pass,
         }
     }
 
-    /// Reads every partition in order, within the bytes that are left.
-    fn read_now(&self, waiting: Waiting) -> Pass {
-        let mut pass = Pass { answers: Vec::with_capacity(self.list.len()), ..Pass::default() };
+    /// Reads the partitions in order, limiting each to the remainder of `max_bytes`.
+    fn read_now(&self, waiting: Waiting) -> ReadPass {
+        let mut pass = ReadPass { answers: Vec::with_capacity(self.list.len()), ..ReadPass::default() };
         for read in &self.list {
             let partition_max = usize::try_from(read.target.wanted.partition_max_bytes).unwrap_or(0);
-            let room = partition_max.min(self.max_bytes.saturating_sub(pass.bytes));
+            let byte_limit = partition_max.min(self.max_bytes.saturating_sub(pass.bytes));
             let (mut answer, is_cut_short) =
-                read.now(self, room, pass.bytes == 0, waiting, &mut pass.would_wait);
+                read.now(self, byte_limit, pass.bytes == 0, waiting, &mut pass.would_wait);
             answer.partition_index = read.target.wanted.partition;
             let bytes = answer.records.len();
             pass.bytes += bytes;
-            pass.available += if is_cut_short { bytes.max(room) } else { bytes };
+            pass.available += if is_cut_short { bytes.max(byte_limit) } else { bytes };
             pass.urgent |= answer.error_code != 0
                 || answer.diverging_epoch.epoch != -1
                 || answer.preferred_read_replica != -1;
@@ -271,15 +274,16 @@ impl Read {
             },
         };
         let topic = topic.ok();
-        let nearer = topic.as_ref().and_then(|topic| nearer(broker, topic, target.wanted.partition, rack));
-        Self { target: target.clone(), topic, partition, nearer }
+        let preferred_replica =
+            topic.as_ref().and_then(|topic| preferred_replica(broker, topic, target.wanted.partition, rack));
+        Self { target: target.clone(), topic, partition, preferred_replica }
     }
 
-    /// The answer of this partition, and whether it has more records than fit.
+    /// Reads this partition. Returns its response and whether the byte limit cut the read short.
     fn now(
         &self,
         reads: &Reads,
-        room: usize,
+        byte_limit: usize,
         at_least_one: bool,
         waiting: Waiting,
         would_wait: &mut bool,
@@ -288,14 +292,14 @@ impl Read {
             |code: ErrorCode| PartitionRecords { error_code: code.number(), ..PartitionRecords::default() };
         let partition = match &self.partition {
             Ok(partition) => partition,
-            // As in Kafka: an empty list of transactions if the partition is unknown, null if records were looked for.
+            // As in Kafka, `aborted_transactions` is empty if the partition lookup failed, and null if the read failed.
             Err(code) => {
                 return (PartitionRecords { aborted_transactions: Some(Vec::new()), ..failed(*code) }, false);
             }
         };
-        match self.read(partition, reads, room, at_least_one, waiting, would_wait) {
+        match self.read(partition, reads, byte_limit, at_least_one, waiting, would_wait) {
             Ok(answer) => answer,
-            // Clients before version 6 do not know error 56.
+            // Clients do not understand KAFKA_STORAGE_ERROR before version 6.
             Err(ErrorCode::KafkaStorageError) if reads.version <= 5 => {
                 (failed(ErrorCode::NotLeaderOrFollower), false)
             }
@@ -307,7 +311,7 @@ impl Read {
         &self,
         partition: &Arc<Partition>,
         reads: &Reads,
-        room: usize,
+        byte_limit: usize,
         at_least_one: bool,
         waiting: Waiting,
         would_wait: &mut bool,
@@ -324,8 +328,8 @@ impl Read {
             log_start_offset: offsets.log_start,
             ..PartitionRecords::default()
         };
-        if let Some(nearer) = self.nearer.filter(|_| !follows) {
-            answer.preferred_read_replica = nearer;
+        if let Some(preferred_replica) = self.preferred_replica.filter(|_| !follows) {
+            answer.preferred_read_replica = preferred_replica;
             return Ok((answer, false));
         }
         if wanted.last_fetched_epoch >= 0 && !follows {
@@ -339,8 +343,8 @@ impl Read {
         }
         let (offset, isolation) = (wanted.fetch_offset, reads.isolation);
         let outcome = match follows {
-            true => partition.read_as_follower(offset, room, at_least_one, isolation, waiting),
-            false => partition.read(offset, room, at_least_one, isolation, waiting),
+            true => partition.read_as_follower(offset, byte_limit, at_least_one, isolation, waiting),
+            false => partition.read(offset, byte_limit, at_least_one, isolation, waiting),
         };
         let outcome = outcome.map_err(|error| code(&error))?;
         *would_wait |= outcome.would_wait;
@@ -366,7 +370,7 @@ impl Read {
         }
     }
 
-    fn name_leader(
+    fn set_current_leader(
         &self,
         broker: &Broker,
         version: i16,
@@ -386,8 +390,8 @@ impl Read {
     }
 }
 
-/// Another broker in the client's rack with a replica in sync, if this one leads and is not there itself.
-fn nearer(broker: &Broker, topic: &Topic, partition: i32, rack: &str) -> Option<i32> {
+/// Picks an in-sync replica in the client's rack, if this broker is the leader and is in a different rack.
+fn preferred_replica(broker: &Broker, topic: &Topic, partition: i32, rack: &str) -> Option<i32> {
     if rack.is_empty() || broker.config.rack.as_deref() == Some(rack) {
         return None;
     }
@@ -400,12 +404,12 @@ fn nearer(broker: &Broker, topic: &Topic, partition: i32, rack: &str) -> Option<
     leader.in_sync.into_iter().find(is_near)
 }
 
-/// Compares the leader epoch that a client knows (-1: none) with ours.
+/// Validates the client's leader epoch (-1 if unknown) against the partition's.
 ///
 /// # Errors
-/// 74 where the client is behind, 75 where it is ahead.
-pub fn check_epoch(clients: i32, ours: i32) -> Result<(), ErrorCode> {
-    match clients {
+/// FENCED_LEADER_EPOCH if the client's epoch is older, UNKNOWN_LEADER_EPOCH if it is newer.
+pub fn check_epoch(client_epoch: i32, ours: i32) -> Result<(), ErrorCode> {
+    match client_epoch {
         -1 => Ok(()),
         epoch if epoch < ours => Err(ErrorCode::FencedLeaderEpoch),
         epoch if epoch > ours => Err(ErrorCode::UnknownLeaderEpoch),
@@ -419,7 +423,7 @@ mod tests {
 
     /// Proves: F10.
     #[test]
-    fn a_client_behind_is_fenced_and_one_ahead_is_unknown() {
+    fn older_leader_epoch_is_fenced_and_newer_is_unknown() {
         assert_eq!(check_epoch(-1, 5), Ok(()));
         assert_eq!(check_epoch(5, 5), Ok(()));
         assert_eq!(check_epoch(4, 5), Err(ErrorCode::FencedLeaderEpoch));

@@ -1,8 +1,9 @@
-//! FindCoordinator (10), versions 0 to 5: where the coordinator of a group or a transactional id is.
+//! FindCoordinator (10), versions 0 to 5: locates the coordinator of a group or transactional ID.
 //!
-//! That is the broker that leads its partition of `__consumer_offsets` or `__transaction_state`.
+//! The coordinator is the leader of the key's partition in `__consumer_offsets` or `__transaction_state`.
 //!
-//! Version 4 asks for several keys at once (KIP-699). The first request creates the topic, and is answered once it serves.
+//! Version 4 adds batched lookups (KIP-699). The first request creates the internal topic and waits until it is
+//! available.
 
 use std::sync::Arc;
 
@@ -18,27 +19,24 @@ use alluvium_service::{
 use consumer_groups::partition_for;
 use replication::metadata::MetadataImage;
 
-/// Key type of groups.
+/// The key type for group IDs.
 pub(super) const GROUP: i8 = 0;
-/// Key type of transactions.
+/// The key type for transactional IDs.
 pub(super) const TRANSACTION: i8 = 1;
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     if context.version >= 4 && request.coordinator_keys.is_empty() {
-        // All keys may have been denied, and then no topic is made for them.
+        // Authorization may have removed every key. Do not create the internal topic in that case.
         return FindCoordinatorResponse::default();
     }
     let (topic, found) = match request.key_type {
         GROUP => (CONSUMER_OFFSETS, make_topic(broker).await),
         TRANSACTION => (TRANSACTION_STATE, broker.transactions.begin(broker).await),
-        other => {
-            ("", Err((ErrorCode::InvalidRequest, format!("there are no coordinators of key type {other}"))))
-        }
+        other => ("", Err((ErrorCode::InvalidRequest, format!("unsupported coordinator key type {other}")))),
     };
     let image = broker.node.metadata();
     let coordinator = |key: Str| {
@@ -70,7 +68,7 @@ pub async fn handle(
     }
 }
 
-/// The broker that leads the partition of a group or a transactional id, with its address.
+/// Returns the node ID, host and port of the coordinator for a group or transactional ID.
 fn leader_of(
     broker: &Broker,
     image: &MetadataImage,
@@ -83,7 +81,7 @@ fn leader_of(
     let topic = image.topics.get(topic).ok_or_else(unknown)?;
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let leader = broker.node.leader(topic, partition_for(id, count)).ok_or_else(unknown)?;
-    // One that has died is named again until another broker leads; clients would wait for it.
+    // A dead broker stays listed as leader until a new one is elected. Do not return it, or clients would wait on it.
     let info = image.brokers.get(&leader.node).filter(|info| broker.node.is_alive(info.id));
     let (host, port) = info.and_then(|info| broker.reached(info, context.listener)).ok_or_else(unknown)?;
     Ok((leader.node, host, port))
@@ -92,7 +90,7 @@ fn leader_of(
 /// The partition of the offsets topic that stores a group.
 ///
 /// # Errors
-/// There is no such topic, and none can be created.
+/// The offsets topic does not exist and cannot be created.
 pub(super) async fn offsets_partition(broker: &Broker, group: &str) -> Result<i32, (ErrorCode, String)> {
     make_topic(broker).await?;
     let image = broker.node.metadata();

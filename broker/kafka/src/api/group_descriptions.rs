@@ -1,6 +1,8 @@
-//! ConsumerGroupDescribe (69), versions 0 and 1, and ShareGroupDescribe (77), version 1: the members of groups, and what they read.
+//! ConsumerGroupDescribe (69), versions 0 and 1, and ShareGroupDescribe (77), version 1: group members and their
+//! assignments.
 //!
-//! A group of another kind gets error 69, after which tools ask by DescribeGroups. A group that is named twice is described once.
+//! A group of a different type gets GROUP_ID_NOT_FOUND, which makes tools fall back to DescribeGroups. A group listed
+//! twice is described once.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -17,7 +19,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
 };
 use consumer_groups::assigned::{self, Kind, PartitionId};
 use replication::metadata::MetadataImage;
@@ -93,7 +95,7 @@ async fn describe(
             },
             Err(error) => {
                 let (error_code, error_message) =
-                    Refused::from(error).of(format_args!("group '{group_id:.200}'")).fields();
+                    ServiceError::from(error).of(format_args!("group '{group_id:.200}'")).fields();
                 DescribedGroup { group_id, error_code, error_message, ..Default::default() }
             }
         });

@@ -1,7 +1,8 @@
-//! ConsumerGroupHeartbeat (68), versions 0 and 1, and ShareGroupHeartbeat (76), version 1: members join, stay and leave.
+//! ConsumerGroupHeartbeat (68), versions 0 and 1, and ShareGroupHeartbeat (76), version 1: join a group, keep the
+//! membership alive, or leave.
 //!
-//! From version 1 on clients choose their member ids, and consumers may subscribe by a pattern. A pattern is matched on another thread,
-//! against the topics that its member may describe.
+//! From version 1, clients generate their own member IDs and consumers can subscribe by regex. The regex is matched on
+//! a worker thread, against the topics that the member is authorized to describe.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,10 +16,10 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     broker::{Broker, Context},
     coordinators::memory,
-    error::Refused,
+    error::ServiceError,
     features,
     workers::Workers,
 };
@@ -56,7 +57,7 @@ pub(super) async fn share(
     beat(broker, context, Kind::Share, request).await.unwrap_or_else(refusal)
 }
 
-fn refusal(refused: Refused) -> ConsumerGroupHeartbeatResponse {
+fn refusal(refused: ServiceError) -> ConsumerGroupHeartbeatResponse {
     let (error_code, error_message) = refused.fields();
     ConsumerGroupHeartbeatResponse { error_code, error_message, ..Default::default() }
 }
@@ -66,7 +67,7 @@ async fn beat(
     context: &Context,
     kind: Kind,
     request: ConsumerGroupHeartbeatRequest,
-) -> Result<ConsumerGroupHeartbeatResponse, Refused> {
+) -> Result<ConsumerGroupHeartbeatResponse, ServiceError> {
     check(kind, &request)?;
     let assignor = request.server_assignor.as_deref().map(assignor).transpose()?;
     let (group, member) = (&*request.group_id, &*request.member_id);
@@ -123,61 +124,64 @@ async fn beat(
     })
 }
 
-/// Checks the id of a member of a share group.
-pub(super) fn check_sharer(id: &str) -> Result<(), Refused> {
+pub(super) fn check_share_member_id(id: &str) -> Result<(), ServiceError> {
     if (1..=36).contains(&id.len()) {
         Ok(())
     } else {
-        Err(Refused::invalid("a member's id has 1 to 36 characters"))
+        Err(ServiceError::invalid("a member ID must be 1 to 36 characters long"))
     }
 }
 
-fn check(kind: Kind, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Refused> {
+fn check(kind: Kind, request: &ConsumerGroupHeartbeatRequest) -> Result<(), ServiceError> {
     let names = &request.subscribed_topic_names;
     let ids = [Some(&request.group_id), Some(&request.member_id), request.instance_id.as_ref()];
     let wrong = match (kind, request.member_epoch) {
         _ if ids.into_iter().flatten().any(|id| id.trim().is_empty()) => {
-            "the id of the group, the member or the instance is empty"
+            "the group ID, member ID and instance ID must not be empty"
         }
         (Kind::Consumer, COMES_BACK) if request.instance_id.is_some() => return Ok(()),
-        (_, ..=COMES_BACK) => "a member leaves with epoch -1, a static one also with -2",
+        (_, ..=COMES_BACK) => "invalid member epoch: use -1 to leave; only static members may use -2",
         (Kind::Share, 0) if names.as_ref().is_none_or(Vec::is_empty) => {
-            "a member that joins names its topics"
+            "a joining member must list its subscribed topics"
         }
-        (Kind::Share, _) => return check_sharer(&request.member_id),
-        (_, 0) if request.rebalance_timeout_ms < 0 => "a member that joins names its rebalance timeout",
+        (Kind::Share, _) => return check_share_member_id(&request.member_id),
+        (_, 0) if request.rebalance_timeout_ms < 0 => "a joining member must set its rebalance timeout",
         (_, 0) if !request.topic_partitions.as_ref().is_some_and(Vec::is_empty) => {
-            "a member that joins sends an empty list of partitions"
+            "a joining member must send an empty list of partitions"
         }
         (_, 0) if names.is_none() && request.subscribed_topic_regex.is_none() => {
-            "a member that joins names topics or a pattern"
+            "a joining member must subscribe to topics or a pattern"
         }
         _ => return Ok(()),
     };
-    Err(Refused::invalid(wrong))
+    Err(ServiceError::invalid(wrong))
 }
 
-fn assignor(name: &str) -> Result<Assignor, Refused> {
+fn assignor(name: &str) -> Result<Assignor, ServiceError> {
     let known = [Assignor::Uniform, Assignor::Range].into_iter().find(|it| it.name() == name);
     known.ok_or_else(|| {
-        Refused::new(
+        ServiceError::new(
             ErrorCode::UnsupportedAssignor,
             format!("the assignor '{name:.100}' is neither uniform nor range"),
         )
     })
 }
 
-/// A client's pattern for whole names.
-pub(super) fn whole_names(pattern: &str) -> Result<Regex, Refused> {
+/// Compiles a client's regex, anchored to match entire names.
+pub(super) fn compile_anchored_regex(pattern: &str) -> Result<Regex, ServiceError> {
     alluvium_formats::patterns::whole(pattern).map_err(|why| {
-        Refused::new(ErrorCode::InvalidRegularExpression, format!("the pattern '{pattern:.200}': {why}"))
+        ServiceError::new(ErrorCode::InvalidRegularExpression, format!("the pattern '{pattern:.200}': {why}"))
     })
 }
 
-/// The version of the metadata, and its topics whose whole names match.
-fn matching(broker: &Broker, context: &Context, pattern: &str) -> Result<(i64, BTreeSet<String>), Refused> {
-    let whole = whole_names(pattern)?;
-    let (image, asker) = (broker.node.metadata(), Asker::new(broker, context));
-    let names = image.topics.keys().filter(|name| whole.is_match(name) && asker.sees(name));
+/// Returns the metadata offset and the topics that match `pattern` and are visible to the client.
+fn matching(
+    broker: &Broker,
+    context: &Context,
+    pattern: &str,
+) -> Result<(i64, BTreeSet<String>), ServiceError> {
+    let whole = compile_anchored_regex(pattern)?;
+    let (image, access) = (broker.node.metadata(), AccessCheck::new(broker, context));
+    let names = image.topics.keys().filter(|name| whole.is_match(name) && access.sees(name));
     Ok((image.next_offset, names.map(|name| name.to_string()).collect()))
 }

@@ -1,5 +1,5 @@
-//! Heartbeat (12), versions 0 to 4: keeps a member alive, and tells it when to join again. Version 3 brings static
-//! members (KIP-345), 4 is flexible.
+//! Heartbeat (12), versions 0 to 4: keeps a member alive and tells it when to rejoin. Version 3 adds static members
+//! (KIP-345), and version 4 is flexible.
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use alluvium_service::{
 };
 use consumer_groups::{GroupError, Request, Response, request::Heartbeat};
 
-/// Answers a request.
 pub async fn handle(broker: &Arc<Broker>, _: &Context, request: HeartbeatRequest) -> HeartbeatResponse {
     let error_code = match beat(broker, &request).await {
         Ok(()) => 0,
@@ -28,7 +27,7 @@ async fn beat(broker: &Broker, request: &HeartbeatRequest) -> Result<(), GroupEr
     };
     match broker.groups.ask(broker, &request.group_id, Request::Heartbeat(heartbeat)).await {
         Ok(Response::Heartbeat(result)) => result,
-        Ok(other) => unreachable!("{other:?} to Heartbeat"),
+        Ok(other) => unreachable!("unexpected response to Heartbeat: {other:?}"),
         // As in Kafka, heartbeats succeed while the group is being loaded.
         Err(GroupError::Loading) => Ok(()),
         Err(error) => Err(error),

@@ -1,7 +1,8 @@
-//! IncrementalAlterConfigs (44), versions 0 and 1: changes single configurations of topics and brokers, and leaves the others (KIP-339).
+//! IncrementalAlterConfigs (44), versions 0 and 1: changes individual settings and leaves the others unchanged
+//! (KIP-339).
 //!
-//! Operations: 0 sets a value, 1 gives the default back, 2 adds entries to a list, 3 takes entries from it. A list that is not set begins
-//! with its default. What can be set, and when a resource is refused, is as in [`super::alter_configs`].
+//! SET sets a value, DELETE restores the default, and APPEND and SUBTRACT edit a list, starting from its default if it
+//! is unset. Validation is the same as for AlterConfigs.
 
 use std::sync::Arc;
 
@@ -14,25 +15,24 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
 };
 use log_store::config::SettingKind;
 use replication::metadata::Configs;
 
-use super::alter_configs::{Find, Named, alter, check_keys, outcome};
+use super::alter_configs::{Find, ResourceCounts, alter, check_keys, outcome};
 
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let named = Named::of(request.resources.iter().map(|it| (it.resource_type, &it.resource_name)));
+    let named = ResourceCounts::of(request.resources.iter().map(|it| (it.resource_type, &it.resource_name)));
     let mut responses = Vec::with_capacity(request.resources.len());
     for resource in request.resources {
         let (resource_type, resource_name) = (resource.resource_type, resource.resource_name.clone());
@@ -55,11 +55,11 @@ async fn change(
     broker: &Arc<Broker>,
     resource: AlterConfigsResource,
     validate_only: bool,
-) -> Result<(), Refused> {
+) -> Result<(), ServiceError> {
     let lacks_value = |config: &AlterableConfig| config.config_operation != DELETE && config.value.is_none();
     check_keys(resource.configs.iter().map(|config| (&config.name, lacks_value(config))))?;
     let changes = resource.configs;
-    let all = move |now: &Configs, find: Find| -> Result<Configs, Refused> {
+    let all = move |now: &Configs, find: Find| -> Result<Configs, ServiceError> {
         let mut next = now.clone();
         for config in &changes {
             apply(&mut next, config, find)?;
@@ -69,8 +69,7 @@ async fn change(
     alter(broker, resource.resource_type, &resource.resource_name, validate_only, all).await
 }
 
-/// Does one operation.
-fn apply(configs: &mut Configs, change: &AlterableConfig, find: Find) -> Result<(), Refused> {
+fn apply(configs: &mut Configs, change: &AlterableConfig, find: Find) -> Result<(), ServiceError> {
     let name = change.name.as_str();
     let value = change.value.as_deref().unwrap_or_default();
     match change.config_operation {
@@ -79,10 +78,8 @@ fn apply(configs: &mut Configs, change: &AlterableConfig, find: Find) -> Result<
         operation @ (APPEND | SUBTRACT) => {
             let setting = find(name)?;
             if !matches!(setting.kind, SettingKind::ListOf(_) | SettingKind::ThrottledReplicas) {
-                let reason = format!(
-                    "'{name}' is no list: it can be set, but nothing can be added to it or taken from it"
-                );
-                return Err(Refused::new(ErrorCode::InvalidConfig, reason));
+                let reason = format!("'{name}' is not a list, so it does not support append or subtract");
+                return Err(ServiceError::new(ErrorCode::InvalidConfig, reason));
             }
             let now = configs.get(name).map_or(setting.default, String::as_str);
             let mut entries: Vec<&str> = entries_of(now).collect();
@@ -97,8 +94,9 @@ fn apply(configs: &mut Configs, change: &AlterableConfig, find: Find) -> Result<
             configs.insert(name.to_owned(), entries);
         }
         other => {
-            let reason = format!("there is no operation {other}: 0 sets, 1 deletes, 2 appends, 3 subtracts");
-            return Err(Refused::new(ErrorCode::InvalidRequest, reason));
+            let reason =
+                format!("unknown config operation {other}: 0 sets, 1 deletes, 2 appends, 3 subtracts");
+            return Err(ServiceError::new(ErrorCode::InvalidRequest, reason));
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
 //! InitProducerId (22), versions 0 to 5: ids for idempotent and transactional producers.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 | flexible |
-//! | 3 | the id and epoch that a transactional producer has, to be bumped (KIP-360) |
-//! | 4 | error 90 for a producer that another one has shut out (KIP-588) |
+//! | 2 | flexible encoding |
+//! | 3 | the producer's current ID and epoch, for an epoch bump (KIP-360) |
+//! | 4 | PRODUCER_FENCED (KIP-588) |
 //!
-//! An id is never given out twice in the cluster's life. Without a transactional id the answer is a new one, whatever
-//! the request names, as in Kafka: an id that was never given out must not come into use. With one, the coordinator ends the transaction of
-//! the producer that had it before, answers with 51 until that is done, and then gives it out under a new epoch.
+//! Producer IDs are never reused within a cluster. As in Kafka, a non-transactional producer always gets a new ID,
+//! whatever ID it sends, so that it cannot claim an unallocated one. For a transactional ID, the coordinator first ends
+//! the previous producer's transaction, returning CONCURRENT_TRANSACTIONS meanwhile, and then bumps the epoch.
 
 use std::sync::Arc;
 
@@ -19,11 +19,10 @@ use alluvium_protocol::{
 use alluvium_service::{
     broker::{Broker, Context},
     error::HasErrorCode,
-    transactions::old_code,
+    transactions::compatible_error_code,
 };
 use consumer_groups::transactions::{Request, Response, TransactionError};
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -58,7 +57,7 @@ async fn producer(
     }
 }
 
-/// Gives a transactional id to a producer.
+/// Initializes a transactional producer and returns its producer ID and epoch.
 async fn begin(
     broker: &Arc<Broker>,
     context: &Context,
@@ -71,24 +70,25 @@ async fn begin(
     let begin = Request::Begin { id: Arc::from(id), timeout_ms, producer, new_id };
     let begun = match broker.transactions.ask(broker, id, begin).await {
         Ok(Response::Begin(begun)) => begun,
-        Ok(other) => unreachable!("{other:?} to Begin"),
+        Ok(other) => unreachable!("unexpected response to Begin: {other:?}"),
         Err(error) => Err(error),
     };
     if begun == Err(TransactionError::Ending) {
-        broker.transactions.look_after(broker, id).await;
+        broker.transactions.complete_pending(broker, id).await;
     }
-    begun.map_err(|error| old_code(&error, context.version >= 4))
+    begun.map_err(|error| compatible_error_code(&error, context.version >= 4))
 }
 
-/// A producer id that was never given out.
+/// Allocates a new producer ID.
 ///
 /// # Errors
-/// There is none at the moment.
+/// No producer ID can be allocated right now.
 pub(super) async fn new_id(broker: &Broker) -> Result<i64, ErrorCode> {
     match broker.node.next_producer_id().await {
         Ok(id) => Ok(id),
         Err(error) => match error.code() {
-            // With this code clients ask again, as where Kafka has no ids yet. After another one they would look for a coordinator.
+            // Kafka returns this code while it has no producer IDs, and clients simply retry. Other codes would trigger
+            // a coordinator lookup.
             ErrorCode::NotLeaderOrFollower => Err(ErrorCode::CoordinatorLoadInProgress),
             code => Err(code),
         },

@@ -1,13 +1,13 @@
-//! JoinGroup (11), versions 0 to 9: becoming or staying a member of a group.
+//! JoinGroup (11), versions 0 to 9: joins or rejoins a classic group.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 1 | rebalance timeout (version 0: the session timeout) |
-//! | 4 | a new member gets its id first, and joins again with it (KIP-394) |
+//! | 1 | rebalance timeout (version 0 uses the session timeout) |
+//! | 4 | MEMBER_ID_REQUIRED: a new member rejoins with its assigned ID (KIP-394) |
 //! | 5 | static members (KIP-345) |
-//! | 6 | flexible |
-//! | 7 | protocol type in the answer |
-//! | 8 | the reason (KIP-800) |
+//! | 6 | flexible encoding |
+//! | 7 | protocol type in the response |
+//! | 8 | the reason for joining (KIP-800) |
 //! | 9 | `skip_assignment` for the leader (KIP-814) |
 
 use std::sync::Arc;
@@ -25,9 +25,9 @@ use consumer_groups::{
     request::{JoinGroup, JoinedGroup},
 };
 
-/// Answers a request, once the generation is complete.
+/// Responds when the join phase of the rebalance completes.
 pub async fn handle(broker: &Arc<Broker>, context: &Context, request: JoinGroupRequest) -> JoinGroupResponse {
-    // Copy what is kept while the rebalance lasts: a slice would keep the whole frame.
+    // Copy the member ID, because a slice would keep the whole request buffer alive during the rebalance.
     let member_id = Str::from(&*request.member_id);
     match join(broker, context, request).await {
         Ok(joined) => answer(joined),
@@ -68,13 +68,13 @@ async fn join(
             .collect(),
         requires_known_member_id: context.version >= 4,
         supports_skip_assignment: context.version >= 9,
-        reason: request.reason.as_deref().map(alluvium_service::groups::kept_reason),
+        reason: request.reason.as_deref().map(alluvium_service::groups::truncate_reason),
     };
     drop(request);
     let group_id = Arc::clone(&join.group_id);
     match broker.groups.ask_for(broker, context, &group_id, Request::JoinGroup(join)).await? {
         Response::JoinGroup(result) => result,
-        other => unreachable!("{other:?} to JoinGroup"),
+        other => unreachable!("unexpected response to JoinGroup: {other:?}"),
     }
 }
 

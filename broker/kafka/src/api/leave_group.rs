@@ -1,7 +1,8 @@
 //! LeaveGroup (13), versions 0 to 5: members leave, or an administrator removes them.
 //!
-//! Version 3 names several members, static ones by their instance id alone (KIP-345), 4 is flexible, 5 carries the reason
-//! (KIP-800). Before version 3 a request names one member, and its result is the answer's error.
+//! Version 3 accepts several members and can identify static members by instance ID alone (KIP-345). Version 4 is
+//! flexible, and version 5 adds a reason (KIP-800). Before version 3, the single member's result is the top-level error
+//! code.
 
 use std::sync::Arc;
 
@@ -17,7 +18,6 @@ use consumer_groups::{
     request::{LeaveGroup, LeavingMember},
 };
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -63,12 +63,12 @@ async fn leave(
             .map(|member| LeavingMember {
                 member_id: Arc::from(&*member.member_id),
                 instance_id: member.group_instance_id.as_deref().map(Arc::from),
-                reason: member.reason.as_deref().map(alluvium_service::groups::kept_reason),
+                reason: member.reason.as_deref().map(alluvium_service::groups::truncate_reason),
             })
             .collect(),
     };
     match broker.groups.ask(broker, group_id, Request::LeaveGroup(leave)).await? {
         Response::LeaveGroup(result) => result,
-        other => unreachable!("{other:?} to LeaveGroup"),
+        other => unreachable!("unexpected response to LeaveGroup: {other:?}"),
     }
 }

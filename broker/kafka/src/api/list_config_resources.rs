@@ -1,7 +1,8 @@
-//! ListConfigResources (74), versions 0 and 1: what has configurations.
+//! ListConfigResources (74), versions 0 and 1: lists the resources that have configs.
 //!
-//! Version 0 knows client metrics alone (KIP-1000), version 1 any type (KIP-1142); no type named means all that the version knows.
-//! It lists topics, brokers, and the groups on which something is set. Loggers and client metrics have no configurations here.
+//! Version 0 supports only client metrics (KIP-1000); version 1 supports all resource types (KIP-1142). An empty type
+//! list selects every supported type. The response lists topics, brokers, and groups that have config overrides.
+//! Alluvium has no logger or client metrics configs.
 
 use std::sync::Arc;
 
@@ -19,7 +20,6 @@ const BROKER_LOGGER: i8 = 8;
 const CLIENT_METRICS: i8 = 16;
 const GROUP: i8 = 32;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,

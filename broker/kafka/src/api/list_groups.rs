@@ -13,7 +13,6 @@ use alluvium_service::{
 };
 use consumer_groups::{Request, Response, request};
 
-/// Answers a request.
 pub async fn handle(broker: &Arc<Broker>, _: &Context, request: ListGroupsRequest) -> ListGroupsResponse {
     let filter = request::ListGroups {
         states: request.states_filter.iter().map(|state| Arc::from(&**state)).collect(),
@@ -30,7 +29,7 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: ListGroupsReques
                     group_type: Str::from_static(group.kind),
                 }))
             }
-            Ok(other) => unreachable!("{other:?} to ListGroups"),
+            Ok(other) => unreachable!("unexpected response to ListGroups: {other:?}"),
             Err(error) => response.error_code = error.code().number(),
         }
     }

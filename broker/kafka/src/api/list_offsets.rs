@@ -1,17 +1,18 @@
-//! ListOffsets (2), versions 1 to 10: offsets by time.
+//! ListOffsets (2), versions 1 to 10: looks up offsets by timestamp.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 1 | one offset and its timestamp (KIP-79); the first that is served |
+//! | 1 | a single offset and its timestamp (KIP-79); the oldest supported version |
 //! | 2 | isolation level (KIP-98) |
 //! | 4 | leader epochs (KIP-320) |
-//! | 6 | flexible |
-//! | 7 | -3: the record with the largest timestamp (KIP-734) |
-//! | 8, 9 | -4: local log start, -5: last tiered offset (KIP-405) |
-//! | 10 | time-out (KIP-1075) |
+//! | 6 | flexible encoding |
+//! | 7 | `MAX_TIMESTAMP` (KIP-734) |
+//! | 8, 9 | `EARLIEST_LOCAL`, `LATEST_TIERED` (KIP-405) |
+//! | 10 | timeout (KIP-1075) |
 //!
-//! A lookup by time reads index files and batches: it runs on a thread that may wait for the disk. Before it names the end, a leader asks
-//! the other replicas whether it still leads: cut off from them, it would not know what was written since.
+//! A timestamp lookup reads index files and batches, so it runs on a blocking thread. Before returning the latest
+//! offset, the leader confirms its leadership with the other replicas, because an isolated former leader would return a
+//! stale offset.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -35,20 +36,19 @@ use replication::{Isolation, Partition, ReplicationError};
 
 use super::fetch::check_epoch;
 
-/// Most partitions of a topic that are looked at together.
-const AT_ONCE: usize = 64;
+/// Maximum number of concurrent partition lookups per topic.
+const MAX_CONCURRENT: usize = 64;
 /// The offset after the last visible record.
 const LATEST: i64 = -1;
-/// The log start.
+/// The log start offset.
 const EARLIEST: i64 = -2;
 /// The record with the largest timestamp.
 const MAX_TIMESTAMP: i64 = -3;
-/// The start of the records on this broker's disk: the log start, because there is no tiered storage.
+/// The first offset on local disk. It equals the log start offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
-/// The last offset in tiered storage, of which there is none.
+/// The last offset in tiered storage. The result is always -1, because there is no tiered storage.
 const LATEST_TIERED: i64 = -5;
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -58,15 +58,15 @@ pub async fn handle(
         1 => Isolation::ReadCommitted,
         _ => Isolation::ReadUncommitted,
     };
-    let mut twice = named_twice(&request);
+    let mut twice = duplicate_partitions(&request);
     let mut topics = Vec::with_capacity(request.topics.len());
     let version = context.version;
     for topic in request.topics {
         let known = broker.partitions.topic(&topic.name);
-        let mut named_twice = twice.get_mut(&topic.name);
+        let mut duplicate_partitions = twice.get_mut(&topic.name);
         let wanted = topic.partitions.into_iter().filter_map(|wanted| {
-            // A partition that is named twice is answered once.
-            match named_twice.as_mut().and_then(|twice| twice.get_mut(&wanted.partition_index)) {
+            // A partition listed twice gets a single INVALID_REQUEST result.
+            match duplicate_partitions.as_mut().and_then(|twice| twice.get_mut(&wanted.partition_index)) {
                 Some(answered) if *answered => None,
                 Some(answered) => {
                     *answered = true;
@@ -91,14 +91,15 @@ pub async fn handle(
                 },
             }
         });
-        let partitions = stream::iter(answers).buffered(AT_ONCE).collect().await;
+        let partitions = stream::iter(answers).buffered(MAX_CONCURRENT).collect().await;
         topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
     }
     ListOffsetsResponse { topics, ..ListOffsetsResponse::default() }
 }
 
-/// Partitions that are named more than once, each with whether it was answered: none so far.
-fn named_twice(request: &ListOffsetsRequest) -> HashMap<Str, HashMap<i32, bool>> {
+/// Finds the partitions listed more than once. Each maps to a flag, initially false, that the caller sets after
+/// reporting the error.
+fn duplicate_partitions(request: &ListOffsetsRequest) -> HashMap<Str, HashMap<i32, bool>> {
     let mut once: HashMap<&Str, HashSet<i32>> = HashMap::new();
     let mut twice: HashMap<Str, HashMap<i32, bool>> = HashMap::new();
     for topic in &request.topics {
@@ -145,7 +146,8 @@ async fn offset(
         EARLIEST_LOCAL if version >= 8 => Ok(at(offsets.log_start, epoch_at(&partition, offsets.log_start))),
         LATEST_TIERED if version >= 9 => Ok(at(-1, -1)),
         MAX_TIMESTAMP if version >= 7 => {
-            // As in Kafka, a reader of committed records gets no offset if that record is not stable yet.
+            // As in Kafka, a read_committed consumer gets no offset if the record is at or beyond the last stable
+            // offset.
             let end = match isolation {
                 Isolation::ReadUncommitted => i64::MAX,
                 Isolation::ReadCommitted => offsets.last_stable,
@@ -162,12 +164,12 @@ async fn offset(
     }
 }
 
-/// The epoch under which the record at `offset` was or will be written.
+/// The leader epoch in which the record at `offset` was or will be written.
 fn epoch_at(partition: &Partition, offset: i64) -> i32 {
     let Ok(offsets) = partition.offsets() else { return -1 };
     let mut epoch = offsets.epoch;
     while epoch > 0 {
-        // The epoch before ends where this one begins.
+        // The previous epoch's end offset is this epoch's start offset.
         match partition.end_offset_for_epoch(epoch - 1) {
             Ok(Some((before, end))) if end > offset => epoch = before,
             _ => break,
@@ -178,9 +180,9 @@ fn epoch_at(partition: &Partition, offset: i64) -> i32 {
 
 async fn found(
     partition: Arc<Partition>,
-    look: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
+    lookup: impl FnOnce(&Partition) -> Result<Option<(i64, i64, i32)>, ReplicationError> + Send + 'static,
 ) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
-    let result = tokio::task::spawn_blocking(move || look(&partition)).await;
+    let result = tokio::task::spawn_blocking(move || lookup(&partition)).await;
     let found = result.map_err(|_| ErrorCode::UnknownServerError)?.map_err(|error| error.code())?;
     Ok(match found {
         Some((offset, timestamp, leader_epoch)) => ListOffsetsPartitionResponse {

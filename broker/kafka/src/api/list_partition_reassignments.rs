@@ -1,6 +1,7 @@
 //! ListPartitionReassignments (46), version 0: partitions whose replicas are being moved (KIP-455).
 //!
-//! Without topics, all of them. A topic or partition that does not exist, or where nothing moves, is left out.
+//! A null topic list selects all topics. Unknown partitions and partitions with no reassignment in progress are
+//! omitted.
 
 use std::sync::Arc;
 
@@ -14,7 +15,6 @@ use alluvium_protocol::{
 use alluvium_service::broker::{Broker, Context};
 use replication::metadata::TopicInfo;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -32,13 +32,13 @@ pub(crate) async fn handle(
     ListPartitionReassignmentsResponse { topics, ..ListPartitionReassignmentsResponse::default() }
 }
 
-/// The partitions of a topic whose replicas move, or those of them that are asked for.
+/// Returns a topic's ongoing reassignments, restricted to the partitions in `asked` if given.
 fn moving(topic: &TopicInfo, asked: Option<&[i32]>) -> Option<OngoingTopicReassignment> {
     let partitions =
         (0..).zip(&topic.partitions).filter(|(index, _)| asked.is_none_or(|asked| asked.contains(index)));
     let moving = partitions.filter_map(|(partition_index, replicas)| {
         let (mut adding_replicas, removing_replicas) = topic.moving(partition_index);
-        // what was to come, and was taken back
+        // A replica whose addition was cancelled is in both lists. Report it only as being removed.
         adding_replicas.retain(|node| !removing_replicas.contains(node));
         let moves = !adding_replicas.is_empty() || !removing_replicas.is_empty();
         moves.then(|| OngoingPartitionReassignment {

@@ -1,9 +1,9 @@
 //! ListTransactions (66), versions 0 to 2: the transactional ids that this broker coordinates (KIP-664).
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 1 | only those that have taken so long (KIP-994) |
-//! | 2 | only those whose ids match a pattern (KIP-1152) |
+//! | 1 | filter by minimum duration (KIP-994) |
+//! | 2 | filter by transactional ID pattern (KIP-1152) |
 
 use std::sync::Arc;
 
@@ -18,28 +18,27 @@ use alluvium_service::{
 };
 use consumer_groups::transactions::{Request, Response, Transaction, TransactionState};
 
-use super::group_heartbeats::whole_names;
+use super::group_heartbeats::compile_anchored_regex;
 
-/// States of Kafka that no transaction has here. A filter may name them.
+/// Kafka transaction states that Alluvium never uses but accepts in filters.
 const UNUSED_STATES: [&str; 2] = ["PrepareEpochFence", "Dead"];
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    /// Apart from those of consumer groups, because this request needs no permission.
+    /// Separate from the regex workers of consumer groups, because any client can send this request without an ACL.
     static WORKERS: Workers = Workers::new(1);
-    /// Requests wait here, before each has a list of all transactions.
-    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    /// Serializes requests with a pattern, so that waiting requests do not each hold a list of all transactions.
+    static PATTERN_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let Some(pattern) = request.transactional_id_pattern.clone().filter(|it| !it.is_empty()) else {
         return list(broker, request).await;
     };
-    let _turn = TURN.lock().await;
+    let _guard = PATTERN_LOCK.lock().await;
     let mut response = list(broker, request).await;
     let matched = WORKERS.run(move || {
-        let pattern = whole_names(&pattern).map_err(|refused| refused.error)?;
+        let pattern = compile_anchored_regex(&pattern).map_err(|refused| refused.error)?;
         response.transaction_states.retain(|it| pattern.is_match(&it.transactional_id));
         Ok(response)
     });
@@ -48,7 +47,7 @@ pub(crate) async fn handle(
         .unwrap_or_else(|error| ListTransactionsResponse { error_code: error.number(), ..Default::default() })
 }
 
-/// Applies all filters but the pattern.
+/// Lists the transactions that pass every filter except the ID pattern, which the caller applies.
 async fn list(broker: &Broker, request: ListTransactionsRequest) -> ListTransactionsResponse {
     let is_known = |name: &Str| {
         UNUSED_STATES.contains(&&**name) || TransactionState::ALL.iter().any(|state| *state.name() == **name)
@@ -75,7 +74,7 @@ async fn list(broker: &Broker, request: ListTransactionsRequest) -> ListTransact
                     transaction_state: Str::from_static(transaction.state.name()),
                 }));
             }
-            Ok(other) => unreachable!("{other:?} to List"),
+            Ok(other) => unreachable!("unexpected response to List: {other:?}"),
             Err(error) => {
                 let error_code = error.code().number();
                 return ListTransactionsResponse { error_code, ..ListTransactionsResponse::default() };

@@ -1,13 +1,17 @@
-//! Metadata (3), versions 0 to 13: brokers, and topics with their partitions' leaders.
+//! Metadata (3), versions 0 to 13: brokers, topics and partition leaders.
 //!
-//! - A topic that does not exist is created if the broker, the request (v4 and later) and the request's form (topics named)
-//!   allow it. The answer waits up to half a second for it to serve; after that it has error 3 and the client asks again (M17).
-//! - A partition without a serving leader stays in the list with error 5 and leader -1, so that keys keep their partition.
-//! - v10 and v11 carry topic ids in the request, but Kafka serves them only from v12 on (KIP-516).
-//! - Only brokers that answer are named. A leader that has died is named until another one leads, for at most three seconds.
-//! - All topics: the answer is encoded once and sent to every client that asks, until the metadata or the state of a partition changes.
-//!   With ten thousand partitions it takes milliseconds to make, on a thread of its own, and clients like to refresh all at once.
-//! - With ACLs each client gets an answer of its own. This file names all operations as authorized; `permissions` clears the denied ones.
+//! - An unknown topic requested by name is auto-created if both the broker and the request (v4 and later) allow it. If
+//!   it is not available within half a second, it gets UNKNOWN_TOPIC_OR_PARTITION and the client retries (conformance
+//!   checklist item M17).
+//! - A leaderless partition is still listed, with LEADER_NOT_AVAILABLE and leader -1, so that producers keep mapping
+//!   keys to the same partitions.
+//! - Requests have a topic ID field from v10, but as in Kafka it works only from v12 (KIP-516).
+//! - Only live brokers are listed. A dead leader is reported until it is replaced, for at most three seconds.
+//! - The all-topics response is encoded once, on a blocking thread, and cached until the metadata or a partition's
+//!   state changes. Building it takes milliseconds for ten thousand partitions, and clients tend to refresh at the same
+//!   time.
+//! - With ACLs, the cache is not used. The handler reports all operations as authorized, and `Guarded::screen` clears
+//!   the denied ones.
 
 pub(crate) mod ready;
 
@@ -21,31 +25,30 @@ use alluvium_protocol::{
     },
 };
 use alluvium_service::{
-    access::Asker,
+    access::AccessCheck,
     broker::{Broker, Context},
     error::HasErrorCode,
     topics,
 };
 use bytes::Bytes;
-use ready::ReadyAnswer;
+use ready::CachedResponse;
 use replication::metadata::{BrokerInfo, MetadataImage, TopicInfo};
 use tokio::time::Instant;
 
 use super::Reply;
 
-/// How long an answer waits for all topics that it creates. Topics for which no time is left are created when the client asks
-/// again, as it does.
+/// Total time a request waits for auto-created topics. Any remaining topics are created when the client retries.
 const CREATION_WAIT: Duration = Duration::from_millis(500);
-/// Bits of the operations on a topic: READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS.
+/// Bit set of all topic operations: READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS.
 pub(crate) const TOPIC_OPERATIONS: i32 =
     1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 11;
-/// Bits of the operations on the cluster: CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS, IDEMPOTENT_WRITE.
+/// Bit set of all cluster operations: CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS,
+/// IDEMPOTENT_WRITE.
 pub(crate) const CLUSTER_OPERATIONS: i32 = 1 << 5 | 1 << 7 | 1 << 8 | 1 << 9 | 1 << 10 | 1 << 11 | 1 << 12;
 
-/// Partitions that are described before other tasks have their turn.
-const AT_A_TIME: usize = 200;
+/// Number of partitions to describe before yielding to other tasks.
+const PARTITIONS_PER_YIELD: usize = 200;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<crate::KafkaBroker>,
     context: &Context,
@@ -57,24 +60,25 @@ pub(crate) async fn handle(
     };
     let plain =
         !request.include_cluster_authorized_operations && !request.include_topic_authorized_operations;
-    let asker = Asker::new(broker, context);
-    if all && plain && !asker.is_checked() && context.delay.is_zero() {
+    let access = AccessCheck::new(broker, context);
+    if all && plain && !access.is_checked() && context.delay.is_zero() {
         return Reply::Encoded(all_topics(broker, context).await);
     }
     let names_topics = request.topics.as_ref().is_some_and(|named| !named.is_empty());
-    let mut response = respond(broker, context, &asker, request).await;
+    let mut response = respond(broker, context, &access, request).await;
     if names_topics && ["rdkafka", "confluent-kafka"].iter().any(|name| context.software.contains(name)) {
-        add_ended(broker, context, &mut response.brokers);
+        add_recently_stopped(broker, context, &mut response.brokers);
     }
     Reply::Typed(response)
 }
 
-/// Adds the brokers whose processes have just ended, in a cluster with transactions. librdkafka stops connecting to a broker that
-/// is not listed, but only failed connections make its TxnOffsetCommit look for the group's new coordinator.
+/// Adds recently stopped brokers to the list, if the cluster uses transactions. This works around a librdkafka bug: its
+/// TxnOffsetCommit looks for a new group coordinator only after a failed connection, but it never connects to an
+/// unlisted broker.
 ///
 /// Source: <https://github.com/confluentinc/librdkafka/issues/5511>.
-fn add_ended(broker: &Broker, context: &Context, listed: &mut Vec<MetadataBroker>) {
-    /// Three times the longest pause between its attempts to connect.
+fn add_recently_stopped(broker: &Broker, context: &Context, listed: &mut Vec<MetadataBroker>) {
+    /// Three times librdkafka's maximum reconnect backoff.
     const LISTED_FOR: Duration = Duration::from_secs(30);
     let image = broker.node.metadata();
     if !image.topics.contains_key(alluvium_service::topics::TRANSACTION_STATE) {
@@ -92,43 +96,46 @@ fn entry(broker: &Broker, context: &Context, other: &BrokerInfo) -> Option<Metad
     Some(MetadataBroker { node_id: other.id, host, port, rack: other.rack.as_deref().map(Str::from) })
 }
 
-/// The encoded answer about all topics. If several clients ask at the same time, one request makes it and the others wait for that.
+/// Returns the encoded all-topics response, from the cache if possible. On a miss, one request builds it while
+/// concurrent requests wait.
 async fn all_topics(broker: &Arc<crate::KafkaBroker>, context: &Context) -> Bytes {
-    let mut ready = broker.ready_metadata.0.lock().await;
+    let mut ready = broker.metadata_response_cache.0.lock().await;
     let image = broker.node.metadata();
-    let now = (broker.node.leaders_version(), living(broker, &image).count());
+    let now = (broker.node.leaders_version(), live_brokers(broker, &image).count());
     if let Some(frame) = ready.find(context.version, context.listener, &image, now) {
         return frame;
     }
     let making = tokio::task::spawn_blocking({
         let (broker, context) = (Arc::clone(broker), context.clone());
-        move || make(&broker, &context, image)
+        move || build_all_topics(&broker, &context, image)
     });
-    let Ok((answer, is_whole)) = making.await else {
+    let Ok((answer, is_cacheable)) = making.await else {
         // The thread panicked, or the runtime is shutting down.
         return encode_response_once::<MetadataRequest>(&MetadataResponse::default(), context.version);
     };
     let frame = answer.frame.clone();
-    if is_whole {
+    if is_cacheable {
         ready.keep(answer);
     }
     frame
 }
 
-/// Describes and encodes all topics. False: a partition has no leader, so the answer may be outdated at any time.
-fn make(broker: &Broker, context: &Context, image: Arc<MetadataImage>) -> (ReadyAnswer, bool) {
-    // Read first: a leader that changes meanwhile makes the answer outdated.
+/// Builds and encodes the all-topics response, and returns whether it can be cached. It cannot if a partition has no
+/// leader, since that may change at any time.
+fn build_all_topics(broker: &Broker, context: &Context, image: Arc<MetadataImage>) -> (CachedResponse, bool) {
+    // Read the version first, so that a concurrent leader change invalidates the cached response.
     let leaders = broker.node.leaders_version();
     let topics: Vec<_> = image.topics.values().map(|info| describe(broker, info, false)).collect();
-    let is_whole = topics.iter().flat_map(|topic| &topic.partitions).all(|told| told.error_code == 0);
-    let brokers = living(broker, &image).count();
+    let is_cacheable =
+        topics.iter().flat_map(|topic| &topic.partitions).all(|partition| partition.error_code == 0);
+    let brokers = live_brokers(broker, &image).count();
     let response = response(broker, context, &image, topics);
     let frame = encode_response_once::<MetadataRequest>(&response, context.version);
     let (version, listener) = (context.version, context.listener);
-    (ReadyAnswer { version, listener, image, leaders, brokers, frame }, is_whole)
+    (CachedResponse { version, listener, image, leaders, brokers, frame }, is_cacheable)
 }
 
-/// An answer to what was asked for, without authorized operations.
+/// Builds a response for `topics`, without the cluster's authorized operations.
 fn response(
     broker: &Broker,
     context: &Context,
@@ -149,7 +156,7 @@ fn response(
 async fn respond(
     broker: &Arc<Broker>,
     context: &Context,
-    asker: &Asker<'_>,
+    access: &AccessCheck<'_>,
     request: MetadataRequest,
 ) -> MetadataResponse {
     let version = context.version;
@@ -160,11 +167,11 @@ async fn respond(
         Some(named) if !(version == 0 && named.is_empty()) => {
             let mut seen = HashSet::new();
             for topic in named {
-                if described >= AT_A_TIME {
+                if described >= PARTITIONS_PER_YIELD {
                     described = 0;
                     tokio::task::yield_now().await;
                 }
-                // A topic that is named twice is answered once.
+                // A topic listed twice gets only one result.
                 if !seen.insert((topic.name.as_ref(), topic.topic_id)) {
                     continue;
                 }
@@ -179,7 +186,7 @@ async fn respond(
                 } else if by_id {
                     let image = broker.node.metadata();
                     let info = image.topics_by_id.get(&topic.topic_id).ok_or(ErrorCode::UnknownTopicId);
-                    answered.push(match info.and_then(|info| asker.describes(&info.name).map(|()| info)) {
+                    answered.push(match info.and_then(|info| access.describes(&info.name).map(|()| info)) {
                         Ok(info) => describe(broker, info, request.include_topic_authorized_operations),
                         Err(code) => MetadataTopic {
                             error_code: code.number(),
@@ -190,7 +197,7 @@ async fn respond(
                 } else {
                     let name = topic.name.clone().unwrap_or_default();
                     answered.push(
-                        named_topic(broker, asker, name, &request, deadline, &mut throttle_time_ms).await,
+                        named_topic(broker, access, name, &request, deadline, &mut throttle_time_ms).await,
                     );
                 }
                 described += answered.last().map_or(0, |topic| 1 + topic.partitions.len());
@@ -199,10 +206,10 @@ async fn respond(
         _ => {
             let image = broker.node.metadata();
             let include = request.include_topic_authorized_operations;
-            for info in image.topics.values().filter(|info| asker.sees(&info.name)) {
+            for info in image.topics.values().filter(|info| access.sees(&info.name)) {
                 answered.push(describe(broker, info, include));
                 described += 1 + info.partitions.len();
-                if described >= AT_A_TIME {
+                if described >= PARTITIONS_PER_YIELD {
                     described = 0;
                     tokio::task::yield_now().await;
                 }
@@ -215,15 +222,17 @@ async fn respond(
     MetadataResponse { throttle_time_ms, cluster_authorized_operations, ..response }
 }
 
-/// The brokers that answer; all where this one is cut off: its clients would ask nobody else any more, and the others may go on.
-fn living<'a>(broker: &'a Broker, image: &'a MetadataImage) -> impl Iterator<Item = &'a BrokerInfo> {
+/// Returns the live brokers. An isolated broker returns all brokers, so that its clients can still find the rest of the
+/// cluster, which may be healthy.
+fn live_brokers<'a>(broker: &'a Broker, image: &'a MetadataImage) -> impl Iterator<Item = &'a BrokerInfo> {
     let is_cut_off = broker.node.is_cut_off();
     image.brokers.values().filter(move |other| is_cut_off || broker.node.is_alive(other.id))
 }
 
-/// The living brokers, with their addresses for clients of this listener; a broker without an endpoint there is left out.
+/// Lists the live brokers with their advertised addresses for the client's listener. Brokers without that listener are
+/// omitted.
 pub(crate) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context) -> Vec<MetadataBroker> {
-    let others = living(broker, image).filter(|other| other.id != broker.config.node_id);
+    let others = live_brokers(broker, image).filter(|other| other.id != broker.config.node_id);
     let others = others.filter_map(|other| entry(broker, context, other));
     let own = &broker.endpoints[context.listener];
     let own = MetadataBroker {
@@ -237,10 +246,10 @@ pub(crate) fn brokers(broker: &Broker, image: &MetadataImage, context: &Context)
     brokers
 }
 
-/// A topic asked for by name; created if that is allowed.
+/// Describes a topic requested by name, auto-creating it if allowed.
 async fn named_topic(
     broker: &Arc<Broker>,
-    asker: &Asker<'_>,
+    access: &AccessCheck<'_>,
     name: Str,
     request: &MetadataRequest,
     deadline: Instant,
@@ -259,7 +268,7 @@ async fn named_topic(
         name: Some(name),
         ..MetadataTopic::default()
     };
-    if let Err(code) = asker.describes(&name) {
+    if let Err(code) = access.describes(&name) {
         return denied(code, name);
     }
     if let Some(info) = broker.node.metadata().topics.get(name.as_str()) {
@@ -277,14 +286,15 @@ async fn named_topic(
     if Instant::now() >= deadline {
         return refused(ErrorCode::UnknownTopicOrPartition, name);
     }
-    // A quota only delays this client, in any version.
-    if let Err(code) =
-        asker.creates(&name).and_then(|()| asker.mutates(Some(broker.config.num_partitions.into()), i16::MAX))
+    // In every Metadata version, exceeding the mutation quota throttles the client but does not fail the request.
+    if let Err(code) = access
+        .creates(&name)
+        .and_then(|()| access.charge_mutations(Some(broker.config.num_partitions.into()), i16::MAX))
     {
         return denied(code, name);
     }
-    *throttle_time_ms = asker.mutation_debt();
-    // In a task of its own, so that no topic is left half made when the client leaves or the wait ends.
+    *throttle_time_ms = access.mutation_throttle_ms();
+    // Spawn a task so that the topic is not left half-created if the client disconnects or the wait times out.
     let creation = tokio::spawn({
         let (broker, name) = (Arc::clone(broker), name.clone());
         async move { topics::create_with_defaults(&broker, &name).await }
@@ -296,7 +306,7 @@ async fn named_topic(
     }
 }
 
-/// A topic with all its partitions.
+/// Describes a topic and all its partitions.
 pub(crate) fn describe(broker: &Broker, info: &Arc<TopicInfo>, include_operations: bool) -> MetadataTopic {
     let partitions = (0..).zip(&info.partitions).map(|(index, replicas)| {
         let replica_nodes = replicas.clone();
@@ -314,7 +324,7 @@ pub(crate) fn describe(broker: &Broker, info: &Arc<TopicInfo>, include_operation
                 isr_nodes: leader.in_sync,
                 replica_nodes,
             },
-            // Without a leader the replicas in sync are unknown.
+            // Without a leader, the ISR is unknown.
             None => MetadataPartition {
                 error_code: ErrorCode::LeaderNotAvailable.number(),
                 partition_index: index,

@@ -1,8 +1,8 @@
-//! The requests that the broker answers: one file per API, and here the table that leads to them.
+//! Kafka request handlers, one module per API, and the table that dispatches to them.
 //!
-//! A handler is one async function from a typed request to a typed response. It never sees the socket; a partition
-//! that fails is a code in the response. Only Produce is no async function: the connection itself submits and answers it
-//! (`produce/pending.rs`), so that a batch costs no task.
+//! A handler is an async function from a typed request to a typed response. It never touches the socket, and reports
+//! partition failures as error codes in the response. Produce is the exception: the connection drives it directly
+//! through `PendingProduce`, to avoid a task per batch.
 //!
 //! ```text
 //! frame -> key, version -> [`APIS`] -> header -> body -> permissions -> handler -> response -> pieces
@@ -123,7 +123,7 @@ mod unregister_broker;
 mod update_features;
 mod write_txn_markers;
 
-use alluvium_service::access::Asker;
+use alluvium_service::access::AccessCheck;
 use permissions::Guarded;
 use produce::PendingProduce;
 
@@ -149,7 +149,8 @@ macro_rules! apis {
             }
         }
 
-        /// The answer in which every part of a request has this error; none if the request cannot be read.
+        /// Encodes a response that fails every item of the request with `code`. Returns `None` if the request cannot be
+        /// decoded.
         pub fn refusal(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
             match served(&frame)?.key {
                 $(<$request as Request>::KEY => refusal_of::<$request>(frame, code),)*
@@ -229,10 +230,10 @@ apis! {
     DeleteShareGroupOffsetsRequest => share_offsets::delete;
 }
 
-/// What a handler returns.
+/// A handler's return value.
 pub(crate) enum Reply<T> {
     Typed(T),
-    /// A frame that was encoded before, for a client without ACLs or delay.
+    /// A cached, already encoded frame. Only used for clients that are subject to neither ACLs nor throttling.
     Encoded(Bytes),
 }
 
@@ -242,7 +243,7 @@ impl<T> From<T> for Reply<T> {
     }
 }
 
-/// Answers a request: checks its permissions, has it handled here or by the broker that decides, and adds the client's delay.
+/// Authorizes a request, runs its handler or forwards it to the controller, and sets the throttle time in the response.
 async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
     broker: &Broker,
     context: &Context,
@@ -250,20 +251,20 @@ async fn answer<R: Guarded, F: Future<Output: Into<Reply<R::Response>>>>(
     mut request: R,
     handler: impl FnOnce(R) -> F,
 ) -> Answer {
-    let asker = Asker::new(broker, context);
-    let amend = match request.screen(&asker) {
+    let access = AccessCheck::new(broker, context);
+    let amend = match request.screen(&access) {
         Ok(amend) => amend,
         Err(code) => return finish::<R>(context, correlation_id, request.refusal(code.number())),
     };
-    let may_pass_on = const { is_decided_by_one(R::KEY) } && !context.is_passed_on;
-    let deciding = if may_pass_on { broker.node.deciding().await } else { None };
-    let mut response = if may_pass_on
+    let may_forward = const { is_controller_api(R::KEY) } && !context.is_forwarded;
+    let deciding = if may_forward { broker.node.deciding().await } else { None };
+    let mut response = if may_forward
         && deciding.is_none()
-        && let Ok(decided) = pass_on(broker, context, &request, DECISION_WAIT).await
+        && let Ok(decided) = pass_on(broker, context, &request, CONTROLLER_TIMEOUT).await
     {
         decided
     } else {
-        // A request that could not be passed on fails here, with the error that makes clients try again.
+        // If forwarding to the controller failed, the local handler returns a retriable error.
         match handler(request).await.into() {
             Reply::Typed(response) => response,
             Reply::Encoded(frame) => return repeat_response(&frame, correlation_id).into(),
@@ -289,13 +290,13 @@ fn refusal_of<R: Guarded>(frame: Bytes, code: ErrorCode) -> Option<Vec<Piece>> {
     Some(encode_response::<R>(&response, header.api_version, header.correlation_id))
 }
 
-/// The API of a frame, if it is served in that version.
+/// Returns the frame's API, or `None` if its key or version is unsupported.
 pub(crate) fn served(frame: &[u8]) -> Option<Api> {
     let (key, version) = key_and_version(frame)?;
     Some(APIS[position(key)?]).filter(|api| (api.served_from..=api.max).contains(&version))
 }
 
-/// The bytes of an answer without records.
+/// Concatenates the pieces of a response that contains no records.
 pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
     let encoded = pieces.into_iter().filter_map(|piece| match piece {
         Piece::Encoded(bytes) => Some(bytes),
@@ -304,22 +305,21 @@ pub(crate) fn joined(pieces: Vec<Piece>) -> Bytes {
     Bytes::from(encoded.collect::<Vec<_>>().concat())
 }
 
-/// The result of a request: an answer, or the reason to close the connection.
+/// The result of a request: a response, or the reason to close the connection.
 pub type Handled = Result<Answer, Close>;
 
-/// A request that was started.
+/// An in-flight request.
 #[expect(
     clippy::large_enum_variant,
-    reason = "it is matched at once, and a box would cost each produce an allocation"
+    reason = "the value is matched immediately, and boxing would add an allocation per produce request"
 )]
 pub enum Started {
-    /// Its batches are submitted.
+    /// A Produce request whose batches have been submitted to their partitions.
     Produce(PendingProduce),
-    /// Its handler is to be polled.
+    /// Any other request. The caller must poll its handler future.
     Task {
-        /// Position in [`APIS`].
+        /// Index into `APIS`.
         api: usize,
-        /// The handler.
         future: Pin<Box<dyn Future<Output = Handled> + Send>>,
     },
 }
@@ -329,39 +329,39 @@ pub fn is_produce(frame: &[u8]) -> bool {
     key_and_version(frame).is_some_and(|(key, _)| key == ProduceRequest::KEY)
 }
 
-/// Whether a frame asks for leaders or coordinators.
+/// Whether a frame is a Metadata or FindCoordinator request.
 pub fn is_lookup(frame: &[u8]) -> bool {
     key_and_version(frame)
         .is_some_and(|(key, _)| key == MetadataRequest::KEY || key == FindCoordinatorRequest::KEY)
 }
 
-/// In builds for tests, a request with this client id panics, to test what a panic ends.
+/// In debug builds, a request with this client ID panics, so that tests can check that the panic is contained.
 #[cfg(debug_assertions)]
 pub const PANIC_CLIENT_ID: &str = "alluvium-test-panic";
 
-/// Whether an API's handler copies what it needs of the request before it waits, so that the frame's share of the byte budget
-/// can be returned: a rebalance may take minutes, and must not keep other requests from being read.
-pub fn lets_go_of_frame(api: usize) -> bool {
+/// Whether the API's handler drops the request buffer before it waits, so that its share of the memory budget can be
+/// released early. A rebalance can take minutes and must not block other requests from being read.
+pub fn releases_frame_early(api: usize) -> bool {
     [JoinGroupRequest::KEY, SyncGroupRequest::KEY].contains(&APIS[api].key)
 }
 
-/// Whether the answer may wait for other clients: for members of a group, or for records.
+/// Whether the API's response can be delayed while waiting for other group members or for new records.
 pub fn may_wait(api: usize) -> bool {
-    lets_go_of_frame(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
+    releases_frame_early(api) || [FetchRequest::KEY, ShareFetchRequest::KEY].contains(&APIS[api].key)
 }
 
-/// Whether the records in an API's responses are sent from segments, without a copy.
+/// Whether the API's responses send records zero-copy from segment files.
 pub(crate) fn sends_from_files(api: usize) -> bool {
     APIS[api].key == FetchRequest::KEY
 }
 
-/// The names of [`APIS`], in its order.
+/// The API names, in the order of `APIS`.
 pub fn names() -> Vec<&'static str> {
     APIS.iter().map(|api| api.name).collect()
 }
 
-/// Requests that change the cluster's metadata, or ask about its leader: one broker handles them, and every other one passes them on.
-const fn is_decided_by_one(key: i16) -> bool {
+/// Whether an API must be forwarded to the controller: those that change cluster metadata, and DescribeQuorum.
+const fn is_controller_api(key: i16) -> bool {
     matches!(
         key,
         AlterClientQuotasRequest::KEY
@@ -380,11 +380,11 @@ const fn is_decided_by_one(key: i16) -> bool {
     )
 }
 
-/// How long a broker looks for the one that decides.
-const DECISION_WAIT: Duration = Duration::from_secs(30);
+/// How long a broker keeps trying to forward a request to the controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers requests that other brokers pass on.
-pub fn passed_on(broker: &Arc<KafkaBroker>) -> ClientHandler {
+/// Returns the handler for requests forwarded by other brokers.
+pub fn forwarded_request_handler(broker: &Arc<KafkaBroker>) -> ClientHandler {
     let broker = Arc::downgrade(broker);
     Arc::new(move |frame| {
         let broker = broker.upgrade();
@@ -397,19 +397,20 @@ pub fn passed_on(broker: &Arc<KafkaBroker>) -> ClientHandler {
             let Some(context) = header.and_then(|(header, _)| context_of(&header.client_id)) else {
                 return Some(Bytes::new());
             };
-            // of all elections, only the unclean ones are forwarded
-            let needs_controller = |(key, _)| is_decided_by_one(key) || key == ElectLeadersRequest::KEY;
+            // ElectLeaders is forwarded only for unclean elections, which need the controller.
+            let needs_controller = |(key, _)| is_controller_api(key) || key == ElectLeadersRequest::KEY;
             let _deciding = match key_and_version(&frame).is_some_and(needs_controller) {
                 true => Some(broker.node.deciding().await?),
                 false => None,
             };
-            Some(answer_whole(Arc::clone(&broker), context, frame).await)
+            Some(handle_frame(Arc::clone(&broker), context, frame).await)
         })
     })
 }
 
-/// The whole frame of the answer to a request that did not come over a client's connection; nothing if there is none.
-pub(crate) async fn answer_whole(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
+/// Handles a forwarded or in-process request and returns the complete response frame. The result is empty if there is
+/// no response.
+pub(crate) async fn handle_frame(broker: Arc<KafkaBroker>, mut context: Context, frame: Bytes) -> Bytes {
     if context.is_deleted(&broker) {
         return refusal(frame, ErrorCode::ClusterAuthorizationFailed).map(joined).unwrap_or_default();
     }
@@ -439,15 +440,15 @@ pub(crate) async fn answer_whole(broker: Arc<KafkaBroker>, mut context: Context,
         .unwrap_or_default()
 }
 
-/// The position in [`APIS`] of an API.
+/// The index of an API in `APIS`.
 fn position(key: i16) -> Option<usize> {
     APIS.iter().position(|api| api.key == key)
 }
 
-/// Starts the request in a frame. `number` identifies a produce in its completions.
+/// Decodes a frame and starts handling the request. For Produce, `number` identifies the request in `completions`.
 ///
 /// # Errors
-/// Why the connection has to be closed.
+/// The reason why the connection must be closed.
 pub fn start(
     broker: &Arc<KafkaBroker>,
     context: &mut Context,
@@ -483,11 +484,12 @@ pub fn start(
     context.frame_bytes = frame.len();
     let (header, body) = RequestHeader::decode(frame, flexible_from(key)).map_err(malformed)?;
     if context.client_id != header.client_id {
-        // A copy: the connection keeps it, and a slice would keep the whole buffer that the frame came in.
+        // Copy the client ID: it lives as long as the connection, and a slice would keep the whole request buffer
+        // alive.
         context.client_id = Str::from(&*header.client_id);
     }
     #[cfg(debug_assertions)]
-    assert!(&*context.client_id != PANIC_CLIENT_ID, "a client asked for it");
+    assert!(&*context.client_id != PANIC_CLIENT_ID, "test panic requested by a client");
     quotas::charge_time(broker, context);
     if key == ProduceRequest::KEY {
         let request: ProduceRequest = decode_request(body).map_err(malformed)?;
@@ -501,7 +503,7 @@ pub fn start(
     Ok(Started::Task { api, future })
 }
 
-/// What an ApiVersions request says of the client's software, for the log.
+/// Extracts the client software name and version from an ApiVersions request, for logging.
 fn software(body: &alluvium_protocol::Reader) -> Str {
     let request: Result<ApiVersionsRequest, _> = decode_request(body.clone());
     match request {
@@ -512,22 +514,23 @@ fn software(body: &alluvium_protocol::Reader) -> Str {
     }
 }
 
-/// The client's name in a frame of unknown version: all headers so far begin alike.
+/// Extracts the client ID from a request with an unsupported API or version. This works because all header versions so
+/// far start with the same fields.
 fn client_of(frame: &Bytes, context: &Context) -> String {
     let name = RequestHeader::decode(frame.clone(), i16::MAX)
         .map(|(header, _)| header.client_id)
         .unwrap_or_default();
     let name =
         if context.software.is_empty() { name.to_string() } else { format!("{name} ({})", context.software) };
-    // It goes into the log, where a line break would begin a forged line.
+    // Escape the name, because a line break in it could forge a log line.
     format!("{name:.512}").escape_debug().to_string()
 }
 
-/// The table of [`APIS`] as `broker/README.md` shows it.
+/// Renders `APIS` as the Markdown table in `broker/README.md`.
 pub fn table() -> String {
     let mut text = String::from("| key | API | versions |\n| --- | --- | --- |\n");
     for api in APIS {
-        let told = match api.served_from == api.min {
+        let advertised = match api.served_from == api.min {
             true => String::new(),
             false => format!(" (told as {} to {} for the sake of old librdkafka)", api.min, api.max),
         };
@@ -535,7 +538,7 @@ pub fn table() -> String {
             true => api.max.to_string(),
             false => format!("{} to {}", api.served_from, api.max),
         };
-        text.push_str(&format!("| {} | {} | {versions}{told} |\n", api.key, api.name));
+        text.push_str(&format!("| {} | {} | {versions}{advertised} |\n", api.key, api.name));
     }
     text
 }
@@ -551,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn every_api_stands_in_the_table_once() {
+    fn every_api_is_listed_once() {
         for (index, api) in APIS.iter().enumerate() {
             assert!(api.min <= api.served_from && api.served_from <= api.max, "{api:?}");
             assert_eq!(position(api.key), Some(index), "{api:?}");

@@ -1,12 +1,12 @@
-//! OffsetCommit (8), versions 2 to 9: a group stores how far it has read.
+//! OffsetCommit (8), versions 2 to 9: commits a group's offsets.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 to 4 | the client says how long the offsets are kept (KIP-211 ended it) |
+//! | 2 to 4 | client-specified retention time (removed by KIP-211) |
 //! | 6 | leader epochs (KIP-320) |
 //! | 7 | static members (KIP-345) |
-//! | 8 | flexible |
-//! | 9 | an unknown group gets error 69 instead of 22 (KIP-848) |
+//! | 8 | flexible encoding |
+//! | 9 | GROUP_ID_NOT_FOUND instead of ILLEGAL_GENERATION for an unknown group (KIP-848) |
 
 use std::sync::Arc;
 
@@ -26,25 +26,24 @@ use consumer_groups::{
     request::{OffsetCommit, PartitionCommit},
 };
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let mut answer = Answer::default();
+    let mut answer = ResponseBuilder::default();
     let mut offsets = Vec::new();
     for topic in &request.topics {
         let known = broker.partitions.topic(&topic.name);
         let name: Arc<str> = Arc::from(&*topic.name);
         let mut partitions = Vec::new();
         for partition in &topic.partitions {
-            let here = known.as_ref().is_some_and(|known| {
+            let exists = known.as_ref().is_some_and(|known| {
                 !matches!(broker.partitions.partition(known, partition.partition_index), Lookup::Unknown)
             });
-            let error_code = if here { 0 } else { ErrorCode::UnknownTopicOrPartition.number() };
-            if here {
-                answer.places.push((answer.response.topics.len(), partitions.len()));
+            let error_code = if exists { 0 } else { ErrorCode::UnknownTopicOrPartition.number() };
+            if exists {
+                answer.positions.push((answer.response.topics.len(), partitions.len()));
                 offsets.push(PartitionCommit {
                     topic: Arc::clone(&name),
                     topic_id: known.as_ref().map(|known| known.info.id).unwrap_or_default(),
@@ -75,22 +74,23 @@ pub async fn handle(
         broker.groups.ask_for(broker, context, &request.group_id, Request::OffsetCommit(commit)).await;
     let results = match asked {
         Ok(Response::OffsetCommit(results)) => results,
-        Ok(other) => unreachable!("{other:?} to OffsetCommit"),
+        Ok(other) => unreachable!("unexpected response to OffsetCommit: {other:?}"),
         Err(error) => Err(error),
     };
     answer.finish(results)
 }
 
-/// The answer, and the places in it for the results of the coordinator.
+/// A response under construction, with the (topic, partition) position of each result still expected from the
+/// coordinator.
 #[derive(Default)]
-struct Answer {
+struct ResponseBuilder {
     response: OffsetCommitResponse,
-    places: Vec<(usize, usize)>,
+    positions: Vec<(usize, usize)>,
 }
 
-impl Answer {
+impl ResponseBuilder {
     fn finish(mut self, results: Result<Vec<Result<(), GroupError>>, GroupError>) -> OffsetCommitResponse {
-        for (number, (topic, partition)) in self.places.iter().enumerate() {
+        for (number, (topic, partition)) in self.positions.iter().enumerate() {
             let error = match &results {
                 Ok(results) => results.get(number).and_then(|result| result.as_ref().err()),
                 Err(error) => Some(error),

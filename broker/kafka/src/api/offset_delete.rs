@@ -1,7 +1,8 @@
 //! OffsetDelete (47), version 0: removes committed offsets of a group (KIP-496).
 //!
-//! Offsets of topics that members of the group read are kept (error 86). A partition without a commit is no error, a
-//! partition that does not exist is (3). An error about the group replaces the whole answer, without topics.
+//! Topics that the group subscribes to fail with GROUP_SUBSCRIBED_TO_TOPIC, and unknown partitions with
+//! UNKNOWN_TOPIC_OR_PARTITION. A partition without a committed offset succeeds. After a group-level error, the response
+//! lists no topics.
 
 use std::sync::Arc;
 
@@ -19,10 +20,9 @@ use alluvium_service::{
 };
 use consumer_groups::{GroupError, Request, Response, request::OffsetDelete};
 
-/// Answers a request.
 pub async fn handle(broker: &Arc<Broker>, _: &Context, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let mut topics = Vec::with_capacity(request.topics.len());
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     let mut offsets = Vec::new();
     for topic in request.topics {
         let known = broker.partitions.topic(&topic.name);
@@ -34,7 +34,7 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: OffsetDeleteRequ
                 !matches!(broker.partitions.partition(known, partition_index), Lookup::Unknown)
             });
             if exists {
-                places.push((topics.len(), partitions.len()));
+                positions.push((topics.len(), partitions.len()));
                 offsets.push((Arc::clone(&name), partition_index));
             }
             let error_code = if exists { 0 } else { ErrorCode::UnknownTopicOrPartition.number() };
@@ -44,7 +44,7 @@ pub async fn handle(broker: &Arc<Broker>, _: &Context, request: OffsetDeleteRequ
     }
     match delete(broker, &request.group_id, offsets).await {
         Ok(results) => {
-            for ((topic, partition), result) in places.into_iter().zip(results) {
+            for ((topic, partition), result) in positions.into_iter().zip(results) {
                 if let Err(error) = result {
                     topics[topic].partitions[partition].error_code = error.code().number();
                 }
@@ -65,8 +65,8 @@ async fn delete(
     let delete = Request::OffsetDelete(OffsetDelete { group_id: Arc::from(group_id), offsets });
     match broker.groups.ask(broker, group_id, delete).await {
         Ok(Response::OffsetDelete(results)) => results,
-        Ok(other) => unreachable!("{other:?} to OffsetDelete"),
-        // Without an offsets topic there is no group.
+        Ok(other) => unreachable!("unexpected response to OffsetDelete: {other:?}"),
+        // No group can exist before the offsets topic has been created.
         Err(GroupError::NotCoordinator) if broker.partitions.topic(CONSUMER_OFFSETS).is_none() => {
             Err(GroupError::GroupNotFound)
         }

@@ -1,16 +1,16 @@
-//! OffsetFetch (9), versions 1 to 9: how far groups have read.
+//! OffsetFetch (9), versions 1 to 9: returns the committed offsets of groups.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 2 | null topics: all that is stored; an error for the whole |
+//! | 2 | a null topic list selects all offsets; top-level error code |
 //! | 5 | leader epochs (KIP-320) |
-//! | 6 | flexible |
-//! | 7 | `require_stable` (KIP-447): error 88 where an open transaction may change the offset |
-//! | 8 | several groups (KIP-709) |
-//! | 9 | a member of a consumer group names itself and its epoch (KIP-848) |
+//! | 6 | flexible encoding |
+//! | 7 | `require_stable`: UNSTABLE_OFFSET_COMMIT while a transactional commit is pending (KIP-447) |
+//! | 8 | multiple groups (KIP-709) |
+//! | 9 | member ID and member epoch (KIP-848) |
 //!
-//! A partition without a commit has offset -1 and no error. A partition that is named twice is answered once: the metadata of a commit
-//! may be a thousand times as large as the partition's number.
+//! A partition without a committed offset gets offset -1 and no error. A partition listed twice is returned once,
+//! because its commit metadata can be a thousand times larger than its entry in the request.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -33,10 +33,10 @@ use consumer_groups::{
     request::{CommittedOffset, OffsetFetch, OffsetsByTopic},
 };
 
-/// Topics asked for with their partitions; none: all.
-type Asked = Option<Vec<(Arc<str>, Vec<i32>)>>;
+/// The requested topics and their partitions. `None` means all.
+type RequestedTopics = Option<Vec<(Arc<str>, Vec<i32>)>>;
 
-/// What a request asked of one group so far.
+/// The partitions of one group seen so far in a request, for deduplication.
 #[derive(Default)]
 struct Seen {
     all: bool,
@@ -44,9 +44,9 @@ struct Seen {
 }
 
 impl Seen {
-    /// The part of `asked` that was not asked for before; none if there is no such part.
-    fn rest(&mut self, asked: Asked) -> Option<Asked> {
-        let Some(mut topics) = asked else {
+    /// Returns the partitions in `requested` that have not been seen yet, or `None` if there are none.
+    fn rest(&mut self, requested: RequestedTopics) -> Option<RequestedTopics> {
+        let Some(mut topics) = requested else {
             return (!std::mem::replace(&mut self.all, true)).then_some(None);
         };
         topics.retain_mut(|(name, partitions)| {
@@ -59,7 +59,6 @@ impl Seen {
     }
 }
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -69,18 +68,18 @@ pub async fn handle(
         let mut groups = Vec::with_capacity(request.groups.len());
         let mut seen: HashMap<Str, Seen> = HashMap::new();
         for group in request.groups {
-            let asked: Asked = group.topics.map(|topics| {
+            let requested: RequestedTopics = group.topics.map(|topics| {
                 topics.into_iter().map(|topic| (Arc::from(&*topic.name), topic.partition_indexes)).collect()
             });
-            // A group may be named again with other topics, as in Kafka.
+            // As in Kafka, a group may be listed more than once with different topics.
             let first = !seen.contains_key(&group.group_id);
-            let rest = seen.entry(group.group_id.clone()).or_default().rest(asked);
-            let asked = match rest {
-                Some(asked) => asked,
+            let rest = seen.entry(group.group_id.clone()).or_default().rest(requested);
+            let requested = match rest {
+                Some(requested) => requested,
                 None if first => Some(Vec::new()),
                 None => continue,
             };
-            let mut fetched = fetch(broker, &group.group_id, asked, request.require_stable).await;
+            let mut fetched = fetch(broker, &group.group_id, requested, request.require_stable).await;
             if fetched.is_ok()
                 && (group.member_id.as_ref().is_some_and(|id| !id.is_empty()) || group.member_epoch >= 0)
             {
@@ -102,21 +101,21 @@ pub async fn handle(
         }
         return OffsetFetchResponse { groups, ..OffsetFetchResponse::default() };
     }
-    let asked: Asked = request.topics.map(|topics| {
+    let requested: RequestedTopics = request.topics.map(|topics| {
         topics.into_iter().map(|topic| (Arc::from(&*topic.name), topic.partition_indexes)).collect()
     });
-    let asked = Seen::default().rest(asked).unwrap_or_else(|| Some(Vec::new()));
-    match fetch(broker, &request.group_id, asked.clone(), request.require_stable).await {
+    let requested = Seen::default().rest(requested).unwrap_or_else(|| Some(Vec::new()));
+    match fetch(broker, &request.group_id, requested.clone(), request.require_stable).await {
         Ok(topics) => {
             let topics = topics.into_iter().map(single).collect();
             OffsetFetchResponse { topics, ..OffsetFetchResponse::default() }
         }
         Err(error) => {
             let code = error.code().number();
-            // Version 1 has no error for the whole: each partition carries it.
-            let topics = match (context.version, asked) {
-                (..=1, Some(asked)) => {
-                    asked.into_iter().map(|(name, partitions)| failed(&name, partitions, code)).collect()
+            // Version 1 has no top-level error code, so set the error on each partition.
+            let topics = match (context.version, requested) {
+                (..=1, Some(requested)) => {
+                    requested.into_iter().map(|(name, partitions)| failed(&name, partitions, code)).collect()
                 }
                 _ => Vec::new(),
             };
@@ -128,18 +127,21 @@ pub async fn handle(
 async fn fetch(
     broker: &Broker,
     group_id: &str,
-    asked: Asked,
+    requested: RequestedTopics,
     names_unstable: bool,
 ) -> Result<Vec<OffsetFetchResponseTopics>, GroupError> {
-    let fetch = OffsetFetch { group_id: Arc::from(group_id), topics: asked.clone(), names_unstable };
+    let fetch = OffsetFetch { group_id: Arc::from(group_id), topics: requested.clone(), names_unstable };
     let (mut stored, unstable) =
         match broker.groups.ask(broker, group_id, Request::OffsetFetch(fetch)).await? {
             Response::OffsetFetch(stored, unstable) => (stored, unstable),
-            other => unreachable!("{other:?} to OffsetFetch"),
+            other => unreachable!("unexpected response to OffsetFetch: {other:?}"),
         };
-    forget_predecessors(broker, &mut stored);
-    let mut topics: Vec<_> = match asked {
-        Some(asked) => asked.into_iter().map(|(name, partitions)| some(&stored, &name, partitions)).collect(),
+    drop_offsets_of_recreated_topics(broker, &mut stored);
+    let mut topics: Vec<_> = match requested {
+        Some(requested) => requested
+            .into_iter()
+            .map(|(name, partitions)| topic_response(&stored, &name, partitions))
+            .collect(),
         None => stored
             .iter()
             .map(|(name, partitions)| OffsetFetchResponseTopics {
@@ -161,8 +163,9 @@ async fn fetch(
     Ok(topics)
 }
 
-/// Leaves out what was committed for an earlier topic of the same name. That is removed with the topic, but perhaps later than now.
-fn forget_predecessors(broker: &Broker, stored: &mut OffsetsByTopic) {
+/// Filters out offsets committed for a deleted topic of the same name. Topic deletion removes them too, but
+/// asynchronously.
+fn drop_offsets_of_recreated_topics(broker: &Broker, stored: &mut OffsetsByTopic) {
     stored.retain(|name, partitions| {
         let Some(topic) = broker.partitions.topic(name) else { return true };
         partitions.retain(|_, offset| offset.topic_id.is_nil() || offset.topic_id == topic.info.id);
@@ -170,7 +173,11 @@ fn forget_predecessors(broker: &Broker, stored: &mut OffsetsByTopic) {
     });
 }
 
-fn some(stored: &OffsetsByTopic, name: &Arc<str>, partitions: Vec<i32>) -> OffsetFetchResponseTopics {
+fn topic_response(
+    stored: &OffsetsByTopic,
+    name: &Arc<str>,
+    partitions: Vec<i32>,
+) -> OffsetFetchResponseTopics {
     let of_topic = stored.get(name);
     OffsetFetchResponseTopics {
         name: Str::from(&**name),

@@ -1,8 +1,8 @@
-//! OffsetForLeaderEpoch (23), versions 2 to 4: where an epoch ends, so that a client finds out whether what it read is
-//! still there after a change of leader (KIP-101, KIP-320).
+//! OffsetForLeaderEpoch (23), versions 2 to 4: returns the end offset of a leader epoch, so that clients can detect log
+//! truncation after a leader change (KIP-101, KIP-320).
 //!
-//! The answer is the largest known epoch at or below the one asked for, with its end; the current epoch ends at the log's
-//! end. Both are -1 if no such epoch is known.
+//! The response has the largest known epoch at or below the requested one, and its end offset. The current epoch ends
+//! at the log end offset. Both values are -1 if there is no such epoch.
 
 use std::sync::Arc;
 
@@ -21,7 +21,6 @@ use alluvium_service::{
 
 use super::fetch::check_epoch;
 
-/// Answers a request.
 pub async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -71,7 +70,7 @@ fn end_offset(
     let known = partition.end_offset_for_epoch(wanted.leader_epoch).map_err(|error| error.code())?;
     Ok(match known {
         Some(known) if wanted.leader_epoch <= offsets.epoch => known,
-        // The epoch is newer than anything known here, or older.
+        // The requested epoch is outside the range of known epochs.
         _ => (-1, -1),
     })
 }

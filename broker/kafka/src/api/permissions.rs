@@ -1,17 +1,19 @@
-//! Which operation on which resource each request needs, in every version: the one place that knows. It follows Kafka 4.3.
+//! Defines the ACL operations and resources that each request requires, for every API version. The rules follow Kafka
+//! 4.3.
 //!
-//! Each API implements [`Guarded`], or the table of APIs does not compile. Before the handler sees a request, the parts that the client may
-//! not ask for are taken out of it; their errors are added to the answer afterwards. So a denial never shows whether a resource exists.
-//! Produce, the fetches, Metadata and DescribeTopicPartitions find their topics only while they work, and ask [`Asker`] for each.
+//! Every API must implement `Guarded`, or the dispatch table does not compile. Unauthorized items are removed from a
+//! request before the handler runs, and their errors are added to the response afterwards, so a denial never reveals
+//! whether a resource exists. Produce, Fetch, ShareFetch, Metadata and DescribeTopicPartitions resolve topics inside
+//! the handler and check each one with `AccessCheck`.
 
-/// A list with one answer for each item of a request. The fields that are not named have their defaults.
+/// Builds a list with one response entry per request item. Unlisted fields take their defaults.
 macro_rules! each {
     ($item:pat in $items:expr => $answer:ident { $($field:ident $(: $value:expr)?),* }) => {
         $items.iter().map(|$item| answer!($answer { $($field $(: $value)?),* })).collect()
     };
 }
 
-/// A message whose other fields, if it has any, have their defaults.
+/// Builds a message whose unlisted fields take their defaults.
 macro_rules! answer {
     ($answer:ident { $($field:ident $(: $value:expr)?),* }) => {{
         #[allow(clippy::needless_update, reason = "some messages have no other fields")]
@@ -26,26 +28,27 @@ mod topics;
 mod transactions;
 
 use alluvium_protocol::{ErrorCode, Request};
-use alluvium_service::access::{Asker, CLUSTER, Resource};
+use alluvium_service::access::{AccessCheck, CLUSTER, Resource};
 
-/// What to do with the handler's answer; or the error of the whole request, which no handler sees then.
+/// The result of authorization: a function to apply to the handler's response, or an error that rejects the whole
+/// request before the handler runs.
 type Screened<'a, R> = Result<Box<dyn FnOnce(&mut <R as Request>::Response) + Send + 'a>, ErrorCode>;
 
-/// A request with its rules.
+/// The authorization rules of a request type.
 pub(super) trait Guarded: Request {
-    /// Takes out what the client may not ask for.
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self>;
+    /// Authorizes the request and removes any unauthorized items from it.
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self>;
 
-    /// The answer in which every part of this request has this error.
+    /// Builds a response that fails every item of this request with `error_code`.
     fn refusal(&self, error_code: i16) -> Self::Response;
 }
 
-/// The handler's answer goes out as it is.
-fn as_it_is<'a, R: Request>() -> Screened<'a, R> {
+/// An authorization result that leaves the handler's response unchanged.
+fn response_unchanged<'a, R: Request>() -> Screened<'a, R> {
     Ok(Box::new(|_| {}))
 }
 
-/// Takes out the items that fail `check`, and adds their errors to the answer's list.
+/// Removes the request items that fail `check`. Returns a function that appends their errors to the response.
 fn screen_items<'a, R, Item, Answer>(
     request: &mut R,
     (items, answers): Lists<R, Item, Answer>,
@@ -69,6 +72,6 @@ where
     Ok(Box::new(move |response| answers(response).extend(refused)))
 }
 
-/// Where a request has its items, and where the response has their answers.
+/// Accessors for the item list of a request and the matching result list of its response.
 type Lists<R, Item, Answer> =
     (fn(&mut R) -> &mut Vec<Item>, fn(&mut <R as Request>::Response) -> &mut Vec<Answer>);

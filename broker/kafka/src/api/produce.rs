@@ -1,23 +1,24 @@
-//! Produce (0), versions 3 to 13: record batches for partitions.
+//! Produce (0), versions 3 to 13: appends record batches to partitions.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
-//! | 3 | record batch v2 (KIP-98); the first that is served |
-//! | 5 | log start offset in the answer (KIP-207) |
+//! | 3 | record batch v2 (KIP-98); the oldest supported version |
+//! | 5 | log start offset in the response (KIP-207) |
 //! | 7 | zstd (KIP-110) |
 //! | 8 | record errors (KIP-467) |
-//! | 9 | flexible |
-//! | 10 | the current leader where this is not it (KIP-951) |
-//! | 11 | error 120: the transaction has to be aborted (KIP-890) |
-//! | 12 | partitions become part of a transaction by themselves (KIP-890) |
-//! | 13 | topic ids (KIP-516) |
+//! | 9 | flexible encoding |
+//! | 10 | the current leader in leadership errors (KIP-951) |
+//! | 11 | TRANSACTION_ABORTABLE (KIP-890) |
+//! | 12 | partitions are added to the transaction implicitly (KIP-890) |
+//! | 13 | topic IDs (KIP-516) |
 //!
-//! Every batch is checked, submitted in the order of the request, and answered by itself. A batch with very many records is checked on
-//! another thread (`produce/checks.rs`). Before the first batch of a transaction the partition's leader asks its coordinator
-//! (`produce/transactions.rs`). The whole frame counts against `producer_byte_rate`.
+//! Batches are validated and submitted in request order, and each gets its own result. Very large batches are validated
+//! on a blocking thread (`check_long`). Before a transaction's first batch in a partition, the leader verifies the
+//! transaction with its coordinator. The whole request frame counts against `producer_byte_rate`.
 //!
-//! With acks=all a batch is refused at once (error 19) while fewer replicas are in sync than `min.insync.replicas`, or than a majority, without
-//! which nothing can be committed. As in Kafka the setting counts for no more replicas than there are.
+//! With acks=all, a batch fails immediately with NOT_ENOUGH_REPLICAS if the ISR is smaller than `min.insync.replicas`
+//! or than a majority, which Raft needs to commit. As in Kafka, `min.insync.replicas` is capped at the replication
+//! factor.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,8 +31,8 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     access::{
-        Asker,
-        quotas::{Account, throttle_time_ms},
+        AccessCheck,
+        quotas::{TokenBucket, throttle_time_ms},
     },
     broker::{Broker, Context},
     error::HasErrorCode,
@@ -51,19 +52,19 @@ mod transactions;
 
 use checks::Check;
 pub use pending::PendingProduce;
-use pending::{Place, refuse};
+use pending::{BatchSlot, refuse};
 use transactions::Joining;
 
-/// As in Kafka, only a client that waits for all replicas gets a timeout error. With other acks the batch is in the log
-/// already, and a client that got an error would send it again.
+/// As in Kafka, only acks=all requests can time out. With acks=0 or acks=1 the batch is already in the log, and an
+/// error would make the client send a duplicate.
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
-/// The client id whose writes to internal topics are taken, as in Kafka.
+/// The only client ID allowed to produce to internal topics, as in Kafka.
 const ADMIN_CLIENT_ID: &str = "__admin_client";
 
-/// Checks and submits every batch of a request.
+/// Validates and submits every batch of a request.
 ///
 /// # Errors
-/// None so far: a produce without acks closes the connection only once it failed (see [`PendingProduce::into_answer`]).
+/// Currently never fails. A failed acks=0 request closes the connection later, in `PendingProduce::into_answer`.
 pub fn start(
     broker: &Arc<Broker>,
     context: &Context,
@@ -78,7 +79,7 @@ pub fn start(
         1 => Some(Acks::Leader),
         _ => None,
     };
-    let account = Account::of(broker, context, Quota::Produce);
+    let account = TokenBucket::of(broker, context, Quota::Produce);
     let delay = account
         .map(|account| account.take(context.frame_bytes as f64))
         .unwrap_or_default()
@@ -96,21 +97,21 @@ pub fn start(
         version: context.version,
         listener: context.listener,
         correlation_id,
-        answered: request.acks != 0,
+        expects_response: request.acks != 0,
         response: ProduceResponse { throttle_time_ms: throttle_time_ms(delay), ..ProduceResponse::default() },
-        places: Vec::new(),
+        slots: Vec::new(),
         unfinished: 0,
         checks: Vec::new(),
         joining: Vec::new(),
     };
     let refused = acks.is_none().then(|| {
-        let reason = format!("acks = {} is none of -1, 0 and 1", request.acks);
+        let reason = format!("invalid acks = {}; expected -1, 0 or 1", request.acks);
         (ErrorCode::InvalidRequiredAcks, Str::from(reason))
     });
-    let asker = Asker::new(broker, context);
-    let refused = request.screen(&asker).err().map(denied).or(refused);
+    let access = AccessCheck::new(broker, context);
+    let refused = request.screen(&access).err().map(denied).or(refused);
     let submission = Submission {
-        asker,
+        access,
         broker,
         context,
         acks: acks.unwrap_or(Acks::All),
@@ -130,9 +131,9 @@ pub fn start(
     Ok(produce)
 }
 
-/// What all batches of a request have in common.
+/// State shared by all batches of a Produce request.
 struct Submission<'a> {
-    asker: Asker<'a>,
+    access: AccessCheck<'a>,
     broker: &'a Arc<Broker>,
     context: &'a Context,
     acks: Acks,
@@ -146,20 +147,22 @@ struct Submission<'a> {
 impl Submission<'_> {
     fn topic(&self, data: TopicData, produce: &mut PendingProduce) {
         let by_id = self.context.version >= 13;
-        // Error messages leave out the topic's name: the answer repeats them for each partition, and a client may name any number.
+        // Error messages omit the topic name to keep the response small: they are repeated for every partition, and a
+        // request can list any number of partitions.
         let topic = match &self.refused {
             Some(refused) => Err(refused.clone()),
             None if by_id => self
                 .broker
                 .partitions
                 .topic_by_id(data.topic_id)
-                .ok_or((ErrorCode::UnknownTopicId, Str::from_static("there is no topic of this id")))
-                .and_then(|topic| self.asker.writes(&topic.info.name).map(|()| topic).map_err(denied)),
-            None if let Err(code) = self.asker.writes(&data.name) => Err(denied(code)),
-            None => self.broker.partitions.topic(&data.name).ok_or((
-                ErrorCode::UnknownTopicOrPartition,
-                Str::from_static("there is no topic of this name"),
-            )),
+                .ok_or((ErrorCode::UnknownTopicId, Str::from_static("unknown topic ID")))
+                .and_then(|topic| self.access.writes(&topic.info.name).map(|()| topic).map_err(denied)),
+            None if let Err(code) = self.access.writes(&data.name) => Err(denied(code)),
+            None => self
+                .broker
+                .partitions
+                .topic(&data.name)
+                .ok_or((ErrorCode::UnknownTopicOrPartition, Str::from_static("the topic does not exist"))),
         };
         let index = produce.response.responses.len();
         produce.response.responses.push(TopicResponse {
@@ -189,7 +192,8 @@ impl Submission<'_> {
         }
     }
 
-    /// Submits one batch. If it is refused, the returned answer is final.
+    /// Submits one batch. The returned partition response is final if the batch is rejected; otherwise it is filled in
+    /// when the append completes.
     fn partition(
         &self,
         topic: &Arc<Topic>,
@@ -224,20 +228,21 @@ impl Submission<'_> {
         };
         let records = data.records.unwrap_or_default();
         let node = &self.broker.node;
-        let not_now = if node.has_withdrawn() {
+        let retriable_error = if node.has_withdrawn() {
             Some((ErrorCode::NotLeaderOrFollower, Str::from_static("the disk of this broker is stalled")))
         } else if node.may_be_replaced(&partition) {
-            // with this error clients look for the leader again
-            let message = Str::from_static("this broker does not hear most of the partition's others");
+            // NOT_LEADER_OR_FOLLOWER makes the client refresh its metadata and find the new leader.
+            let message =
+                Str::from_static("this broker has lost contact with a majority of the partition's replicas");
             Some((ErrorCode::NotLeaderOrFollower, message))
         } else if node.followers_are_full(&partition) && !partition.is_led_elsewhere() {
             let message = Str::from_static("the disks of the partition's other replicas are nearly full");
             Some((ErrorCode::KafkaStorageError, message))
         } else {
-            let lacks = (self.acks == Acks::All).then(|| lacks_replicas(topic, &partition)).flatten();
+            let lacks = (self.acks == Acks::All).then(|| min_isr_error(topic, &partition)).flatten();
             lacks.map(|message| (ErrorCode::NotEnoughReplicas, Str::from(message)))
         };
-        if let Some((code, message)) = not_now {
+        if let Some((code, message)) = retriable_error {
             if let Ok(header) = BatchHeader::parse(&records) {
                 partition.note_refusal(&header);
             }
@@ -246,7 +251,9 @@ impl Submission<'_> {
         }
         let validated = match batch::validate_short(records, rules, self.broker.clock.now_ms()) {
             Ok(Validated::Long(_)) if topic.is_internal() => {
-                let message = Str::from_static("coordinators load internal topics: a batch has to be small");
+                let message = Str::from_static(
+                    "the batch is too large for an internal topic, which coordinators must load",
+                );
                 fail(ErrorCode::MessageTooLarge, message);
                 return answer;
             }
@@ -265,42 +272,42 @@ impl Submission<'_> {
             fail(ErrorCode::KafkaStorageError, Str::from_static(producer_memory::EXHAUSTED));
             return answer;
         }
-        let place = produce.places.len();
-        produce.places.push(Place {
+        let slot = produce.slots.len();
+        produce.slots.push(BatchSlot {
             topic: topic_index,
             partition: produce.response.responses[topic_index].partitions.len(),
             finished: false,
             counted: Arc::clone(topic),
-            confirmed_by: (self.acks == Acks::All).then(|| Arc::clone(&partition)),
+            quorum_partition: (self.acks == Acks::All).then(|| Arc::clone(&partition)),
             bytes: 0,
             records: 0,
         });
         produce.unfinished += 1;
-        let token = PendingProduce::token(self.number, place);
+        let token = PendingProduce::token(self.number, slot);
         let completion = Completion::Queue(Arc::clone(self.completions), token);
         let producer = (header.producer_id, header.producer_epoch);
         if header.is_transactional()
             && let Some(asked) = partition.question(producer.0, producer.1)
         {
-            let (sender, verdict) = oneshot::channel();
+            let (sender, check_result) = oneshot::channel();
             produce.joining.push(Joining {
                 topic: Arc::clone(&topic.info.name),
                 partition: data.index,
                 producer,
                 batch: validated,
                 asked,
-                verdict: sender,
+                check_result: sender,
             });
-            produce.checks.push(Check { place, partition, acks: self.acks, completion, verdict });
+            produce.checks.push(Check { slot, partition, acks: self.acks, completion, check_result });
             return answer;
         }
         match validated {
             Validated::Whole(batch) => {
-                produce.places[place].count(&batch);
+                produce.slots[slot].count(&batch);
                 partition.append(batch, self.acks, completion);
             }
             Validated::Long(batch) => {
-                produce.checks.push(Check::start(batch, place, partition, self.acks, completion));
+                produce.checks.push(Check::start(batch, slot, partition, self.acks, completion));
             }
         }
         answer
@@ -308,11 +315,11 @@ impl Submission<'_> {
 }
 
 fn denied(code: ErrorCode) -> (ErrorCode, Str) {
-    (code, Str::from_static("no ACL allows this client to write here"))
+    (code, Str::from_static("no ACL authorizes this write"))
 }
 
-/// Why a batch that all replicas in sync should have is not taken, if too few are in sync.
-fn lacks_replicas(topic: &Topic, partition: &Partition) -> Option<String> {
+/// Returns an error message if the ISR is too small for an acks=all write.
+fn min_isr_error(topic: &Topic, partition: &Partition) -> Option<String> {
     let index = usize::try_from(partition.index()).ok()?;
     let replicas =
         topic.info.partitions.get(index).map_or(1, Vec::len) - topic.info.moving(partition.index()).0.len();
@@ -325,14 +332,14 @@ fn lacks_replicas(topic: &Topic, partition: &Partition) -> Option<String> {
     (in_sync < needed).then(|| format!("{in_sync} of {factor} replicas are in sync, {needed} are needed"))
 }
 
-/// Turns an answer into that of a refused batch.
+/// Sets the error code, message and record errors for a batch that failed validation.
 fn refuse_batch(answer: &mut PartitionResponse, error: &BatchError) {
     let message = match error {
         BatchError::Refused(records) => format!(
-            "{} record(s) refused, the first: record {}, {}",
+            "{} record(s) rejected; first: record {}, {}",
             records.len(),
             records[0].index,
-            in_words(records[0].reason)
+            format_reason(records[0].reason)
         ),
         other => other.to_string(),
     };
@@ -340,8 +347,8 @@ fn refuse_batch(answer: &mut PartitionResponse, error: &BatchError) {
     answer.record_errors = record_errors(error);
 }
 
-/// Writes times as dates.
-fn in_words(reason: log_store::batch::RefusalReason) -> String {
+/// Formats the reason for rejecting a record, showing timestamps as dates.
+fn format_reason(reason: log_store::batch::RefusalReason) -> String {
     use alluvium_formats::time::Rfc3339;
     match reason {
         log_store::batch::RefusalReason::Timestamp { timestamp, earliest, latest } => {
@@ -363,13 +370,13 @@ fn record_errors(error: &BatchError) -> Vec<RecordError> {
         .iter()
         .map(|record| RecordError {
             batch_index: record.index,
-            message: Some(Str::from(in_words(record.reason))),
+            message: Some(Str::from(format_reason(record.reason))),
         })
         .collect()
 }
 
-/// From version 10 on an answer with error 6 names the leader and its address.
-fn name_leaders(broker: &Broker, version: i16, listener: usize, response: &mut ProduceResponse) {
+/// From version 10, adds the current leader and its address to each NOT_LEADER_OR_FOLLOWER result.
+fn set_current_leaders(broker: &Broker, version: i16, listener: usize, response: &mut ProduceResponse) {
     if version < 10 {
         return;
     }
@@ -394,7 +401,7 @@ fn name_leaders(broker: &Broker, version: i16, listener: usize, response: &mut P
     response.node_endpoints = node_endpoints(broker, listener, &named);
 }
 
-/// The addresses of brokers for clients of a listener, as answers with error 6 have them.
+/// Returns the advertised addresses of `nodes` on a listener, for the leader hints sent with NOT_LEADER_OR_FOLLOWER.
 pub fn node_endpoints(
     broker: &Broker,
     listener: usize,

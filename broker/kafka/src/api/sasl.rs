@@ -1,5 +1,6 @@
-//! SaslHandshake (17), versions 0 and 1, and SaslAuthenticate (36), versions 0 to 2, outside of a sign-in: both get error 34. The sign-in
-//! itself is in `connection/sign_in.rs`.
+//! SaslHandshake (17), versions 0 and 1, and SaslAuthenticate (36), versions 0 to 2. The connection performs
+//! authentication itself, so these handlers only see requests sent outside a SASL exchange, and return
+//! ILLEGAL_SASL_STATE.
 
 use alluvium_protocol::{
     ErrorCode, Str,
@@ -21,7 +22,7 @@ pub(super) async fn authenticate(
 ) -> SaslAuthenticateResponse {
     SaslAuthenticateResponse {
         error_code: ErrorCode::IllegalSaslState.number(),
-        error_message: Some(Str::from_static("no sign-in is under way on this connection")),
+        error_message: Some(Str::from_static("no SASL authentication is in progress on this connection")),
         ..Default::default()
     }
 }

@@ -1,6 +1,8 @@
-//! ShareFetch (78) and ShareAcknowledge (79), versions 1 and 2: a member of a share group says what became of its records, and gets more.
+//! ShareFetch (78) and ShareAcknowledge (79), versions 1 and 2: a share group member acknowledges records and acquires
+//! new ones.
 //!
-//! Version 2 brings a strict limit of records (KIP-1206) and the renewal of locks (KIP-1222). The second API is the first without a fetch.
+//! Version 2 adds a strict record limit (KIP-1206) and lock renewal (KIP-1222). ShareAcknowledge is handled as a
+//! ShareFetch that fetches nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,15 +24,15 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     access::{
-        Asker,
-        quotas::{Account, throttle_time_ms},
+        AccessCheck,
+        quotas::{TokenBucket, throttle_time_ms},
     },
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
     features,
     groups::settings::{GroupSettings, Reset},
     queues::{
-        Consumer, Reader, Verdicts,
+        AckRanges, Consumer, Reader,
         sessions::{CLOSES, OPENS},
     },
 };
@@ -42,10 +44,10 @@ use futures_util::future::join_all;
 use log_store::LogSlice;
 use replication::features::QUEUES;
 
-use super::{alter_configs::outcome, group_heartbeats::check_sharer};
+use super::{alter_configs::outcome, group_heartbeats::check_share_member_id};
 
-/// A fetch waits no longer, because its request takes memory meanwhile.
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+/// Cap on `max_wait_ms`, because a waiting request holds memory.
+const MAX_WAIT: Duration = Duration::from_secs(30);
 
 type Answers = BTreeMap<PartitionId, PartitionData>;
 
@@ -93,7 +95,7 @@ pub(super) async fn acknowledge(
     }
 }
 
-fn refusal(refused: Refused) -> ShareFetchResponse {
+fn refusal(refused: ServiceError) -> ShareFetchResponse {
     let (error_code, error_message) = refused.fields();
     ShareFetchResponse { error_code, error_message, ..Default::default() }
 }
@@ -103,7 +105,7 @@ async fn serve(
     context: &Context,
     request: ShareFetchRequest,
     fetches: bool,
-) -> Result<ShareFetchResponse, Refused> {
+) -> Result<ShareFetchResponse, ServiceError> {
     let reader = check(&request, fetches)?;
     features::raise(broker, (QUEUES, 1)).await?;
     let mut named: BTreeMap<PartitionId, Vec<&AcknowledgementBatch>> = BTreeMap::new();
@@ -125,13 +127,15 @@ async fn serve(
     }
     let partitions = session?;
     named.retain(|_, batches| !batches.is_empty());
-    let asker = Asker::new(broker, context);
+    let access = AccessCheck::new(broker, context);
     let mut stored = Vec::new();
     for (id, batches) in &named {
-        let verdicts =
-            asker.shares(id.0).map_err(Refused::from).and_then(|()| verdicts(batches, request.is_renew_ack));
-        let applied =
-            verdicts.and_then(|verdicts| broker.queues.acknowledge(broker, &reader, *id, &verdicts));
+        let acknowledgements = access
+            .shares(id.0)
+            .map_err(ServiceError::from)
+            .and_then(|()| acknowledgements(batches, request.is_renew_ack));
+        let applied = acknowledgements
+            .and_then(|acknowledgements| broker.queues.acknowledge(broker, &reader, *id, &acknowledgements));
         stored.push(async { applied?.await });
     }
     if request.share_session_epoch == CLOSES {
@@ -152,63 +156,69 @@ async fn serve(
 }
 
 fn wait_of(request: &ShareFetchRequest) -> Duration {
-    Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(LONGEST_WAIT)
+    Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(MAX_WAIT)
 }
 
-fn check(request: &ShareFetchRequest, fetches: bool) -> Result<Reader, Refused> {
+fn check(request: &ShareFetchRequest, fetches: bool) -> Result<Reader, ServiceError> {
     let [group, member] = [&request.group_id, &request.member_id].map(|id| id.as_deref().unwrap_or_default());
-    check_sharer(member)?;
+    check_share_member_id(member)?;
     let mut partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
     let wrong = match request.share_session_epoch {
-        _ if group.is_empty() || group.len() > i16::MAX as usize => "a group's name has 1 to 32767 bytes",
+        _ if group.is_empty() || group.len() > i16::MAX as usize => {
+            "a group name must be 1 to 32767 bytes long"
+        }
         OPENS if !fetches => return Err(ErrorCode::InvalidShareSessionEpoch.into()),
         OPENS if partitions.any(|it| !it.acknowledgement_batches.is_empty()) => {
-            "the first request of a session acknowledges nothing"
+            "the first request of a share session must not contain acknowledgements"
         }
         _ if request.is_renew_ack
             && [request.max_bytes, request.min_bytes, request.max_records, request.max_wait_ms] != [0; 4] =>
         {
-            "a request that renews locks fetches nothing"
+            "a request that renews locks must not fetch records"
         }
         _ => return Ok(Reader { group: group.into(), member: member.into() }),
     };
-    Err(Refused::invalid(wrong))
+    Err(ServiceError::invalid(wrong))
 }
 
-fn verdicts(batches: &[&AcknowledgementBatch], may_renew: bool) -> Result<Verdicts, Refused> {
-    let (mut verdicts, mut before) = (Verdicts::new(), -1);
+fn acknowledgements(batches: &[&AcknowledgementBatch], may_renew: bool) -> Result<AckRanges, ServiceError> {
+    let (mut acknowledgements, mut before) = (AckRanges::new(), -1);
     for &&AcknowledgementBatch { first_offset, last_offset, acknowledge_types: ref types } in batches {
         if first_offset <= std::mem::replace(&mut before, last_offset) || first_offset > last_offset {
-            return Err(Refused::invalid("the acknowledged ranges are not in order"));
+            return Err(ServiceError::invalid("the acknowledged ranges are not in order"));
         }
         if types.len() != 1 && types.len() as i64 - 1 != last_offset - first_offset {
-            return Err(Refused::invalid("a range has one type of acknowledgement, or one for each offset"));
+            return Err(ServiceError::invalid(
+                "a range must have either one acknowledgement type or one per offset",
+            ));
         }
         for (offset, kind) in (first_offset..=last_offset).zip(types) {
-            let verdict = match kind {
-                // 0: the offset has no record
+            let ack_type = match kind {
+                // Type 0 (GAP) means that there is no record at this offset.
                 0 | 1 => Verdict::Accept,
                 2 => Verdict::Release,
                 3 => Verdict::Reject,
                 4 if may_renew => Verdict::Renew,
                 _ => {
-                    return Err(Refused::invalid(format!(
+                    return Err(ServiceError::invalid(format!(
                         "this request cannot have acknowledgements of type {kind}"
                     )));
                 }
             };
-            match verdicts.last_mut() {
-                Some((range, last)) if offset > first_offset && *last == verdict => {
+            match acknowledgements.last_mut() {
+                Some((range, last)) if offset > first_offset && *last == ack_type => {
                     *range = *range.start()..=offset
                 }
-                _ => verdicts.push((offset..=if types.len() == 1 { last_offset } else { offset }, verdict)),
+                _ => acknowledgements
+                    .push((offset..=if types.len() == 1 { last_offset } else { offset }, ack_type)),
             }
         }
     }
-    Ok(verdicts)
+    Ok(acknowledgements)
 }
 
-/// Waits for records and adds them to the answer. Returns the client's delay: one that is over its quota gets no records, and no locks.
+/// Waits for records, acquires them and adds them to the response. Returns the throttle time. A client that is over its
+/// quota acquires no records.
 async fn deliver(
     broker: &Arc<Broker>,
     context: &Context,
@@ -216,21 +226,21 @@ async fn deliver(
     reader: &Reader,
     mut partitions: Vec<PartitionId>,
     answers: &mut Answers,
-) -> Result<Duration, Refused> {
-    let account = Account::of(broker, context, replication::access::Quota::Fetch);
+) -> Result<Duration, ServiceError> {
+    let account = TokenBucket::of(broker, context, replication::access::Quota::Fetch);
     if let Some(delay) = account.as_ref().map(|account| account.take(0.0)).filter(|delay| !delay.is_zero()) {
         return Ok(delay);
     }
-    let mut screen = |asker: &Asker<'_>, partitions: &mut Vec<PartitionId>| {
+    let mut screen = |access: &AccessCheck<'_>, partitions: &mut Vec<PartitionId>| {
         partitions.retain(|id| {
-            asker
+            access
                 .shares(id.0)
                 .map_err(|code| answers.entry(*id).or_default().error_code = code.number())
                 .is_ok()
         });
     };
-    let asker = Asker::new(broker, context);
-    screen(&asker, &mut partitions);
+    let access = AccessCheck::new(broker, context);
+    screen(&access, &mut partitions);
     let (user, budget) = (&context.principal, broker.budget.of(context));
     broker
         .queues
@@ -246,10 +256,10 @@ async fn deliver(
     if broker.queues.sessions.has_moved(context, reader) {
         return Err(ErrorCode::ShareSessionNotFound.into());
     }
-    if asker.is_outdated() {
-        let asker = Asker::new(broker, context);
-        asker.joins(&reader.group)?;
-        screen(&asker, &mut partitions);
+    if access.is_outdated() {
+        let access = AccessCheck::new(broker, context);
+        access.joins(&reader.group)?;
+        screen(&access, &mut partitions);
     }
     let whole_batches = request.share_acquire_mode == 0;
     let room = Room {
@@ -270,7 +280,8 @@ async fn deliver(
     Ok(account.map_or(Duration::ZERO, |account| account.take(bytes as f64)))
 }
 
-/// Neighbours with the same number of deliveries make a range. One that has `size` records ends with its batch.
+/// Groups consecutive offsets with the same delivery count into ranges. Once a range has `size` records, it ends at the
+/// next batch boundary.
 fn ranges(records: &[(Sighting, i16)], size: i32) -> Vec<AcquiredRecords> {
     let mut ranges: Vec<AcquiredRecords> = Vec::new();
     for &(Sighting { offset, batch, .. }, delivery_count) in records {
@@ -287,7 +298,7 @@ fn ranges(records: &[(Sighting, i16)], size: i32) -> Vec<AcquiredRecords> {
     ranges
 }
 
-/// Sorts the answers by topic, and names the leaders of the partitions that are led elsewhere.
+/// Groups the partition results by topic, and adds the current leader to NOT_LEADER_OR_FOLLOWER errors.
 fn response(broker: &Broker, context: &Context, reader: &Reader, answers: Answers) -> ShareFetchResponse {
     let image = broker.node.metadata();
     let (mut responses, mut leaders) = (Vec::<TopicResponse>::new(), BTreeSet::new());

@@ -1,7 +1,8 @@
 //! DescribeShareGroupOffsets (90), versions 0 and 1, AlterShareGroupOffsets (91) and DeleteShareGroupOffsets (92), version 0.
 //!
-//! Version 1 of the first brings the lag: all unfinished records, delayed and locked ones among them (KIP-1226). The other two need a group
-//! without members. A tagged field of our own asks for the records by state.
+//! DescribeShareGroupOffsets v1 adds the lag: all unfinished records, including delayed and acquired ones (KIP-1226).
+//! An Alluvium-specific tagged field requests record counts by state. Altering or deleting offsets requires an empty
+//! group.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,7 +23,7 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
     features,
     queues::{calls, offsets::standings},
 };
@@ -63,9 +64,9 @@ pub(super) async fn alter(
         let partitions =
             partitions.into_iter().map(|alter::RequestPartition { partition_index, start_offset }| {
                 let (error_code, error_message) = if !(0..count).contains(&partition_index) {
-                    Refused::from(ErrorCode::UnknownTopicOrPartition).fields()
+                    ServiceError::from(ErrorCode::UnknownTopicOrPartition).fields()
                 } else if start_offset < 0 {
-                    Refused::invalid("the offset is negative").fields()
+                    ServiceError::invalid("the offset is negative").fields()
                 } else {
                     starts.entry((topic_id, count)).or_default().insert(partition_index, start_offset);
                     (0, None)
@@ -91,7 +92,7 @@ pub(super) async fn alter(
             Ok(())
         });
         moved.await?;
-        calls::tell_leaders(broker, &group).await;
+        calls::notify_leaders(broker, &group).await;
         Ok(())
     };
     let (error_code, error_message) = outcome(moved.await);
@@ -113,16 +114,17 @@ pub(super) async fn delete(
             let (error_code, error_message) =
                 match ledger.forget(group, |id| id == topic_id, &mut written.records) {
                     true => (0, None),
-                    false => {
-                        Refused::new(ErrorCode::UnknownTopicOrPartition, "the group has not read this topic")
-                            .fields()
-                    }
+                    false => ServiceError::new(
+                        ErrorCode::UnknownTopicOrPartition,
+                        "the group has not read this topic",
+                    )
+                    .fields(),
                 };
             responses.push(delete::ResponseTopic { topic_name, topic_id, error_code, error_message });
         }
         Ok(())
     });
-    let (error_code, error_message) = outcome(deleted.await.map_err(Refused::from));
-    calls::tell_leaders(broker, group).await;
+    let (error_code, error_message) = outcome(deleted.await.map_err(ServiceError::from));
+    calls::notify_leaders(broker, group).await;
     DeleteShareGroupOffsetsResponse { error_code, error_message, responses, throttle_time_ms: 0 }
 }

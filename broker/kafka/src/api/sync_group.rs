@@ -1,6 +1,7 @@
-//! SyncGroup (14), versions 0 to 5: the leader hands in the assignment, every member gets its part.
+//! SyncGroup (14), versions 0 to 5: the group leader submits the assignment, and each member receives its own part.
 //!
-//! Version 3 brings static members (KIP-345), 4 is flexible, 5 carries protocol type and name, which must agree.
+//! Version 3 adds static members (KIP-345) and version 4 is flexible. Version 5 adds the protocol type and name, which
+//! must match the group's.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use consumer_groups::{
     request::{SyncGroup, SyncedGroup},
 };
 
-/// Answers a request, once the leader has handed in the assignment.
+/// Responds once the group leader has submitted the assignment.
 pub async fn handle(broker: &Arc<Broker>, context: &Context, request: SyncGroupRequest) -> SyncGroupResponse {
     match sync(broker, context, request).await {
         Ok(synced) => SyncGroupResponse {
@@ -49,11 +50,11 @@ async fn sync(
             .map(|given| (Arc::from(&*given.member_id), Bytes::copy_from_slice(&given.assignment)))
             .collect(),
     };
-    // Keep nothing of the frame while waiting for the leader.
+    // Release the request buffer before waiting for the group leader.
     drop(request);
     let group_id = Arc::clone(&sync.group_id);
     match broker.groups.ask_for(broker, context, &group_id, Request::SyncGroup(sync)).await? {
         Response::SyncGroup(result) => result,
-        other => unreachable!("{other:?} to SyncGroup"),
+        other => unreachable!("unexpected response to SyncGroup: {other:?}"),
     }
 }

@@ -1,11 +1,11 @@
-//! TxnOffsetCommit (28), versions 0 to 5: a group stores how far it has read once a producer's transaction is committed.
+//! TxnOffsetCommit (28), versions 0 to 5: commits a group's offsets as part of a producer's transaction.
 //!
-//! | version | brings |
+//! | version | adds |
 //! | --- | --- |
 //! | 2 | leader epochs (KIP-320) |
-//! | 3 | flexible; the member that reads, so that one that was replaced commits nothing (KIP-447) |
-//! | 4 | error 120 (KIP-890) |
-//! | 5 | the group's offsets become part of the transaction by themselves |
+//! | 3 | flexible encoding; member ID and generation, to fence zombie consumers (KIP-447) |
+//! | 4 | TRANSACTION_ABORTABLE (KIP-890) |
+//! | 5 | the offsets partition is added to the transaction implicitly |
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -28,7 +28,6 @@ use consumer_groups::{
     transactions::Partitions,
 };
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     context: &Context,
@@ -99,7 +98,8 @@ async fn commit(
         let partitions = Partitions::from([(Arc::from(CONSUMER_OFFSETS), BTreeSet::from([index]))]);
         join(broker, &request.transactional_id, producer, &partitions, joins).await.map_err(|code| match code
         {
-            // the partition was not added
+            // The offsets partition was not added to the transaction. Versions before 4 do not support
+            // TRANSACTION_ABORTABLE.
             ErrorCode::TransactionAbortable if version < 4 => ErrorCode::InvalidTxnState,
             ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
             code => code,
@@ -107,7 +107,8 @@ async fn commit(
     };
     let results = broker.groups.commit_in_transaction(broker, context, commit, producer, join).await;
     let results = results.map_err(|code| match code {
-        // the group's coordinator is one, whatever goes wrong in its partition
+        // The client is talking to a group coordinator, so report errors of the offsets partition as coordinator
+        // errors.
         ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
         ErrorCode::CoordinatorLoadInProgress if version <= 1 => ErrorCode::CoordinatorNotAvailable,
         code => code,

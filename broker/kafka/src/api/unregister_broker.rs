@@ -1,6 +1,7 @@
-//! UnregisterBroker (64), version 0: takes a broker out of the cluster (KIP-631).
+//! UnregisterBroker (64), version 0: decommissions a broker (KIP-631).
 //!
-//! Its replicas go to other brokers first. The answer comes once that has begun; the broker is in the metadata until it is done.
+//! The broker's replicas are first moved to other brokers. The response is sent when decommissioning starts, and the
+//! broker stays in the metadata until it finishes.
 
 use std::sync::Arc;
 
@@ -10,12 +11,11 @@ use alluvium_protocol::{
 };
 use alluvium_service::{
     broker::{Broker, Context},
-    error::Refused,
+    error::ServiceError,
 };
 
 use super::alter_configs::{outcome, set_state};
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,
@@ -26,7 +26,7 @@ pub(crate) async fn handle(
         true => set_state(broker, request.broker_id, "leaves").await,
         false => {
             let reason = format!("there is no broker {}", request.broker_id);
-            Err(Refused::new(ErrorCode::BrokerIdNotRegistered, reason))
+            Err(ServiceError::new(ErrorCode::BrokerIdNotRegistered, reason))
         }
     };
     let (error_code, error_message) = outcome(left);

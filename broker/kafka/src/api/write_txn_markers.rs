@@ -1,10 +1,9 @@
 //! WriteTxnMarkers (27), versions 1 to 2: ends transactions in partitions that this broker leads.
 //!
-//! | version | brings |
-//! | --- | --- |
-//! | 2 | whether the marker has a later epoch than the transaction's batches (KIP-1228) |
+//! Version 2 adds the transaction version, which says whether the marker has a higher producer epoch than the
+//! transaction's batches (KIP-1228).
 //!
-//! The coordinators of transactions send it, and `kafka-transactions abort`, for one that nobody else ends.
+//! Sent by transaction coordinators, and by `kafka-transactions abort` for a hanging transaction.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,7 +20,6 @@ use alluvium_service::{
 };
 use log_store::Marker;
 
-/// Answers a request.
 pub(crate) async fn handle(
     broker: &Arc<Broker>,
     _: &Context,

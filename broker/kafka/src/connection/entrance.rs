@@ -1,7 +1,7 @@
-//! What a client of a listener goes through before its first request: TLS, then the sign-in.
+//! Connection setup before a client's first request: the TLS handshake, then SASL authentication.
 //!
-//! Both run on a thread of their own, so that their cryptography never delays the clients that are in already. Each has ten seconds, and a
-//! frame has at most `sasl.server.max.receive.size` bytes.
+//! Both run on a dedicated thread, so that their cryptography never delays established connections. Each times out
+//! after ten seconds, and frames are limited to `sasl.server.max.receive.size` bytes.
 
 use std::sync::Arc;
 
@@ -15,15 +15,15 @@ use tokio::net::TcpStream;
 
 use super::{
     Close,
-    sign_in::{Session, SignIn},
+    sign_in::{Authentication, Session},
 };
 use crate::KafkaBroker;
 
-/// A client that may send requests.
+/// A connection that has completed setup and may send requests.
 pub(super) struct Admitted {
     pub(super) socket: Socket,
     pub(super) context: Context,
-    /// What it has sent already.
+    /// Bytes that were read during setup but not consumed.
     pub(super) incoming: BytesMut,
     pub(super) session: Option<Session>,
 }
@@ -63,7 +63,7 @@ async fn greet(
     let mut admitted = Admitted::new(socket, context);
     if let Some(sasl) = &entrance.sasl {
         let Admitted { socket, context, incoming, session } = &mut admitted;
-        *session = Some(SignIn { broker, sasl, socket, context, incoming }.first().await?);
+        *session = Some(Authentication { broker, sasl, socket, context, incoming }.first().await?);
     }
     Ok(admitted)
 }

@@ -1,11 +1,12 @@
-//! The frames of a sign-in (KIP-43, KIP-152), and of another one on the same connection (KIP-368).
+//! The wire protocol for SASL authentication (KIP-43, KIP-152) and re-authentication (KIP-368).
 //!
 //! ```text
 //! [ApiVersions] -> SaslHandshake v1 -> SaslAuthenticate, until the mechanism is done
-//!                  SaslHandshake v0 -> the mechanism's messages, each with a length and nothing else
+//!                  SaslHandshake v0 -> raw length-prefixed SASL messages
 //! ```
-//! Any other request ends the connection. Every refusal has the same words, and leaves `connection.failed.authentication.delay.ms` after
-//! the client's message came, so neither shows whether the user exists.
+//! Any other request closes the connection. Every authentication failure has the same message and is sent
+//! `connection.failed.authentication.delay.ms` after the client's message arrived, so neither the text nor the
+//! timing reveals whether the user exists.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ use alluvium_protocol::{
 };
 use alluvium_security::{
     Principal, StoredUser,
-    sasl::{Expected, Mechanism, Next, Sasl, SignedIn, oauth},
+    sasl::{Authenticated, Expected, Mechanism, Next, Sasl, oauth},
     socket::Socket,
 };
 use alluvium_service::{access::audit, broker::Context};
@@ -34,12 +35,12 @@ use tokio::{
 use super::{Close, other_protocol};
 use crate::{KafkaBroker, api, api::Started};
 
-/// How long a sign-in may take.
+/// Timeout for the whole SASL exchange.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A client signs in again at most this often.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum time between re-authentications.
+const MIN_REAUTH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that has signed in.
+/// An authenticated SASL session.
 #[derive(Debug)]
 pub(super) struct Session {
     mechanism: Mechanism,
@@ -50,24 +51,24 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Whether this frame begins another sign-in.
+    /// Whether `frame` starts a permitted re-authentication.
     pub(super) fn is_renewed_by(&self, frame: &[u8]) -> bool {
         key_and_version(frame) == Some((SaslHandshakeRequest::KEY, 1))
             && self.lifetime.is_some()
-            && (!self.is_renewed || self.begun.elapsed() >= PAUSE)
+            && (!self.is_renewed || self.begun.elapsed() >= MIN_REAUTH_INTERVAL)
     }
 
-    /// Fails if the session is over.
+    /// Fails if the session has expired.
     pub(super) fn check(&self) -> Result<(), Close> {
         match self.lifetime.is_some_and(|lifetime| self.begun.elapsed() > lifetime) {
-            true => Err(Close::SignIn(format!("the session of {:?} has expired", self.user))),
+            true => Err(Close::Authentication(format!("the session of {:?} has expired", self.user))),
             false => Ok(()),
         }
     }
 }
 
-/// A connection while its client signs in.
-pub(super) struct SignIn<'a> {
+/// The connection state needed for a SASL exchange.
+pub(super) struct Authentication<'a> {
     pub(super) broker: &'a Arc<KafkaBroker>,
     pub(super) sasl: &'a Sasl,
     pub(super) socket: &'a mut Socket,
@@ -75,12 +76,12 @@ pub(super) struct SignIn<'a> {
     pub(super) incoming: &'a mut BytesMut,
 }
 
-impl SignIn<'_> {
-    /// The sign-in of a new connection.
+impl Authentication<'_> {
+    /// Authenticates a new connection.
     pub(super) async fn first(mut self) -> Result<Session, Close> {
-        in_time(async {
+        with_timeout(async {
             let mut frame = self.frame().await?;
-            // A client may ask for the versions until it has got them.
+            // A client may repeat ApiVersions until it gets a successful response.
             let mut has_versions = false;
             while !has_versions && matches!(key_and_version(&frame), Some((ApiVersionsRequest::KEY, _))) {
                 if let Started::Task { future, .. } =
@@ -97,19 +98,21 @@ impl SignIn<'_> {
         .await
     }
 
-    /// Another one, which has to be of the same user by the same mechanism.
+    /// Re-authenticates. The user and the mechanism must stay the same.
     pub(super) async fn again(
         mut self,
         handshake: Bytes,
         before: Option<&Session>,
     ) -> Result<Session, Close> {
-        in_time(self.exchange(handshake, before)).await
+        with_timeout(self.exchange(handshake, before)).await
     }
 
     async fn exchange(&mut self, handshake: Bytes, before: Option<&Session>) -> Result<Session, Close> {
         let (mechanism, is_bare) = self.handshake(handshake).await?;
         if before.is_some_and(|before| before.mechanism != mechanism) {
-            return Err(Close::SignIn("the client signs in again by another mechanism".to_owned()));
+            return Err(Close::Authentication(
+                "the client tried to re-authenticate with another mechanism".to_owned(),
+            ));
         }
         let mut expected = Expected::First(mechanism);
         loop {
@@ -122,18 +125,18 @@ impl SignIn<'_> {
                     self.reply(header, answer, None).await?;
                     continue;
                 }
-                Ok((answer, Next::Done(signed_in)))
-                    if before.is_none_or(|before| before.user == signed_in.user) =>
+                Ok((answer, Next::Done(authenticated)))
+                    if before.is_none_or(|before| before.user == authenticated.user) =>
                 {
-                    self.context.principal = Principal::user(&signed_in.user);
+                    self.context.principal = Principal::user(&authenticated.user);
                     self.context.stored_user =
-                        StoredUser::find(&access, &signed_in.user).filter(|_| signed_in.is_stored);
-                    audit::signed_in(self.broker, self.context, mechanism.name());
-                    let lifetime = self.lifetime(&signed_in);
+                        StoredUser::find(&access, &authenticated.user).filter(|_| authenticated.is_stored);
+                    audit::authenticated(self.broker, self.context, mechanism.name());
+                    let lifetime = self.lifetime(&authenticated);
                     self.reply(header, answer, lifetime).await?;
                     return Ok(Session {
                         mechanism,
-                        user: signed_in.user,
+                        user: authenticated.user,
                         begun: Instant::now(),
                         lifetime,
                         is_renewed: before.is_some(),
@@ -145,7 +148,8 @@ impl SignIn<'_> {
             audit::refused(self.broker, self.context, mechanism.name(), &reason);
             sleep_until(arrived + self.sasl.settings.failure_delay).await;
             if mechanism == Mechanism::OauthBearer {
-                // The client has to acknowledge this before it gets the error (RFC 7628, 3.2.3).
+                // The client must acknowledge this error challenge before the server fails the exchange (RFC 7628,
+                // 3.2.3).
                 self.reply(header, oauth::REFUSAL.to_owned(), None).await?;
                 (header, _) = self.message(is_bare).await?;
             }
@@ -164,7 +168,8 @@ impl SignIn<'_> {
         }
     }
 
-    /// Answers a handshake. Returns the mechanism, and whether its messages come without Kafka's header.
+    /// Handles SaslHandshake. Returns the mechanism, and whether the SASL messages follow without Kafka request headers
+    /// (v0).
     async fn handshake(&mut self, frame: Bytes) -> Result<(Mechanism, bool), Close> {
         let (header, request) = decode::<SaslHandshakeRequest>(frame)?;
         let enabled = &self.sasl.settings.mechanisms;
@@ -176,20 +181,21 @@ impl SignIn<'_> {
             sleep(self.sasl.settings.failure_delay).await;
         }
         self.answer::<SaslHandshakeRequest>(&header, &response).await?;
-        let unknown =
-            || Close::SignIn("the client's mechanism is not among sasl.enabled.mechanisms".to_owned());
+        let unknown = || {
+            Close::Authentication("the client's mechanism is not among sasl.enabled.mechanisms".to_owned())
+        };
         Ok((chosen.ok_or_else(unknown)?, header.api_version == 0))
     }
 
-    /// The shorter of `connections.max.reauth.ms` and the rest of the token's life.
-    fn lifetime(&self, signed_in: &SignedIn) -> Option<Duration> {
+    /// The session lifetime: `connections.max.reauth.ms` or the time until the token expires, whichever is shorter.
+    fn lifetime(&self, authenticated: &Authenticated) -> Option<Duration> {
         let rest = |end_ms: i64| {
             Duration::from_millis(end_ms.saturating_sub(self.broker.clock.now_ms()).max(1).unsigned_abs())
         };
-        self.sasl.settings.session.into_iter().chain(signed_in.expires_ms.map(rest)).min()
+        self.sasl.settings.session.into_iter().chain(authenticated.expires_ms.map(rest)).min()
     }
 
-    /// The next message of the mechanism, with the header of its request.
+    /// Reads the next SASL message, and its request header if it has one.
     async fn message(&mut self, is_bare: bool) -> Result<(Option<RequestHeader>, Bytes), Close> {
         let frame = self.frame().await?;
         if is_bare {
@@ -237,7 +243,7 @@ impl SignIn<'_> {
         Ok(self.socket.send(&api::joined(pieces)).await?)
     }
 
-    /// The next frame. Its buffer grows with the bytes that come, not with the length that the client names.
+    /// Reads the next frame. The buffer grows as bytes arrive, instead of trusting the client's length prefix.
     async fn frame(&mut self) -> Result<Bytes, Close> {
         let limit = self.sasl.settings.frame_bytes;
         loop {
@@ -260,16 +266,17 @@ impl SignIn<'_> {
     }
 }
 
-async fn in_time(sign_in: impl Future<Output = Result<Session, Close>>) -> Result<Session, Close> {
-    let late = |_| Close::SignIn(format!("the client did not sign in within {} s", PATIENCE.as_secs()));
+async fn with_timeout(sign_in: impl Future<Output = Result<Session, Close>>) -> Result<Session, Close> {
+    let late =
+        |_| Close::Authentication(format!("the client did not authenticate within {} s", PATIENCE.as_secs()));
     timeout(PATIENCE, sign_in).await.map_err(late)?
 }
 
-/// The request that the sign-in needs next.
+/// Decodes the request that the SASL exchange expects next. Any other request is an error.
 fn decode<R: Request>(frame: Bytes) -> Result<(RequestHeader, R), Close> {
-    let is_it = api::served(&frame).is_some_and(|api| api.key == R::KEY);
-    let parts = RequestHeader::decode(frame, R::FLEXIBLE).ok().filter(|_| is_it);
+    let is_expected = api::served(&frame).is_some_and(|api| api.key == R::KEY);
+    let parts = RequestHeader::decode(frame, R::FLEXIBLE).ok().filter(|_| is_expected);
     parts.and_then(|(header, body)| Some((header, decode_request(body).ok()?))).ok_or_else(|| {
-        Close::SignIn("a request came before the sign-in; clients need security.protocol=SASL_SSL or SASL_PLAINTEXT here".to_owned())
+        Close::Authentication("received a request before authentication; this listener requires security.protocol=SASL_SSL or SASL_PLAINTEXT".to_owned())
     })
 }

@@ -1,4 +1,4 @@
-//! Answers to a client in TLS. They pass through memory, because every byte has to be sealed.
+//! Writes responses to TLS clients. All data is copied through memory, because it must be encrypted.
 
 use std::{
     future::Future,
@@ -17,14 +17,14 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-use super::{Ahead, Output, PIECE_BYTES, TURN_BYTES, prepare};
+use super::{Output, PIECE_BYTES, ReadAhead, TURN_BYTES, prepare};
 
-/// Bytes that are collected from pieces in memory before they are sealed: four of TLS's records.
+/// How many in-memory bytes are gathered before encryption: four TLS records.
 const COLLECTED_BYTES: usize = 64 << 10;
 
 impl Output {
-    /// As [`Output::poll_write`].
-    pub(super) fn poll_seal(
+    /// The TLS counterpart of `Output::poll_write`.
+    pub(super) fn poll_write_tls(
         &mut self,
         stream: &mut TlsStream<BufReader<TcpStream>>,
         context: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl Output {
         Poll::Ready(Ok(()))
     }
 
-    /// The next bytes of the queue.
+    /// Copies the next chunk of the queue into a buffer, reading from disk if necessary.
     fn poll_collect(&mut self, context: &mut Context<'_>, rounds: u64) -> Poll<io::Result<Bytes>> {
         if let Some(Piece::Slice(LogSlice::File { file, position, len })) = self.pieces.front() {
             let (file, position, len) = (Arc::clone(file), *position, *len);
@@ -68,7 +68,7 @@ impl Output {
                 let len = len.min(PIECE_BYTES as usize);
                 self.reading = Some(tokio::task::spawn_blocking(move || {
                     prepare(&*file, position..position + len as u64, ahead);
-                    if ahead != Ahead::System {
+                    if ahead != ReadAhead::System {
                         _ = file.advise(position..position + len as u64, Advice::WillNeed);
                     }
                     let mut buffer = vec![0; len];

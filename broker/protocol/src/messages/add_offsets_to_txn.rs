@@ -1,4 +1,5 @@
-//! AddOffsetsToTxn (25) adds the offsets of a group to a transaction: KIP-98, KIP-588 error 90 v2, KIP-890 error 120 v4.
+//! AddOffsetsToTxn (25) adds a group's offsets to a transaction (KIP-98). v2 adds PRODUCER_FENCED (KIP-588), and v4
+//! TRANSACTION_ABORTABLE (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that adds a group's offsets.
     AddOffsetsToTxnRequest {
         transactional_id: Str = ..;
         producer_id: i64 = ..;
@@ -22,7 +22,6 @@ impl Request for AddOffsetsToTxnRequest {
 }
 
 message! {
-    /// The answer.
     AddOffsetsToTxnResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! AddPartitionsToTxn (24) adds partitions to a transaction: KIP-98, KIP-588 error 90 v2, KIP-890 several transactions between brokers v4, error 120 v5.
+//! AddPartitionsToTxn (24) adds partitions to a transaction (KIP-98). v2 adds PRODUCER_FENCED (KIP-588), v4 batched
+//! inter-broker requests, and v5 TRANSACTION_ABORTABLE (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that adds partitions.
     AddPartitionsToTxnRequest {
         transactions: Vec<AddPartitionsToTxnTransaction> = 4..;
         v3_and_below_transactional_id: Str = ..=3;
@@ -23,7 +23,6 @@ impl Request for AddPartitionsToTxnRequest {
 }
 
 message! {
-    /// One transaction.
     AddPartitionsToTxnTransaction {
         transactional_id: Str = 4..;
         producer_id: i64 = 4..;
@@ -34,7 +33,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     AddPartitionsToTxnTopic {
         name: Str = ..;
         partitions: Vec<i32> = ..;
@@ -42,7 +40,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     AddPartitionsToTxnResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = 4..;
@@ -52,7 +49,6 @@ message! {
 }
 
 message! {
-    /// One transaction.
     AddPartitionsToTxnResult {
         transactional_id: Str = 4..;
         topic_results: Vec<AddPartitionsToTxnTopicResult> = 4..;
@@ -60,7 +56,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     AddPartitionsToTxnTopicResult {
         name: Str = ..;
         results_by_partition: Vec<AddPartitionsToTxnPartitionResult> = ..;
@@ -68,7 +63,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     AddPartitionsToTxnPartitionResult {
         partition_index: i32 = ..;
         partition_error_code: i16 = ..;

@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     AlterClientQuotasRequest {
         entries: Vec<QuotaAlteration> = ..;
         validate_only: bool = ..;
@@ -22,7 +21,7 @@ impl Request for AlterClientQuotasRequest {
 }
 
 message! {
-    /// The changes of one entity.
+    /// The quota changes for one entity.
     QuotaAlteration {
         entity: Vec<EntityData> = ..;
         ops: Vec<OpData> = ..;
@@ -30,7 +29,7 @@ message! {
 }
 
 message! {
-    /// The change of one quota.
+    /// Sets or removes one quota.
     OpData {
         key: Str = ..;
         value: f64 = ..;
@@ -39,7 +38,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     AlterClientQuotasResponse {
         throttle_time_ms: i32 = ..;
         entries: Vec<QuotaAlterationResult> = ..;
@@ -47,7 +45,6 @@ message! {
 }
 
 message! {
-    /// The result for one entity.
     QuotaAlterationResult {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

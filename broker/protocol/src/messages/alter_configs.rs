@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that replaces configurations.
     AlterConfigsRequest {
         resources: Vec<AlterConfigsResource> = ..;
         validate_only: bool = ..;
@@ -20,7 +19,6 @@ impl Request for AlterConfigsRequest {
 }
 
 message! {
-    /// The configurations of one topic or broker.
     AlterConfigsResource {
         resource_type: i8 = ..;
         resource_name: Str = ..;
@@ -29,7 +27,6 @@ message! {
 }
 
 message! {
-    /// One configuration.
     AlterableConfig {
         name: Str = ..;
         value: Option<Str> = ..;
@@ -37,7 +34,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     AlterConfigsResponse {
         throttle_time_ms: i32 = ..;
         responses: Vec<AlterConfigsResourceResponse> = ..;
@@ -45,7 +41,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic or broker.
     AlterConfigsResourceResponse {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

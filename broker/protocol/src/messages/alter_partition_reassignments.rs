@@ -1,19 +1,20 @@
-//! AlterPartitionReassignments (45) moves replicas to other brokers: KIP-455, KIP-860 may forbid another number of them v1.
+//! AlterPartitionReassignments (45) moves replicas to other brokers (KIP-455). v1 can forbid replication factor changes
+//! (KIP-860).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
-/// `pinning`: the balancer leaves the new assignments alone, as it does for Kafka's tools.
+/// `pinning` value: pin the new assignments, so that the balancer does not change them. This is the default, so it
+/// applies to Kafka's tools.
 pub const PIN: i8 = 0;
-/// `pinning`: it does so only for partitions that were pinned before.
+/// `pinning` value: keep each partition pinned or unpinned, as it was before.
 pub const KEEP_PINNING: i8 = 1;
-/// `pinning`: nothing moves, and the balancer may change the assignments from now on.
+/// `pinning` value: move nothing, but unpin the partitions so that the balancer may reassign them.
 pub const RELEASE: i8 = 2;
 
 message! {
-    /// The request that moves replicas.
     AlterPartitionReassignmentsRequest {
         timeout_ms: i32 = .., default 60000;
         allow_replication_factor_change: bool = 1.., default true;
@@ -29,7 +30,6 @@ impl Request for AlterPartitionReassignmentsRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     ReassignableTopic {
         name: Str = ..;
         partitions: Vec<ReassignablePartition> = ..;
@@ -37,7 +37,7 @@ message! {
 }
 
 message! {
-    /// Where the replicas of a partition are to be; null takes the present move back.
+    /// A partition's target replicas. Null cancels the reassignment in progress.
     ReassignablePartition {
         partition_index: i32 = ..;
         replicas: Option<Vec<i32>> = ..;
@@ -45,7 +45,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     AlterPartitionReassignmentsResponse {
         throttle_time_ms: i32 = ..;
         allow_replication_factor_change: bool = 1.., default true;
@@ -56,7 +55,6 @@ message! {
 }
 
 message! {
-    /// The results of one topic.
     ReassignableTopicResponse {
         name: Str = ..;
         partitions: Vec<ReassignablePartitionResponse> = ..;
@@ -64,7 +62,6 @@ message! {
 }
 
 message! {
-    /// Whether a partition's replicas move.
     ReassignablePartitionResponse {
         partition_index: i32 = ..;
         error_code: i16 = ..;

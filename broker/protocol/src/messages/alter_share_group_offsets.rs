@@ -1,4 +1,4 @@
-//! AlterShareGroupOffsets (91) moves a share group: KIP-932.
+//! AlterShareGroupOffsets (91) resets a share group's start offsets (KIP-932).
 
 use uuid::Uuid;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     AlterShareGroupOffsetsRequest {
         group_id: Str = ..;
         topics: Vec<RequestTopic> = ..;
@@ -16,7 +15,6 @@ message! {
 }
 
 message! {
-    /// One of `topics` of [`AlterShareGroupOffsetsRequest`].
     RequestTopic {
         topic_name: Str = ..;
         partitions: Vec<RequestPartition> = ..;
@@ -24,7 +22,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`RequestTopic`].
     RequestPartition {
         partition_index: i32 = ..;
         start_offset: i64 = ..;
@@ -38,7 +35,6 @@ impl Request for AlterShareGroupOffsetsRequest {
 }
 
 message! {
-    /// The answer.
     AlterShareGroupOffsetsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -48,7 +44,6 @@ message! {
 }
 
 message! {
-    /// One of `responses` of [`AlterShareGroupOffsetsResponse`].
     ResponseTopic {
         topic_name: Str = ..;
         topic_id: Uuid = ..;
@@ -57,7 +52,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`ResponseTopic`].
     ResponsePartition {
         partition_index: i32 = ..;
         error_code: i16 = ..;

@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     AlterUserScramCredentialsRequest {
         deletions: Vec<ScramCredentialDeletion> = ..;
         upsertions: Vec<ScramCredentialUpsertion> = ..;
@@ -41,7 +40,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     AlterUserScramCredentialsResponse {
         throttle_time_ms: i32 = ..;
         results: Vec<AlterUserScramCredentialsResult> = ..;
@@ -49,7 +47,6 @@ message! {
 }
 
 message! {
-    /// The result for one user.
     AlterUserScramCredentialsResult {
         user: Str = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! ApiVersions (18): KIP-511 client software v3, KIP-584 features v3, KIP-1022 zero minima v4.
+//! ApiVersions (18) lists the supported APIs. v3 adds the client software name (KIP-511) and features (KIP-584), and v4
+//! allows a minimum feature level of 0 (KIP-1022).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// Asks which APIs and versions are served.
     ApiVersionsRequest {
         client_software_name: Str = 3..;
         client_software_version: Str = 3..;
@@ -20,7 +20,7 @@ impl Request for ApiVersionsRequest {
 }
 
 message! {
-    /// The APIs and versions served. Its header is never flexible.
+    /// Unlike other responses, this one never uses the flexible header.
     ApiVersionsResponse {
         error_code: i16 = ..;
         api_keys: Vec<ApiVersion> = ..;
@@ -33,7 +33,6 @@ message! {
 }
 
 message! {
-    /// An API and its versions.
     ApiVersion {
         api_key: i16 = ..;
         min_version: i16 = ..;
@@ -42,7 +41,7 @@ message! {
 }
 
 message! {
-    /// A feature this broker can have.
+    /// The levels of a feature that this broker supports.
     SupportedFeature {
         name: Str = ..;
         min_version: i16 = ..;
@@ -51,7 +50,7 @@ message! {
 }
 
 message! {
-    /// A feature the cluster has.
+    /// The level of a feature that is in effect across the cluster.
     FinalizedFeature {
         name: Str = ..;
         max_version_level: i16 = ..;
@@ -59,7 +58,8 @@ message! {
     }
 }
 
-/// Whether the frame of a response has no error. In every version the code follows the length and the correlation id.
+/// Whether an encoded ApiVersions response reports success. In every version, the error code directly follows the
+/// length and correlation ID.
 pub fn is_granted(frame: &[u8]) -> bool {
     frame.get(8..10) == Some(&[0, 0])
 }

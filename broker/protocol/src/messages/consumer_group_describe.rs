@@ -1,4 +1,5 @@
-//! ConsumerGroupDescribe (69) shows members with what they have and are to get: KIP-848; their protocol v1.
+//! ConsumerGroupDescribe (69) lists members with their current and target assignments (KIP-848). v1 adds the member
+//! type.
 
 use uuid::Uuid;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ConsumerGroupDescribeRequest {
         group_ids: Vec<Str> = ..;
         include_authorized_operations: bool = ..;
@@ -22,7 +22,6 @@ impl Request for ConsumerGroupDescribeRequest {
 }
 
 message! {
-    /// The answer.
     ConsumerGroupDescribeResponse {
         throttle_time_ms: i32 = ..;
         groups: Vec<DescribedGroup> = ..;
@@ -30,7 +29,6 @@ message! {
 }
 
 message! {
-    /// One of `groups` of [`ConsumerGroupDescribeResponse`].
     DescribedGroup {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;
@@ -45,7 +43,6 @@ message! {
 }
 
 message! {
-    /// One of `members` of [`DescribedGroup`].
     Member {
         member_id: Str = ..;
         instance_id: Option<Str> = ..;
@@ -62,14 +59,12 @@ message! {
 }
 
 message! {
-    /// The field `assignment` of [`Member`].
     Assignment {
         topic_partitions: Vec<TopicPartitions> = ..;
     }
 }
 
 message! {
-    /// One of `topic_partitions` of [`Assignment`].
     TopicPartitions {
         topic_id: Uuid = ..;
         topic_name: Str = ..;

@@ -1,4 +1,4 @@
-//! ConsumerGroupHeartbeat (68) joins a group, stays in it and leaves it: KIP-848; patterns v1.
+//! ConsumerGroupHeartbeat (68) maintains membership in a consumer group (KIP-848). v1 adds regex subscriptions.
 
 use uuid::Uuid;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ConsumerGroupHeartbeatRequest {
         group_id: Str = ..;
         member_id: Str = ..;
@@ -24,7 +23,6 @@ message! {
 }
 
 message! {
-    /// One of `topic_partitions` of [`ConsumerGroupHeartbeatRequest`].
     TopicPartitions {
         topic_id: Uuid = ..;
         partitions: Vec<i32> = ..;
@@ -38,7 +36,6 @@ impl Request for ConsumerGroupHeartbeatRequest {
 }
 
 message! {
-    /// The answer.
     ConsumerGroupHeartbeatResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -51,7 +48,6 @@ message! {
 }
 
 message! {
-    /// The field `assignment` of [`ConsumerGroupHeartbeatResponse`].
     Assignment {
         topic_partitions: Vec<TopicPartitions> = ..;
     }
@@ -60,7 +56,7 @@ message! {
 super::nullable!(Assignment);
 
 impl TopicPartitions {
-    /// Sorted partitions by topic.
+    /// Groups partitions by topic. The input must be sorted by topic ID.
     pub fn group(partitions: impl IntoIterator<Item = (Uuid, i32)>) -> Vec<Self> {
         let all: Vec<_> = partitions.into_iter().collect();
         let topics = all.chunk_by(|one, next| one.0 == next.0);
@@ -69,7 +65,7 @@ impl TopicPartitions {
             .collect()
     }
 
-    /// Each partition with its topic.
+    /// Iterates over (topic ID, partition index) pairs.
     pub fn each(&self) -> impl Iterator<Item = (Uuid, i32)> {
         self.partitions.iter().map(|index| (self.topic_id, *index))
     }

@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     CreateAclsRequest {
         creations: Vec<AclCreation> = ..;
     }
@@ -19,7 +18,6 @@ impl Request for CreateAclsRequest {
 }
 
 message! {
-    /// One ACL.
     AclCreation {
         resource_type: i8 = ..;
         resource_name: Str = ..;
@@ -32,7 +30,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     CreateAclsResponse {
         throttle_time_ms: i32 = ..;
         results: Vec<AclCreationResult> = ..;
@@ -40,7 +37,6 @@ message! {
 }
 
 message! {
-    /// The result for one ACL.
     AclCreationResult {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

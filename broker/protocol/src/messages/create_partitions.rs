@@ -1,4 +1,4 @@
-//! CreatePartitions (37) adds partitions to topics: KIP-195, KIP-599 quotas v3.
+//! CreatePartitions (37) adds partitions to topics (KIP-195). v3 adds mutation quotas (KIP-599).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that adds partitions.
     CreatePartitionsRequest {
         topics: Vec<CreatePartitionsTopic> = ..;
         timeout_ms: i32 = ..;
@@ -21,7 +20,7 @@ impl Request for CreatePartitionsRequest {
 }
 
 message! {
-    /// One topic and how many partitions it is to have.
+    /// A topic and its new total partition count.
     CreatePartitionsTopic {
         name: Str = ..;
         count: i32 = ..;
@@ -30,14 +29,12 @@ message! {
 }
 
 message! {
-    /// The brokers of one new partition.
     CreatePartitionsAssignment {
         broker_ids: Vec<i32> = ..;
     }
 }
 
 message! {
-    /// The answer.
     CreatePartitionsResponse {
         throttle_time_ms: i32 = ..;
         results: Vec<CreatePartitionsTopicResult> = ..;
@@ -45,7 +42,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic.
     CreatePartitionsTopicResult {
         name: Str = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! CreateTopics (19) creates topics: KIP-4, KIP-464 defaults v4, KIP-525 configurations in the answer v5, KIP-599 quotas v6, KIP-516 topic ids v7.
+//! CreateTopics (19) creates topics (KIP-4). v4 adds broker defaults (KIP-464), v5 configs in the response (KIP-525),
+//! v6 mutation quotas (KIP-599), and v7 topic IDs (KIP-516).
 
 use uuid::Uuid;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request that creates topics.
     CreateTopicsRequest {
         topics: Vec<CreatableTopic> = ..;
         timeout_ms: i32 = .., default 60000;
@@ -23,7 +23,6 @@ impl Request for CreateTopicsRequest {
 }
 
 message! {
-    /// One topic.
     CreatableTopic {
         name: Str = ..;
         num_partitions: i32 = ..;
@@ -34,7 +33,6 @@ message! {
 }
 
 message! {
-    /// Replicas of one partition.
     CreatableReplicaAssignment {
         partition_index: i32 = ..;
         broker_ids: Vec<i32> = ..;
@@ -42,7 +40,6 @@ message! {
 }
 
 message! {
-    /// A configuration to set.
     CreatableTopicConfig {
         name: Str = ..;
         value: Option<Str> = ..;
@@ -50,7 +47,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     CreateTopicsResponse {
         throttle_time_ms: i32 = 2..;
         topics: Vec<CreatableTopicResult> = ..;
@@ -58,7 +54,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic.
     CreatableTopicResult {
         name: Str = ..;
         topic_id: Uuid = 7..;
@@ -72,7 +67,7 @@ message! {
 }
 
 message! {
-    /// A configuration of the topic as it was created.
+    /// One config of the created topic, as returned in the response.
     CreatableTopicConfigs {
         name: Str = 5..;
         value: Option<Str> = 5..;

@@ -1,4 +1,5 @@
-//! DeleteAcls (31) removes the ACLs that filters find: KIP-140. A filter has the fields of DescribeAcls.
+//! DeleteAcls (31) deletes the ACLs that match the given filters (KIP-140). A filter has the same fields as a
+//! DescribeAcls request.
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     DeleteAclsRequest {
         filters: Vec<DescribeAclsRequest> = ..;
     }
@@ -21,7 +21,6 @@ impl Request for DeleteAclsRequest {
 }
 
 message! {
-    /// The answer.
     DeleteAclsResponse {
         throttle_time_ms: i32 = ..;
         filter_results: Vec<DeleteAclsFilterResult> = ..;
@@ -29,7 +28,6 @@ message! {
 }
 
 message! {
-    /// The result of one filter.
     DeleteAclsFilterResult {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that deletes empty groups.
     DeleteGroupsRequest {
         groups_names: Vec<Str> = ..;
     }
@@ -19,7 +18,6 @@ impl Request for DeleteGroupsRequest {
 }
 
 message! {
-    /// The answer.
     DeleteGroupsResponse {
         throttle_time_ms: i32 = ..;
         results: Vec<DeletableGroupResult> = ..;
@@ -27,7 +25,6 @@ message! {
 }
 
 message! {
-    /// What became of one group.
     DeletableGroupResult {
         group_id: Str = ..;
         error_code: i16 = ..;

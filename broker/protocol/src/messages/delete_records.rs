@@ -1,4 +1,4 @@
-//! DeleteRecords (21) moves the start of partitions, which deletes the records before it: KIP-107.
+//! DeleteRecords (21) deletes records by advancing the log start offset (KIP-107).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that deletes records from the start of partitions.
     DeleteRecordsRequest {
         topics: Vec<DeleteRecordsTopic> = ..;
         timeout_ms: i32 = ..;
@@ -20,7 +19,6 @@ impl Request for DeleteRecordsRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     DeleteRecordsTopic {
         name: Str = ..;
         partitions: Vec<DeleteRecordsPartition> = ..;
@@ -28,7 +26,7 @@ message! {
 }
 
 message! {
-    /// One partition and its new first offset.
+    /// A partition and its new log start offset.
     DeleteRecordsPartition {
         partition_index: i32 = ..;
         offset: i64 = ..;
@@ -36,7 +34,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DeleteRecordsResponse {
         throttle_time_ms: i32 = ..;
         topics: Vec<DeleteRecordsTopicResult> = ..;
@@ -44,7 +41,6 @@ message! {
 }
 
 message! {
-    /// The partitions of one topic.
     DeleteRecordsTopicResult {
         name: Str = ..;
         partitions: Vec<DeleteRecordsPartitionResult> = ..;
@@ -52,7 +48,6 @@ message! {
 }
 
 message! {
-    /// What became of one partition.
     DeleteRecordsPartitionResult {
         partition_index: i32 = ..;
         low_watermark: i64 = ..;

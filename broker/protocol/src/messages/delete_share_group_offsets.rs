@@ -1,4 +1,4 @@
-//! DeleteShareGroupOffsets (92) has a share group forget topics: KIP-932.
+//! DeleteShareGroupOffsets (92) deletes a share group's offsets for the given topics (KIP-932).
 
 use uuid::Uuid;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     DeleteShareGroupOffsetsRequest {
         group_id: Str = ..;
         topics: Vec<RequestTopic> = ..;
@@ -16,7 +15,6 @@ message! {
 }
 
 message! {
-    /// One of `topics` of [`DeleteShareGroupOffsetsRequest`].
     RequestTopic {
         topic_name: Str = ..;
     }
@@ -29,7 +27,6 @@ impl Request for DeleteShareGroupOffsetsRequest {
 }
 
 message! {
-    /// The answer.
     DeleteShareGroupOffsetsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -39,7 +36,6 @@ message! {
 }
 
 message! {
-    /// One of `responses` of [`DeleteShareGroupOffsetsResponse`].
     ResponseTopic {
         topic_name: Str = ..;
         topic_id: Uuid = ..;

@@ -1,4 +1,4 @@
-//! DeleteTopics (20) deletes topics: KIP-4, KIP-599 quotas v5, KIP-516 topic ids v6.
+//! DeleteTopics (20) deletes topics (KIP-4). v5 adds mutation quotas (KIP-599), and v6 topic IDs (KIP-516).
 
 use uuid::Uuid;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request that deletes topics.
     DeleteTopicsRequest {
         topics: Vec<DeleteTopicState> = 6..;
         topic_names: Vec<Str> = ..=5;
@@ -23,7 +22,7 @@ impl Request for DeleteTopicsRequest {
 }
 
 message! {
-    /// A topic by name or id.
+    /// A topic to delete, identified by name or ID.
     DeleteTopicState {
         name: Option<Str> = 6..;
         topic_id: Uuid = 6..;
@@ -31,7 +30,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DeleteTopicsResponse {
         throttle_time_ms: i32 = 1..;
         responses: Vec<DeletableTopicResult> = ..;
@@ -39,7 +37,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic.
     DeletableTopicResult {
         name: Option<Str> = .., null 6..;
         topic_id: Uuid = 6..;

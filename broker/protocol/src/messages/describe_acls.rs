@@ -1,4 +1,4 @@
-//! DescribeAcls (29) lists the ACLs that a filter finds: KIP-140.
+//! DescribeAcls (29) lists the ACLs that match a filter (KIP-140).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     DescribeAclsRequest {
         resource_type_filter: i8 = ..;
         resource_name_filter: Option<Str> = ..;
@@ -25,7 +24,6 @@ impl Request for DescribeAclsRequest {
 }
 
 message! {
-    /// The answer.
     DescribeAclsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -35,7 +33,6 @@ message! {
 }
 
 message! {
-    /// The ACLs of one pattern.
     DescribeAclsResource {
         resource_type: i8 = ..;
         resource_name: Str = ..;
@@ -45,7 +42,6 @@ message! {
 }
 
 message! {
-    /// One of them.
     AclDescription {
         principal: Str = ..;
         host: Str = ..;

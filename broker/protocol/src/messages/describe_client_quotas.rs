@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes quotas.
     DescribeClientQuotasRequest {
         components: Vec<ComponentData> = ..;
         strict: bool = ..;
@@ -20,7 +19,7 @@ impl Request for DescribeClientQuotasRequest {
 }
 
 message! {
-    /// One part of an entity's name that is looked for: a user, a client id or an address.
+    /// One component of a quota filter: a user, client ID or IP address to match.
     ComponentData {
         entity_type: Str = ..;
         match_type: i8 = ..;
@@ -29,7 +28,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DescribeClientQuotasResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -47,7 +45,7 @@ message! {
 }
 
 message! {
-    /// One part of an entity's name.
+    /// One component of a quota entity: a user, client ID or IP address.
     EntityData {
         entity_type: Str = ..;
         entity_name: Option<Str> = ..;
@@ -55,7 +53,6 @@ message! {
 }
 
 message! {
-    /// One quota.
     ValueData {
         key: Str = ..;
         value: f64 = ..;

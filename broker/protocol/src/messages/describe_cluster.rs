@@ -1,4 +1,5 @@
-//! DescribeCluster (60) describes the brokers: KIP-700, KIP-919 endpoint types v1, KIP-1073 fenced brokers v2.
+//! DescribeCluster (60) lists the brokers (KIP-700). v1 adds endpoint types (KIP-919), and v2 fenced brokers
+//! (KIP-1073).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes the brokers.
     DescribeClusterRequest {
         include_cluster_authorized_operations: bool = ..;
         endpoint_type: i8 = 1.., default 1;
@@ -22,7 +22,6 @@ impl Request for DescribeClusterRequest {
 }
 
 message! {
-    /// The answer.
     DescribeClusterResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -37,7 +36,8 @@ message! {
 }
 
 message! {
-    /// One check of the cluster's health, with the number of things that fail it and the first of them.
+    /// Alluvium extension: the result of one cluster health check, with the number of failures and the first few
+    /// examples.
     HealthCheck {
         name: Str = ..;
         failures: i32 = ..;
@@ -46,7 +46,6 @@ message! {
 }
 
 message! {
-    /// A broker.
     DescribeClusterBroker {
         broker_id: i32 = ..;
         host: Str = ..;

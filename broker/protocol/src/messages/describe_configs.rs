@@ -1,4 +1,5 @@
-//! DescribeConfigs (32) describes configurations: KIP-133, KIP-226 sources and synonyms v1, KIP-569 types and documentation v3.
+//! DescribeConfigs (32) returns the configs of resources (KIP-133). v1 adds sources and synonyms (KIP-226), and v3
+//! types and documentation (KIP-569).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes configurations.
     DescribeConfigsRequest {
         resources: Vec<DescribeConfigsResource> = ..;
         include_synonyms: bool = 1..;
@@ -21,7 +21,6 @@ impl Request for DescribeConfigsRequest {
 }
 
 message! {
-    /// A topic or broker.
     DescribeConfigsResource {
         resource_type: i8 = ..;
         resource_name: Str = ..;
@@ -30,7 +29,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DescribeConfigsResponse {
         throttle_time_ms: i32 = ..;
         results: Vec<DescribeConfigsResult> = ..;
@@ -49,7 +47,6 @@ message! {
 }
 
 message! {
-    /// One configuration.
     DescribeConfigsResourceResult {
         name: Str = ..;
         value: Option<Str> = ..;
@@ -64,7 +61,6 @@ message! {
 }
 
 message! {
-    /// A name under which the value was looked for, and what it is there.
     DescribeConfigsSynonym {
         name: Str = 1..;
         value: Option<Str> = 1..;

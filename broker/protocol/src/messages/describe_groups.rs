@@ -1,4 +1,5 @@
-//! DescribeGroups (15) describes groups: KIP-430 authorized operations v3, KIP-345 static members v4, KIP-1043 error 69 and message v6.
+//! DescribeGroups (15) describes groups. v3 adds authorized operations (KIP-430), v4 static members (KIP-345), and v6
+//! GROUP_ID_NOT_FOUND and an error message (KIP-1043).
 
 use bytes::Bytes;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes groups.
     DescribeGroupsRequest {
         groups: Vec<Str> = ..;
         include_authorized_operations: bool = 3..;
@@ -22,7 +22,6 @@ impl Request for DescribeGroupsRequest {
 }
 
 message! {
-    /// The answer.
     DescribeGroupsResponse {
         throttle_time_ms: i32 = 1..;
         groups: Vec<DescribedGroup> = ..;
@@ -30,7 +29,6 @@ message! {
 }
 
 message! {
-    /// One group.
     DescribedGroup {
         error_code: i16 = ..;
         error_message: Option<Str> = 6..;
@@ -44,7 +42,6 @@ message! {
 }
 
 message! {
-    /// A member.
     DescribedGroupMember {
         member_id: Str = ..;
         group_instance_id: Option<Str> = 4..;

@@ -1,5 +1,5 @@
-//! DescribeLogDirs (35) shows how much disk partitions take: KIP-113, KIP-784 an error for the whole answer v3, KIP-827 total and usable
-//! bytes v4.
+//! DescribeLogDirs (35) reports disk usage per partition (KIP-113). v3 adds a top-level error code (KIP-784), and v4
+//! total and usable bytes (KIP-827).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -7,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that asks for the directories.
     DescribeLogDirsRequest {
         topics: Option<Vec<DescribableLogDirTopic>> = ..;
     }
@@ -20,7 +19,6 @@ impl Request for DescribeLogDirsRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     DescribableLogDirTopic {
         topic: Str = ..;
         partitions: Vec<i32> = ..;
@@ -28,7 +26,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DescribeLogDirsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = 3..;
@@ -37,7 +34,6 @@ message! {
 }
 
 message! {
-    /// One directory.
     DescribeLogDirsResult {
         error_code: i16 = ..;
         log_dir: Str = ..;
@@ -48,7 +44,6 @@ message! {
 }
 
 message! {
-    /// A topic with partitions in the directory.
     DescribeLogDirsTopic {
         name: Str = ..;
         partitions: Vec<DescribeLogDirsPartition> = ..;
@@ -56,17 +51,16 @@ message! {
 }
 
 message! {
-    /// What one partition takes.
     DescribeLogDirsPartition {
         partition_index: i32 = ..;
         partition_size: i64 = ..;
         offset_lag: i64 = ..;
         is_future_key: bool = ..;
-        /// Ours: what the slowest replica lacks, told by the leader.
+        /// Alluvium extension: the lag of the slowest replica, reported by the leader.
         bytes_behind: i64 = 2.., tag 10000;
-        /// Ours: what is still to be compacted; -1 where nothing is.
+        /// Alluvium extension: bytes awaiting compaction, or -1 if the partition is not compacted.
         bytes_to_compact: i64 = 2.., tag 10001, default -1;
-        /// Ours: what compactions left out since the broker's start.
+        /// Alluvium extension: bytes removed by compaction since the broker started.
         bytes_compacted_away: i64 = 2.., tag 10002;
     }
 }

@@ -1,4 +1,4 @@
-//! DescribeProducers (61) shows which producers a partition remembers: KIP-664.
+//! DescribeProducers (61) lists the active producers of partitions (KIP-664).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes producers.
     DescribeProducersRequest {
         topics: Vec<TopicRequest> = ..;
     }
@@ -19,7 +18,6 @@ impl Request for DescribeProducersRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     TopicRequest {
         name: Str = ..;
         partition_indexes: Vec<i32> = ..;
@@ -27,7 +25,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DescribeProducersResponse {
         throttle_time_ms: i32 = ..;
         topics: Vec<TopicResponse> = ..;
@@ -35,7 +32,6 @@ message! {
 }
 
 message! {
-    /// The partitions of one topic.
     TopicResponse {
         name: Str = ..;
         partitions: Vec<PartitionResponse> = ..;
@@ -53,7 +49,6 @@ message! {
 }
 
 message! {
-    /// What a partition remembers of one producer.
     ProducerState {
         producer_id: i64 = ..;
         producer_epoch: i32 = ..;

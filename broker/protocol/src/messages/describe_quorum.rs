@@ -1,4 +1,5 @@
-//! DescribeQuorum (55) shows who votes about the metadata, and how far each replica is: KIP-595, KIP-836 times v1, KIP-853 directories v2.
+//! DescribeQuorum (55) reports the members of the metadata quorum and their replication progress (KIP-595). v1 adds
+//! timestamps (KIP-836), and v2 directory IDs (KIP-853).
 
 use uuid::Uuid;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request that asks for the quorum.
     DescribeQuorumRequest {
         topics: Vec<TopicRequest> = ..;
     }
@@ -21,7 +21,6 @@ impl Request for DescribeQuorumRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     TopicRequest {
         topic_name: Str = ..;
         partitions: Vec<PartitionRequest> = ..;
@@ -29,14 +28,12 @@ message! {
 }
 
 message! {
-    /// One partition.
     PartitionRequest {
         partition_index: i32 = ..;
     }
 }
 
 message! {
-    /// The answer.
     DescribeQuorumResponse {
         error_code: i16 = ..;
         error_message: Option<Str> = 2..;
@@ -46,7 +43,6 @@ message! {
 }
 
 message! {
-    /// The partitions of one topic.
     QuorumTopic {
         topic_name: Str = ..;
         partitions: Vec<QuorumPartition> = ..;
@@ -54,7 +50,6 @@ message! {
 }
 
 message! {
-    /// The replicas of one partition.
     QuorumPartition {
         partition_index: i32 = ..;
         error_code: i16 = ..;
@@ -68,7 +63,6 @@ message! {
 }
 
 message! {
-    /// How far a replica is.
     ReplicaState {
         replica_id: i32 = ..;
         replica_directory_id: Uuid = 2..;
@@ -79,7 +73,6 @@ message! {
 }
 
 message! {
-    /// Where a node is reached.
     QuorumNode {
         node_id: i32 = 2..;
         listeners: Vec<QuorumListener> = 2..;
@@ -87,7 +80,6 @@ message! {
 }
 
 message! {
-    /// One address.
     QuorumListener {
         name: Str = 2..;
         host: Str = 2..;

@@ -1,4 +1,4 @@
-//! DescribeShareGroupOffsets (90) shows where share groups stand: KIP-932; lag v1.
+//! DescribeShareGroupOffsets (90) returns the start offsets of share groups (KIP-932). v1 adds the lag.
 
 use uuid::Uuid;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     DescribeShareGroupOffsetsRequest {
         groups: Vec<RequestGroup> = ..;
         with_counts: bool = .., tag 10000;
@@ -16,7 +15,6 @@ message! {
 }
 
 message! {
-    /// One of `groups` of [`DescribeShareGroupOffsetsRequest`].
     RequestGroup {
         group_id: Str = ..;
         topics: Option<Vec<RequestTopic>> = ..;
@@ -24,7 +22,6 @@ message! {
 }
 
 message! {
-    /// One of `topics` of [`RequestGroup`].
     RequestTopic {
         topic_name: Str = ..;
         partitions: Vec<i32> = ..;
@@ -38,7 +35,6 @@ impl Request for DescribeShareGroupOffsetsRequest {
 }
 
 message! {
-    /// The answer.
     DescribeShareGroupOffsetsResponse {
         throttle_time_ms: i32 = ..;
         groups: Vec<ResponseGroup> = ..;
@@ -46,7 +42,6 @@ message! {
 }
 
 message! {
-    /// One of `groups` of [`DescribeShareGroupOffsetsResponse`].
     ResponseGroup {
         group_id: Str = ..;
         topics: Vec<ResponseTopic> = ..;
@@ -56,7 +51,6 @@ message! {
 }
 
 message! {
-    /// One of `topics` of [`ResponseGroup`].
     ResponseTopic {
         topic_name: Str = ..;
         topic_id: Uuid = ..;
@@ -65,7 +59,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`ResponseTopic`].
     ResponsePartition {
         partition_index: i32 = ..;
         start_offset: i64 = ..;

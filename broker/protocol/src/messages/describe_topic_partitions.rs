@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes topics, from a place on.
     DescribeTopicPartitionsRequest {
         topics: Vec<TopicRequest> = ..;
         response_partition_limit: i32 = .., default 2000;
@@ -23,7 +22,6 @@ impl Request for DescribeTopicPartitionsRequest {
 }
 
 message! {
-    /// One topic.
     TopicRequest {
         name: Str = ..;
     }
@@ -38,7 +36,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     DescribeTopicPartitionsResponse {
         throttle_time_ms: i32 = ..;
         topics: Vec<DescribeTopicPartitionsResponseTopic> = ..;
@@ -47,7 +44,7 @@ message! {
 }
 
 message! {
-    /// One topic, or the part of it that this page has.
+    /// A topic, with only the partitions that fall within this page.
     DescribeTopicPartitionsResponseTopic {
         error_code: i16 = ..;
         name: Option<Str> = ..;
@@ -59,7 +56,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     DescribeTopicPartitionsResponsePartition {
         error_code: i16 = ..;
         partition_index: i32 = ..;

@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that shows transactions.
     DescribeTransactionsRequest {
         transactional_ids: Vec<Str> = ..;
     }
@@ -19,7 +18,6 @@ impl Request for DescribeTransactionsRequest {
 }
 
 message! {
-    /// The answer.
     DescribeTransactionsResponse {
         throttle_time_ms: i32 = ..;
         transaction_states: Vec<TransactionDescription> = ..;
@@ -27,7 +25,6 @@ message! {
 }
 
 message! {
-    /// One transaction.
     TransactionDescription {
         error_code: i16 = ..;
         transactional_id: Str = ..;
@@ -41,7 +38,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     TransactionTopic {
         topic: Str = ..;
         partitions: Vec<i32> = ..;

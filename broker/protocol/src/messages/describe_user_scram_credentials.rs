@@ -1,4 +1,4 @@
-//! DescribeUserScramCredentials (50) shows with which SCRAM mechanisms users can log in: KIP-554.
+//! DescribeUserScramCredentials (50) lists the SCRAM mechanisms for which users have credentials (KIP-554).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that describes credentials.
     DescribeUserScramCredentialsRequest {
         users: Option<Vec<UserName>> = ..;
     }
@@ -19,14 +18,12 @@ impl Request for DescribeUserScramCredentialsRequest {
 }
 
 message! {
-    /// One user.
     UserName {
         name: Str = ..;
     }
 }
 
 message! {
-    /// The answer.
     DescribeUserScramCredentialsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -36,7 +33,6 @@ message! {
 }
 
 message! {
-    /// The credentials of one user.
     DescribeUserScramCredentialsResult {
         user: Str = ..;
         error_code: i16 = ..;
@@ -46,7 +42,6 @@ message! {
 }
 
 message! {
-    /// One mechanism.
     CredentialInfo {
         mechanism: i8 = ..;
         iterations: i32 = ..;

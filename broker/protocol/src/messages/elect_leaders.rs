@@ -1,19 +1,19 @@
-//! ElectLeaders (43) has preferred replicas lead: KIP-183, KIP-460 unclean elections v1.
+//! ElectLeaders (43) triggers preferred leader elections (KIP-183). v1 adds unclean elections (KIP-460).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
-/// The election types.
+/// `election_type` value for a preferred leader election.
 pub const PREFERRED: i8 = 0;
-/// See [`PREFERRED`].
+/// `election_type` value for an unclean leader election.
 pub const UNCLEAN: i8 = 1;
-/// As [`UNCLEAN`], but nothing changes. It is Alluvium's own, and a type rather than a flag, so that no other broker holds the election.
+/// Alluvium extension: a dry run of an unclean election. It is a separate type because a broker that does not support
+/// it would ignore a flag and run a real election.
 pub const UNCLEAN_PREVIEW: i8 = 100;
 
 message! {
-    /// The request that asks for elections.
     ElectLeadersRequest {
         election_type: i8 = 1..;
         topic_partitions: Option<Vec<TopicPartitions>> = ..;
@@ -28,7 +28,6 @@ impl Request for ElectLeadersRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     TopicPartitions {
         topic: Str = ..;
         partitions: Vec<i32> = ..;
@@ -36,7 +35,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     ElectLeadersResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = 1..;
@@ -45,7 +43,6 @@ message! {
 }
 
 message! {
-    /// The results of one topic.
     ReplicaElectionResult {
         topic: Str = ..;
         partition_result: Vec<PartitionResult> = ..;
@@ -53,7 +50,6 @@ message! {
 }
 
 message! {
-    /// Whether a partition has another leader.
     PartitionResult {
         partition_id: i32 = ..;
         error_code: i16 = ..;

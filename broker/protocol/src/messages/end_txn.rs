@@ -1,4 +1,5 @@
-//! EndTxn (26) commits or aborts a transaction: KIP-98, KIP-588 error 90 v2, KIP-890 error 120 v4, the next epoch v5.
+//! EndTxn (26) commits or aborts a transaction (KIP-98). v2 adds PRODUCER_FENCED (KIP-588), v4 TRANSACTION_ABORTABLE,
+//! and v5 the next producer epoch (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that ends a transaction.
     EndTxnRequest {
         transactional_id: Str = ..;
         producer_id: i64 = ..;
@@ -22,7 +22,6 @@ impl Request for EndTxnRequest {
 }
 
 message! {
-    /// The answer.
     EndTxnResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! Fetch (1): KIP-227 sessions v7, KIP-320 epochs v9 and v12, KIP-392 racks v11, KIP-516 topic ids v13, KIP-951 leader hints v16.
+//! Fetch (1) reads records. v7 adds sessions (KIP-227), v9 and v12 leader epochs (KIP-320), v11 rack IDs (KIP-392), v13
+//! topic IDs (KIP-516), and v16 leader hints (KIP-951).
 
 use uuid::Uuid;
 
@@ -10,7 +11,6 @@ use super::{
 };
 
 message! {
-    /// Asks for records from offsets on.
     FetchRequest {
         cluster_id: Option<Str> = 12.., tag 0;
         replica_id: i32 = ..=14, default -1;
@@ -34,7 +34,7 @@ impl Request for FetchRequest {
 }
 
 message! {
-    /// The follower that asks.
+    /// Identifies the follower that sent the fetch.
     ReplicaState {
         replica_id: i32 = .., default -1;
         replica_epoch: i64 = .., default -1;
@@ -42,7 +42,6 @@ message! {
 }
 
 message! {
-    /// Partitions of one topic.
     FetchTopic {
         name: Str = ..=12;
         topic_id: Uuid = 13..;
@@ -51,7 +50,6 @@ message! {
 }
 
 message! {
-    /// Where to read in one partition.
     FetchPartition {
         partition: i32 = ..;
         current_leader_epoch: i32 = 9.., default -1;
@@ -64,7 +62,7 @@ message! {
 }
 
 message! {
-    /// Partitions that leave the session.
+    /// Partitions to remove from the fetch session.
     ForgottenTopic {
         name: Str = ..=12;
         topic_id: Uuid = 13..;
@@ -73,7 +71,6 @@ message! {
 }
 
 message! {
-    /// Records, and how far each partition reaches.
     FetchResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = 7..;
@@ -110,7 +107,7 @@ message! {
 }
 
 message! {
-    /// Where the leader's log differs from what the reader fetched last.
+    /// The point at which the fetcher's log diverges from the leader's.
     EpochEndOffset {
         epoch: i32 = .., default -1;
         end_offset: i64 = .., default -1;
@@ -118,7 +115,6 @@ message! {
 }
 
 message! {
-    /// A snapshot to fetch instead.
     SnapshotId {
         end_offset: i64 = .., default -1;
         epoch: i32 = .., default -1;
@@ -126,7 +122,7 @@ message! {
 }
 
 message! {
-    /// A transaction whose records up to its marker are to be skipped.
+    /// A read_committed consumer skips this producer's records from `first_offset` up to the abort marker.
     AbortedTransaction {
         producer_id: i64 = ..;
         first_offset: i64 = ..;

@@ -1,4 +1,5 @@
-//! FindCoordinator (10) names the coordinator of groups: KIP-699 several keys v4, KIP-890 error 120 v5.
+//! FindCoordinator (10) locates a group or transaction coordinator. v4 adds batched lookups (KIP-699), and v5
+//! TRANSACTION_ABORTABLE (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that names the coordinator of groups.
     FindCoordinatorRequest {
         key: Str = ..=3;
         key_type: i8 = 1..;
@@ -21,7 +21,6 @@ impl Request for FindCoordinatorRequest {
 }
 
 message! {
-    /// The answer.
     FindCoordinatorResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = ..=3;

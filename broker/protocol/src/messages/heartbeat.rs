@@ -1,4 +1,4 @@
-//! Heartbeat (12) keeps a member alive: KIP-345 static members v3.
+//! Heartbeat (12) keeps a group member alive. v3 adds static members (KIP-345).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that keeps a member alive.
     HeartbeatRequest {
         group_id: Str = ..;
         generation_id: i32 = ..;
@@ -22,7 +21,6 @@ impl Request for HeartbeatRequest {
 }
 
 message! {
-    /// The answer.
     HeartbeatResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = ..;

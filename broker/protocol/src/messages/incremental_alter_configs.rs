@@ -1,4 +1,4 @@
-//! IncrementalAlterConfigs (44) changes some configurations of a resource and leaves the others: KIP-339.
+//! IncrementalAlterConfigs (44) changes individual configs of a resource (KIP-339).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that changes configurations.
     IncrementalAlterConfigsRequest {
         resources: Vec<AlterConfigsResource> = ..;
         validate_only: bool = ..;
@@ -20,7 +19,6 @@ impl Request for IncrementalAlterConfigsRequest {
 }
 
 message! {
-    /// The configurations of one topic or broker.
     AlterConfigsResource {
         resource_type: i8 = ..;
         resource_name: Str = ..;
@@ -29,7 +27,6 @@ message! {
 }
 
 message! {
-    /// One configuration.
     AlterableConfig {
         name: Str = ..;
         config_operation: i8 = ..;
@@ -38,7 +35,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     IncrementalAlterConfigsResponse {
         throttle_time_ms: i32 = ..;
         responses: Vec<AlterConfigsResourceResponse> = ..;
@@ -46,7 +42,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic or broker.
     AlterConfigsResourceResponse {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

@@ -1,4 +1,5 @@
-//! InitProducerId (22) hands out producer ids: KIP-98, KIP-360 bumped epochs v3, KIP-588 error 90 v4, KIP-890 v5.
+//! InitProducerId (22) allocates producer IDs (KIP-98). v3 adds epoch bumps (KIP-360), v4 PRODUCER_FENCED (KIP-588),
+//! and v5 TRANSACTION_ABORTABLE (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that hands out producer ids.
     InitProducerIdRequest {
         transactional_id: Option<Str> = ..;
         transaction_timeout_ms: i32 = ..;
@@ -22,7 +22,6 @@ impl Request for InitProducerIdRequest {
 }
 
 message! {
-    /// The answer.
     InitProducerIdResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! JoinGroup (11) joins a group: KIP-134 initial delay, KIP-394 member id first v4, KIP-345 static members v5, KIP-559 protocol type v7, KIP-800 reason v8, KIP-814 skipped assignment v9.
+//! JoinGroup (11) joins a group (see KIP-134 for the initial rebalance delay). v4 adds MEMBER_ID_REQUIRED (KIP-394), v5
+//! static members (KIP-345), v7 the protocol type (KIP-559), v8 a reason (KIP-800), and v9 `skip_assignment` (KIP-814).
 
 use bytes::Bytes;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request that joins a group.
     JoinGroupRequest {
         group_id: Str = ..;
         session_timeout_ms: i32 = ..;
@@ -36,7 +36,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     JoinGroupResponse {
         throttle_time_ms: i32 = 2..;
         error_code: i16 = ..;
@@ -51,7 +50,6 @@ message! {
 }
 
 message! {
-    /// A member.
     JoinGroupResponseMember {
         member_id: Str = ..;
         group_instance_id: Option<Str> = 5..;

@@ -1,4 +1,4 @@
-//! LeaveGroup (13) removes members: KIP-345 several members v3, KIP-800 reason v5.
+//! LeaveGroup (13) removes members from a group. v3 adds multiple members (KIP-345), and v5 a reason (KIP-800).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that removes members.
     LeaveGroupRequest {
         group_id: Str = ..;
         member_id: Str = ..=2;
@@ -21,7 +20,6 @@ impl Request for LeaveGroupRequest {
 }
 
 message! {
-    /// A member that leaves.
     MemberIdentity {
         member_id: Str = 3..;
         group_instance_id: Option<Str> = 3..;
@@ -30,7 +28,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     LeaveGroupResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = ..;
@@ -39,7 +36,6 @@ message! {
 }
 
 message! {
-    /// What became of a member.
     MemberResponse {
         member_id: Str = 3..;
         group_instance_id: Option<Str> = 3..;

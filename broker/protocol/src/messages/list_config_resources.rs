@@ -1,4 +1,5 @@
-//! ListConfigResources (74) lists what has configurations: client metrics only in v0 (KIP-1000), any type from v1 on (KIP-1142).
+//! ListConfigResources (74) lists the resources that have configs: client metrics only in v0 (KIP-1000), any type from
+//! v1 on (KIP-1142).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that lists resources.
     ListConfigResourcesRequest {
         resource_types: Vec<i8> = 1..;
     }
@@ -19,7 +19,6 @@ impl Request for ListConfigResourcesRequest {
 }
 
 message! {
-    /// The answer.
     ListConfigResourcesResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -28,7 +27,6 @@ message! {
 }
 
 message! {
-    /// One resource.
     ConfigResource {
         resource_name: Str = ..;
         resource_type: i8 = 1.., default 16;

@@ -1,4 +1,4 @@
-//! ListGroups (16) lists groups: KIP-518 states v4, KIP-848 types v5.
+//! ListGroups (16) lists groups. v4 adds group states (KIP-518), and v5 group types (KIP-848).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that lists groups.
     ListGroupsRequest {
         states_filter: Vec<Str> = 4..;
         types_filter: Vec<Str> = 5..;
@@ -20,7 +19,6 @@ impl Request for ListGroupsRequest {
 }
 
 message! {
-    /// The answer.
     ListGroupsResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = ..;
@@ -29,7 +27,6 @@ message! {
 }
 
 message! {
-    /// One group.
     ListedGroup {
         group_id: Str = ..;
         protocol_type: Str = ..;

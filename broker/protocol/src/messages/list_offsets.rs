@@ -1,5 +1,5 @@
-//! ListOffsets (2): KIP-79 times v1, KIP-98 isolation v2, KIP-320 epochs v4, KIP-734 max timestamp v7, KIP-405 tiers v8 and v9,
-//! KIP-1075 time-out v10.
+//! ListOffsets (2) looks up offsets. v1 adds timestamps (KIP-79), v2 the isolation level (KIP-98), v4 leader epochs
+//! (KIP-320), v7 max-timestamp lookup (KIP-734), v8 and v9 tiered storage (KIP-405), and v10 a timeout (KIP-1075).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -7,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// Asks for offsets by time.
     ListOffsetsRequest {
         replica_id: i32 = .., default -1;
         isolation_level: i8 = 2..;
@@ -23,7 +22,6 @@ impl Request for ListOffsetsRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     ListOffsetsTopic {
         name: Str = ..;
         partitions: Vec<ListOffsetsPartition> = ..;
@@ -31,7 +29,7 @@ message! {
 }
 
 message! {
-    /// One partition and the time asked for (or one of the negative meanings).
+    /// A partition and the timestamp to look up. Negative values are special, such as -1 (latest) and -2 (earliest).
     ListOffsetsPartition {
         partition_index: i32 = ..;
         current_leader_epoch: i32 = 4.., default -1;
@@ -40,7 +38,6 @@ message! {
 }
 
 message! {
-    /// The offsets.
     ListOffsetsResponse {
         throttle_time_ms: i32 = 2..;
         topics: Vec<ListOffsetsTopicResponse> = ..;
@@ -48,7 +45,6 @@ message! {
 }
 
 message! {
-    /// One topic's offsets.
     ListOffsetsTopicResponse {
         name: Str = ..;
         partitions: Vec<ListOffsetsPartitionResponse> = ..;
@@ -56,7 +52,6 @@ message! {
 }
 
 message! {
-    /// One partition's offset.
     ListOffsetsPartitionResponse {
         partition_index: i32 = ..;
         error_code: i16 = ..;

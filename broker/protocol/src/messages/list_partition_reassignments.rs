@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that lists reassignments.
     ListPartitionReassignmentsRequest {
         timeout_ms: i32 = .., default 60000;
         topics: Option<Vec<ListPartitionReassignmentsTopics>> = ..;
@@ -20,7 +19,6 @@ impl Request for ListPartitionReassignmentsRequest {
 }
 
 message! {
-    /// Partitions of one topic.
     ListPartitionReassignmentsTopics {
         name: Str = ..;
         partition_indexes: Vec<i32> = ..;
@@ -28,7 +26,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     ListPartitionReassignmentsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -46,7 +43,6 @@ message! {
 }
 
 message! {
-    /// The replicas of one partition, with those that come and go.
     OngoingPartitionReassignment {
         partition_index: i32 = ..;
         replicas: Vec<i32> = ..;

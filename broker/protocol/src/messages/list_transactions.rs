@@ -1,4 +1,5 @@
-//! ListTransactions (66) lists the transactions that a broker coordinates: KIP-664, KIP-994 how long they take v1, KIP-1152 a pattern v2.
+//! ListTransactions (66) lists the transactions that a broker coordinates (KIP-664). v1 adds a duration filter
+//! (KIP-994), and v2 an ID pattern filter (KIP-1152).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that lists transactions.
     ListTransactionsRequest {
         state_filters: Vec<Str> = ..;
         producer_id_filters: Vec<i64> = ..;
@@ -22,7 +22,6 @@ impl Request for ListTransactionsRequest {
 }
 
 message! {
-    /// The answer.
     ListTransactionsResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -32,7 +31,6 @@ message! {
 }
 
 message! {
-    /// One transaction.
     ListedTransaction {
         transactional_id: Str = ..;
         producer_id: i64 = ..;

@@ -1,4 +1,5 @@
-//! Metadata (3): KIP-516 topic ids v10 and lookup by id v12, KIP-430 authorized operations v8, KIP-1102 top-level error v13.
+//! Metadata (3) describes brokers and topics. v8 adds authorized operations (KIP-430), v10 topic IDs, v12 lookup by ID
+//! (KIP-516), and v13 a top-level error code (KIP-1102).
 
 use uuid::Uuid;
 
@@ -7,11 +8,10 @@ use super::{
     Request, carries, default_of, message, nullable_in, tag_of,
 };
 
-/// `*_authorized_operations` where they were not asked for.
+/// The value of an `*_authorized_operations` field that the client did not request.
 pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
 
 message! {
-    /// Asks for brokers and topics.
     MetadataRequest {
         /// Null for all topics (an empty list in version 0).
         topics: Option<Vec<MetadataRequestTopic>> = .., null 1..;
@@ -28,7 +28,6 @@ impl Request for MetadataRequest {
 }
 
 message! {
-    /// A topic asked for.
     MetadataRequestTopic {
         topic_id: Uuid = 10..;
         name: Option<Str> = .., null 10..;
@@ -36,7 +35,6 @@ message! {
 }
 
 message! {
-    /// What this broker knows of the cluster.
     MetadataResponse {
         throttle_time_ms: i32 = 3..;
         brokers: Vec<MetadataBroker> = ..;
@@ -49,7 +47,6 @@ message! {
 }
 
 message! {
-    /// A broker.
     MetadataBroker {
         node_id: i32 = ..;
         host: Str = ..;
@@ -59,7 +56,6 @@ message! {
 }
 
 message! {
-    /// A topic.
     MetadataTopic {
         error_code: i16 = ..;
         name: Option<Str> = .., null 12..;
@@ -71,7 +67,6 @@ message! {
 }
 
 message! {
-    /// A partition.
     MetadataPartition {
         error_code: i16 = ..;
         partition_index: i32 = ..;

@@ -1,9 +1,11 @@
-//! The messages, one file per API: a table of fields, each with the versions that carry it.
+//! Message definitions, one module per API. Each `message!` lists the fields and the versions that include them.
+//! Flexible versions automatically use compact strings, bytes and arrays. Alluvium-specific fields use tags of 10,000
+//! and above, which Kafka clients skip.
 //!
-//! A row is `name: Type = versions`, followed where needed by `null versions` (those that allow null; else all do),
-//! `tag number` (a tagged field of the flexible versions) and `default value` (the field's value if a version does not
-//! carry it, or a tagged field is absent). Strings, bytes and arrays become compact by themselves in flexible versions. Fields that Kafka
-//! does not have are tagged with 10,000 and above; its clients pass over them.
+//! A field is declared as `name: Type = versions`, optionally followed by:
+//! - `null versions`: the versions in which it is nullable (all by default);
+//! - `tag number`: makes it a tagged field in flexible versions;
+//! - `default value`: its value when absent from the wire.
 
 use std::ops::RangeBounds;
 
@@ -76,17 +78,16 @@ mod schemas;
 #[cfg(test)]
 mod tests;
 
-/// A request, and what belongs to it.
+/// Associates a request type with its API key and response type.
 pub trait Request: Field {
-    /// The API's number.
+    /// The API key.
     const KEY: i16;
     /// First version with compact lengths and tagged fields; `i16::MAX` if there is none.
     const FLEXIBLE: i16;
-    /// Its answer.
     type Response: Field;
 }
 
-/// The value of a field whose row names no default.
+/// Expands to a field's declared default, or to `Default::default()` if it has none.
 macro_rules! default_of {
     () => {
         Default::default()
@@ -114,7 +115,7 @@ macro_rules! nullable_in {
     };
 }
 
-/// Gives access to the field `throttle_time_ms`, and to no other.
+/// Implements `Field::throttle_time_ms` for a field of that name. Expands to nothing for other fields.
 macro_rules! throttle_in {
     (throttle_time_ms) => {
         fn throttle_time_ms(&mut self) -> Option<&mut i32> {
@@ -143,7 +144,7 @@ macro_rules! message {
         }
 
         impl Field for $name {
-            const LEAST: usize = 1;
+            const MIN_WIRE_SIZE: usize = 1;
 
             $(super::throttle_in!($field);)*
 
@@ -245,11 +246,11 @@ macro_rules! message {
     };
 }
 
-/// Lets a structure be null: a byte before it says whether it is.
+/// Implements `Field` for a nullable struct, encoded with a prefix byte: -1 for null, 1 for present.
 macro_rules! nullable {
     ($name:ident) => {
         impl Field for Option<$name> {
-            const LEAST: usize = 1;
+            const MIN_WIRE_SIZE: usize = 1;
 
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
                 if i8::read(reader)? < 0 { Ok(None) } else { $name::read(reader).map(Some) }

@@ -1,4 +1,5 @@
-//! OffsetCommit (8) stores offsets of a group: KIP-211 no retention time v5, KIP-320 leader epochs v6, KIP-345 static members v7, KIP-848 member epochs v9.
+//! OffsetCommit (8) commits a group's offsets. v5 removes the retention time (KIP-211). v6 adds leader epochs
+//! (KIP-320), v7 static members (KIP-345), and v9 member epochs (KIP-848).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that stores offsets of a group.
     OffsetCommitRequest {
         group_id: Str = ..;
         generation_id_or_member_epoch: i32 = .., default -1;
@@ -24,7 +24,6 @@ impl Request for OffsetCommitRequest {
 }
 
 message! {
-    /// One topic.
     OffsetCommitRequestTopic {
         name: Str = ..;
         partitions: Vec<OffsetCommitRequestPartition> = ..;
@@ -32,7 +31,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     OffsetCommitRequestPartition {
         partition_index: i32 = ..;
         committed_offset: i64 = ..;
@@ -42,7 +40,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     OffsetCommitResponse {
         throttle_time_ms: i32 = 3..;
         topics: Vec<OffsetCommitResponseTopic> = ..;
@@ -50,7 +47,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     OffsetCommitResponseTopic {
         name: Str = ..;
         partitions: Vec<OffsetCommitResponsePartition> = ..;
@@ -58,7 +54,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     OffsetCommitResponsePartition {
         partition_index: i32 = ..;
         error_code: i16 = ..;

@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that deletes committed offsets.
     OffsetDeleteRequest {
         group_id: Str = ..;
         topics: Vec<OffsetDeleteRequestTopic> = ..;
@@ -20,7 +19,6 @@ impl Request for OffsetDeleteRequest {
 }
 
 message! {
-    /// A topic whose offsets go.
     OffsetDeleteRequestTopic {
         name: Str = ..;
         partitions: Vec<OffsetDeleteRequestPartition> = ..;
@@ -28,14 +26,12 @@ message! {
 }
 
 message! {
-    /// A partition whose offset goes.
     OffsetDeleteRequestPartition {
         partition_index: i32 = ..;
     }
 }
 
 message! {
-    /// The answer.
     OffsetDeleteResponse {
         error_code: i16 = ..;
         throttle_time_ms: i32 = ..;
@@ -44,7 +40,6 @@ message! {
 }
 
 message! {
-    /// What became of the offsets of a topic.
     OffsetDeleteResponseTopic {
         name: Str = ..;
         partitions: Vec<OffsetDeleteResponsePartition> = ..;
@@ -52,7 +47,6 @@ message! {
 }
 
 message! {
-    /// What became of one offset.
     OffsetDeleteResponsePartition {
         partition_index: i32 = ..;
         error_code: i16 = ..;

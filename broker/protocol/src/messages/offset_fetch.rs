@@ -1,4 +1,5 @@
-//! OffsetFetch (9) reads offsets of groups: KIP-88 all topics v2, KIP-320 leader epochs v5, KIP-447 stable offsets v7, KIP-709 several groups v8, KIP-848 member epochs v9.
+//! OffsetFetch (9) returns committed offsets. v2 adds fetching all topics (KIP-88), v5 leader epochs (KIP-320), v7
+//! `require_stable` (KIP-447), v8 multiple groups (KIP-709), and v9 member epochs (KIP-848).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that reads offsets of groups.
     OffsetFetchRequest {
         group_id: Str = ..=7;
         topics: Option<Vec<OffsetFetchRequestTopic>> = ..=7, null 2..=7;
@@ -22,7 +22,6 @@ impl Request for OffsetFetchRequest {
 }
 
 message! {
-    /// One topic.
     OffsetFetchRequestTopic {
         name: Str = ..=7;
         partition_indexes: Vec<i32> = ..=7;
@@ -30,7 +29,6 @@ message! {
 }
 
 message! {
-    /// One group.
     OffsetFetchRequestGroup {
         group_id: Str = 8..;
         member_id: Option<Str> = 9..;
@@ -40,7 +38,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     OffsetFetchRequestTopics {
         name: Str = 8..;
         partition_indexes: Vec<i32> = 8..;
@@ -48,7 +45,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     OffsetFetchResponse {
         throttle_time_ms: i32 = 3..;
         topics: Vec<OffsetFetchResponseTopic> = ..=7;
@@ -58,7 +54,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     OffsetFetchResponseTopic {
         name: Str = ..=7;
         partitions: Vec<OffsetFetchResponsePartition> = ..=7;
@@ -66,7 +61,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     OffsetFetchResponsePartition {
         partition_index: i32 = ..=7;
         committed_offset: i64 = ..=7;
@@ -77,7 +71,6 @@ message! {
 }
 
 message! {
-    /// One group.
     OffsetFetchResponseGroup {
         group_id: Str = 8..;
         topics: Vec<OffsetFetchResponseTopics> = 8..;
@@ -86,7 +79,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     OffsetFetchResponseTopics {
         name: Str = 8..;
         partitions: Vec<OffsetFetchResponsePartitions> = 8..;
@@ -94,7 +86,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     OffsetFetchResponsePartitions {
         partition_index: i32 = 8..;
         committed_offset: i64 = 8..;

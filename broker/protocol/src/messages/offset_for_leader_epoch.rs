@@ -1,4 +1,5 @@
-//! OffsetForLeaderEpoch (23) says where a leader epoch ends: KIP-101, KIP-279 v1, KIP-320 v2, KIP-392 v3.
+//! OffsetForLeaderEpoch (23) returns the end offset of a leader epoch (KIP-101). See KIP-279 for v1, KIP-320 for v2 and
+//! KIP-392 for v3.
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that says where a leader epoch ends.
     OffsetForLeaderEpochRequest {
         replica_id: i32 = 3.., default -2;
         topics: Vec<OffsetForLeaderTopic> = ..;
@@ -20,7 +20,6 @@ impl Request for OffsetForLeaderEpochRequest {
 }
 
 message! {
-    /// One topic.
     OffsetForLeaderTopic {
         topic: Str = ..;
         partitions: Vec<OffsetForLeaderPartition> = ..;
@@ -28,7 +27,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     OffsetForLeaderPartition {
         partition: i32 = ..;
         current_leader_epoch: i32 = .., default -1;
@@ -37,7 +35,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     OffsetForLeaderEpochResponse {
         throttle_time_ms: i32 = ..;
         topics: Vec<OffsetForLeaderTopicResult> = ..;
@@ -45,7 +42,6 @@ message! {
 }
 
 message! {
-    /// What became of one topic.
     OffsetForLeaderTopicResult {
         topic: Str = ..;
         partitions: Vec<EpochEndOffset> = ..;
@@ -53,7 +49,6 @@ message! {
 }
 
 message! {
-    /// Where an epoch ends in one partition.
     EpochEndOffset {
         error_code: i16 = ..;
         partition: i32 = ..;

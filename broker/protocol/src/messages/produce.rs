@@ -1,4 +1,5 @@
-//! Produce (0): KIP-98 v3, KIP-185 v7 is zstd's gate, KIP-467 v8 record errors, KIP-951 v10 leader hints, KIP-516 v13 topic ids.
+//! Produce (0) appends record batches. v3 adds transactions (KIP-98), v7 zstd (KIP-110), v8 record errors (KIP-467),
+//! v10 leader hints (KIP-951), and v13 topic IDs (KIP-516).
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -9,7 +10,6 @@ use super::{
 };
 
 message! {
-    /// Record batches for partitions.
     ProduceRequest {
         transactional_id: Option<Str> = 3..;
         acks: i16 = ..;
@@ -25,7 +25,6 @@ impl Request for ProduceRequest {
 }
 
 message! {
-    /// Batches of one topic.
     TopicData {
         name: Str = ..=12;
         topic_id: Uuid = 13..;
@@ -34,7 +33,6 @@ message! {
 }
 
 message! {
-    /// The batch of one partition.
     PartitionData {
         index: i32 = ..;
         records: Option<Bytes> = ..;
@@ -42,7 +40,6 @@ message! {
 }
 
 message! {
-    /// What became of each batch.
     ProduceResponse {
         responses: Vec<TopicResponse> = ..;
         throttle_time_ms: i32 = 1..;
@@ -51,7 +48,6 @@ message! {
 }
 
 message! {
-    /// One topic's answers.
     TopicResponse {
         name: Str = ..=12;
         topic_id: Uuid = 13..;
@@ -60,7 +56,6 @@ message! {
 }
 
 message! {
-    /// One partition's answer.
     PartitionResponse {
         index: i32 = ..;
         error_code: i16 = ..;
@@ -74,7 +69,7 @@ message! {
 }
 
 message! {
-    /// Why a record made its batch fail.
+    /// Identifies a record that caused its batch to be rejected.
     RecordError {
         batch_index: i32 = ..;
         message: Option<Str> = ..;
@@ -82,7 +77,7 @@ message! {
 }
 
 message! {
-    /// The leader as the answering broker knows it.
+    /// The current leader, as known to the responding broker.
     LeaderIdAndEpoch {
         leader_id: i32 = .., default -1;
         leader_epoch: i32 = .., default -1;
@@ -90,7 +85,6 @@ message! {
 }
 
 message! {
-    /// Where a leader listens.
     NodeEndpoint {
         node_id: i32 = ..;
         host: Str = ..;

@@ -1,4 +1,4 @@
-//! SaslAuthenticate (36) carries one message of a sign-in: KIP-152.
+//! SaslAuthenticate (36) carries one message of a SASL exchange (KIP-152).
 
 use bytes::Bytes;
 
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     SaslAuthenticateRequest {
         auth_bytes: Bytes = ..;
     }
@@ -21,7 +20,6 @@ impl Request for SaslAuthenticateRequest {
 }
 
 message! {
-    /// The answer.
     SaslAuthenticateResponse {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;

@@ -1,4 +1,4 @@
-//! SaslHandshake (17) chooses how a client signs in: KIP-43.
+//! SaslHandshake (17) selects the SASL mechanism (KIP-43).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     SaslHandshakeRequest {
         mechanism: Str = ..;
     }
@@ -19,7 +18,6 @@ impl Request for SaslHandshakeRequest {
 }
 
 message! {
-    /// The answer.
     SaslHandshakeResponse {
         error_code: i16 = ..;
         mechanisms: Vec<Str> = ..;

@@ -1,4 +1,4 @@
-//! Compares our tables with Kafka's own: the JSON schemas inside the published `kafka-clients` jar.
+//! Compares our message definitions with the JSON schemas in the published `kafka-clients` jar.
 
 use std::{
     path::{Path, PathBuf},
@@ -31,17 +31,16 @@ use crate::{
     primitive::{Records, Str},
 };
 
-/// What a field is on the wire.
+/// A field's wire type.
 pub(super) enum Shape {
-    /// A type without parts, by the schemas' name.
+    /// A primitive type, named as in Kafka's schemas.
     Plain(&'static str),
-    /// Any number of one shape.
     Array(Box<Shape>),
-    /// A table of its own.
+    /// A nested struct.
     Structure(Vec<Row>),
 }
 
-/// A row of a table.
+/// One field of a `message!` definition.
 pub(super) struct Row {
     pub name: &'static str,
     pub shape: Shape,
@@ -51,7 +50,7 @@ pub(super) struct Row {
     pub default: String,
 }
 
-/// A type that knows its shape.
+/// Reports a type's wire format, for comparison with Kafka's schemas.
 pub(super) trait Described {
     const NULLABLE: bool = false;
     fn shape() -> Shape;
@@ -106,7 +105,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("forgotten_topics", "ForgottenTopicsData"),
 ];
 
-/// Versions of a schema: "3+", "0-5", "4", "none".
+/// Whether `version` is in a schema version range such as "3+", "0-5", "4" or "none".
 fn in_range(range: Option<&Value>, version: i16) -> bool {
     let range = range.and_then(Value::as_str).unwrap_or("none");
     if range == "none" {
@@ -126,7 +125,7 @@ fn same_name(ours: &str, theirs: &str) -> bool {
         || RENAMED.iter().any(|(name, original)| *name == ours && plain(original) == plain(theirs))
 }
 
-/// A default of a schema as `Debug` prints ours.
+/// Formats a schema field's default to match the `Debug` output of our default.
 fn default_of_schema(field: &Value) -> String {
     let default = match &field["default"] {
         Value::String(text) => text.clone(),
@@ -144,7 +143,7 @@ fn default_of_schema(field: &Value) -> String {
     }
 }
 
-/// Collects how `rows` differ from the fields of a schema in one version.
+/// Compares `rows` with a schema's fields at one version, and appends the differences to `found`.
 fn compare(
     at: &str,
     version: i16,
@@ -182,7 +181,7 @@ fn compare(
         let can_be_null =
             ["string", "bytes", "records"].contains(&kind.trim_start_matches("[]")) || kind.starts_with("[]");
         let nullable = in_range(field.get("nullableVersions"), version);
-        // `Records` reads null as no records.
+        // Skip record fields, because `Records` decodes null as empty.
         if can_be_null && kind != "records" && (row.nullable)(version) != nullable {
             found.push(format!("{at} v{version}: nullable must be {nullable}"));
         }
@@ -217,22 +216,22 @@ fn compare_shape(
                 None => found.push(format!("{at} is a {kind}")),
             }
         }
-        // A produce request's records are bytes to the codec.
+        // Our codec treats the records of a Produce request as plain bytes.
         (Shape::Plain("bytes"), None) if kind == "records" => {}
         (Shape::Plain(ours), None) if *ours == kind => {}
         _ => found.push(format!("{at} v{version} is a {kind}")),
     }
 }
 
-/// The jar of Kafka's Java client, which `tests/peers/kafka-install` fetches if it is not here yet.
+/// Returns the path of the Kafka Java client jar, running `tests/peers/kafka-install` if it is missing.
 fn jar() -> Result<PathBuf, String> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests");
     let table: toml::Table = std::fs::read_to_string(tests.join("clients/versions.toml"))
         .map_err(|error| error.to_string())?
         .parse()
         .map_err(|error: toml::de::Error| error.to_string())?;
-    let version = table["kafka"].as_str().ok_or("versions.toml names no kafka")?;
-    // Where the tests of the clients keep it: the executable is TARGET/PROFILE/deps/NAME.
+    let version = table["kafka"].as_str().ok_or("versions.toml has no kafka entry")?;
+    // Share the download directory of the client tests. The test executable is TARGET/PROFILE/deps/NAME.
     let own = std::env::current_exe().map_err(|error| error.to_string())?;
     let home = own.ancestors().nth(3).ok_or("no target directory")?.join("tmp/clients");
     let jar = home.join(format!("kafka-{version}/libs/kafka-clients-{version}.jar"));
@@ -250,7 +249,7 @@ fn jar() -> Result<PathBuf, String> {
     Ok(jar)
 }
 
-/// All schemas of the jar.
+/// Parses all message schemas in the jar.
 fn schemas() -> Result<Vec<Value>, String> {
     let output = Command::new("unzip")
         .arg("-p")
@@ -268,8 +267,9 @@ fn schemas() -> Result<Vec<Value>, String> {
     schemas.collect::<Result<_, _>>().map_err(|error| format!("the jar's schemas: {error}"))
 }
 
-/// Every field of every message we have: name, order, type, versions, nullability, tag, default; and the versions that are
-/// served are all known to Kafka, or are older ones that we keep (CreateTopics, DeleteTopics and DescribeConfigs 0 and 1).
+/// Every field matches Kafka's schema in name, order, type, versions, nullability, tag and default. Every supported
+/// version is valid in Kafka, except old ones that we retain (v0 and v1 of CreateTopics, DeleteTopics and
+/// DescribeConfigs).
 ///
 /// Proves: V7, W14, W15, W19.
 #[test]
@@ -288,7 +288,7 @@ fn tables_agree_with_kafkas_schemas() {
             ];
             for (name, shape) in messages {
                 let schema = schemas.iter().find(|schema| schema["name"] == name).expect("a schema");
-                let Shape::Structure(rows) = shape else { panic!("{name} is no table") };
+                let Shape::Structure(rows) = shape else { panic!("{name} is not a struct") };
                 assert_eq!(schema["apiKey"], $request::KEY, "{name}");
                 let no_parts = Vec::new();
                 let shared = schema["commonStructs"].as_array().unwrap_or(&no_parts);
@@ -375,7 +375,7 @@ fn tables_agree_with_kafkas_schemas() {
     assert!(compared > 200, "{compared} messages and versions");
 }
 
-/// Numbers are dense, names are Kafka's in form.
+/// Error codes are numbered without gaps, and each Kafka name matches its variant name.
 ///
 /// Proves: M16.
 #[test]

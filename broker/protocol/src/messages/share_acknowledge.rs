@@ -1,4 +1,4 @@
-//! ShareAcknowledge (79) says what became of locked records: KIP-932; renewals v2.
+//! ShareAcknowledge (79) acknowledges acquired records (KIP-932). v2 adds lock renewal.
 
 use uuid::Uuid;
 
@@ -10,7 +10,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ShareAcknowledgeRequest {
         group_id: Option<Str> = ..;
         member_id: Option<Str> = ..;
@@ -27,7 +26,6 @@ impl Request for ShareAcknowledgeRequest {
 }
 
 message! {
-    /// The answer.
     ShareAcknowledgeResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -39,7 +37,6 @@ message! {
 }
 
 message! {
-    /// One of `responses` of [`ShareAcknowledgeResponse`].
     TopicResponse {
         topic_id: Uuid = ..;
         partitions: Vec<PartitionData> = ..;
@@ -47,7 +44,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`TopicResponse`].
     PartitionData {
         partition_index: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! ShareFetch (78) acknowledges records and locks more: KIP-932; strict limits and renewals v2.
+//! ShareFetch (78) acknowledges records and acquires new ones (KIP-932). v2 adds a strict record limit and lock
+//! renewal.
 
 use uuid::Uuid;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ShareFetchRequest {
         group_id: Option<Str> = ..;
         member_id: Option<Str> = ..;
@@ -26,7 +26,6 @@ message! {
 }
 
 message! {
-    /// One of `topics` of [`ShareFetchRequest`].
     FetchTopic {
         topic_id: Uuid = ..;
         partitions: Vec<FetchPartition> = ..;
@@ -34,7 +33,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`FetchTopic`].
     FetchPartition {
         partition_index: i32 = ..;
         acknowledgement_batches: Vec<AcknowledgementBatch> = ..;
@@ -42,7 +40,6 @@ message! {
 }
 
 message! {
-    /// One of `acknowledgement_batches` of [`FetchPartition`].
     AcknowledgementBatch {
         first_offset: i64 = ..;
         last_offset: i64 = ..;
@@ -51,7 +48,6 @@ message! {
 }
 
 message! {
-    /// One of `forgotten_topics_data` of [`ShareFetchRequest`].
     ForgottenTopic {
         topic_id: Uuid = ..;
         partitions: Vec<i32> = ..;
@@ -65,7 +61,6 @@ impl Request for ShareFetchRequest {
 }
 
 message! {
-    /// The answer.
     ShareFetchResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -77,7 +72,6 @@ message! {
 }
 
 message! {
-    /// One of `responses` of [`ShareFetchResponse`].
     TopicResponse {
         topic_id: Uuid = ..;
         partitions: Vec<PartitionData> = ..;
@@ -85,7 +79,6 @@ message! {
 }
 
 message! {
-    /// One of `partitions` of [`TopicResponse`].
     PartitionData {
         partition_index: i32 = ..;
         error_code: i16 = ..;
@@ -99,7 +92,6 @@ message! {
 }
 
 message! {
-    /// The field `current_leader` of [`PartitionData`].
     LeaderIdAndEpoch {
         leader_id: i32 = ..;
         leader_epoch: i32 = ..;
@@ -107,7 +99,6 @@ message! {
 }
 
 message! {
-    /// One of `acquired_records` of [`PartitionData`].
     AcquiredRecords {
         first_offset: i64 = ..;
         last_offset: i64 = ..;
@@ -116,7 +107,6 @@ message! {
 }
 
 message! {
-    /// One of `node_endpoints` of [`ShareFetchResponse`].
     NodeEndpoint {
         node_id: i32 = ..;
         host: Str = ..;

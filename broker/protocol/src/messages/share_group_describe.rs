@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ShareGroupDescribeRequest {
         group_ids: Vec<Str> = ..;
         include_authorized_operations: bool = ..;
@@ -22,7 +21,6 @@ impl Request for ShareGroupDescribeRequest {
 }
 
 message! {
-    /// The answer.
     ShareGroupDescribeResponse {
         throttle_time_ms: i32 = ..;
         groups: Vec<DescribedGroup> = ..;
@@ -30,7 +28,6 @@ message! {
 }
 
 message! {
-    /// One of `groups` of [`ShareGroupDescribeResponse`].
     DescribedGroup {
         error_code: i16 = ..;
         error_message: Option<Str> = ..;
@@ -45,7 +42,6 @@ message! {
 }
 
 message! {
-    /// One of `members` of [`DescribedGroup`].
     Member {
         member_id: Str = ..;
         rack_id: Option<Str> = ..;

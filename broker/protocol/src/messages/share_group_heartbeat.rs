@@ -1,4 +1,4 @@
-//! ShareGroupHeartbeat (76) joins a share group, stays in it and leaves it: KIP-932.
+//! ShareGroupHeartbeat (76) maintains membership in a share group (KIP-932).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -8,7 +8,6 @@ use super::{
 };
 
 message! {
-    /// The request.
     ShareGroupHeartbeatRequest {
         group_id: Str = ..;
         member_id: Str = ..;
@@ -24,5 +23,5 @@ impl Request for ShareGroupHeartbeatRequest {
     type Response = ShareGroupHeartbeatResponse;
 }
 
-/// The answer has the same fields as that of a consumer group.
+/// Both heartbeat responses have the same fields.
 pub type ShareGroupHeartbeatResponse = ConsumerGroupHeartbeatResponse;

@@ -1,4 +1,5 @@
-//! SyncGroup (14) hands out the assignment: KIP-345 static members v3, KIP-559 protocol type and name v5.
+//! SyncGroup (14) distributes a group's assignment. v3 adds static members (KIP-345), and v5 the protocol type and name
+//! (KIP-559).
 
 use bytes::Bytes;
 
@@ -8,7 +9,6 @@ use super::{
 };
 
 message! {
-    /// The request that hands out the assignment.
     SyncGroupRequest {
         group_id: Str = ..;
         generation_id: i32 = ..;
@@ -35,7 +35,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     SyncGroupResponse {
         throttle_time_ms: i32 = 1..;
         error_code: i16 = ..;

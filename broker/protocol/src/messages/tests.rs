@@ -1,4 +1,5 @@
-//! Every message in every version: round trips of random contents, agreement with the crate `kafka-protocol`, and hostile bytes.
+//! Tests every message in every version: round trips of random contents, agreement with the `kafka-protocol` crate, and
+//! malformed input.
 
 use bytes::Bytes;
 use kafka_protocol::{
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::primitive::{Field, Reader, Records, Str, Writer};
 
-/// Random choices for one message of one version.
+/// Random number generator for building a sample message of a given version.
 pub(super) struct Dice {
     pub version: i16,
     state: u64,
@@ -41,11 +42,11 @@ impl Dice {
     }
 }
 
-/// A random value of a field's type.
+/// Generates random values of a field type.
 pub(super) trait Sample: Sized {
     fn sample(dice: &mut Dice) -> Self;
 
-    /// One that is not null.
+    /// Generates a non-null value.
     fn sample_some(dice: &mut Dice) -> Self {
         Self::sample(dice)
     }
@@ -121,7 +122,7 @@ fn write<T: Field>(message: &T, version: i16, flexible: bool) -> Bytes {
     writer.into_bytes()
 }
 
-/// Encodes and decodes random messages, and has the other codec do the same with our bytes.
+/// Round-trips random messages through our codec, then round-trips the encoded bytes through `kafka-protocol`.
 fn agrees<Ours: Field + Sample + PartialEq + std::fmt::Debug, Theirs: Decodable + Encodable + Message>(
     versions: std::ops::RangeInclusive<i16>,
     flexible_from: i16,
@@ -156,7 +157,7 @@ fn agrees<Ours: Field + Sample + PartialEq + std::fmt::Debug, Theirs: Decodable 
     }
 }
 
-/// Cut-off and garbled messages are errors or other messages, never a panic.
+/// Decoding a truncated or corrupted message may fail or yield a different message, but never panics.
 fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexible_from: i16) {
     for version in versions {
         let flexible = version >= flexible_from;
@@ -184,9 +185,9 @@ fn survives<Ours: Field + Sample>(versions: std::ops::RangeInclusive<i16>, flexi
 
 macro_rules! messages {
     ($($test:ident: $request:ident / $response:ident, $versions:expr;)*) => {$(
-        /// Round trips, agreement and hostile bytes, request and response, in all versions.
+        /// Runs the round-trip and malformed-input checks on all versions of the request and response.
         ///
-        /// Proves: W2, W12, W14 (as the other codec does it), W15, W16, fault I02.
+        /// Proves: W2, W12, W14 (compared with `kafka-protocol`), W15, W16, fault I02.
         #[test]
         fn $test() {
             agrees::<$request, theirs::$request>($versions, $request::FLEXIBLE);

@@ -1,5 +1,5 @@
-//! TxnOffsetCommit (28) stores offsets of a group with a transaction: KIP-98, KIP-320 leader epochs v2, KIP-447 the member v3, KIP-890 error 120 v4, adds the
-//! offsets to the transaction by itself v5.
+//! TxnOffsetCommit (28) commits a group's offsets in a transaction (KIP-98). v2 adds leader epochs (KIP-320), v3 the
+//! member ID (KIP-447), v4 TRANSACTION_ABORTABLE, and v5 an implicit AddOffsetsToTxn (KIP-890).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -7,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that stores offsets with a transaction.
     TxnOffsetCommitRequest {
         transactional_id: Str = ..;
         group_id: Str = ..;
@@ -27,7 +26,6 @@ impl Request for TxnOffsetCommitRequest {
 }
 
 message! {
-    /// One topic.
     TxnOffsetCommitRequestTopic {
         name: Str = ..;
         partitions: Vec<TxnOffsetCommitRequestPartition> = ..;
@@ -35,7 +33,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     TxnOffsetCommitRequestPartition {
         partition_index: i32 = ..;
         committed_offset: i64 = ..;
@@ -45,7 +42,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     TxnOffsetCommitResponse {
         throttle_time_ms: i32 = ..;
         topics: Vec<TxnOffsetCommitResponseTopic> = ..;
@@ -53,7 +49,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     TxnOffsetCommitResponseTopic {
         name: Str = ..;
         partitions: Vec<TxnOffsetCommitResponsePartition> = ..;
@@ -61,7 +56,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     TxnOffsetCommitResponsePartition {
         partition_index: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,4 @@
-//! UnregisterBroker (64) takes a broker out of the cluster: KIP-631.
+//! UnregisterBroker (64) decommissions a broker (KIP-631).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +6,6 @@ use super::{
 };
 
 message! {
-    /// The request that takes a broker out.
     UnregisterBrokerRequest {
         broker_id: i32 = ..;
     }
@@ -19,7 +18,6 @@ impl Request for UnregisterBrokerRequest {
 }
 
 message! {
-    /// The answer.
     UnregisterBrokerResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;

@@ -1,4 +1,5 @@
-//! UpdateFeatures (57) changes feature levels: KIP-584, upgrade types v1 (KIP-778), all or nothing v2 (KIP-1022).
+//! UpdateFeatures (57) changes feature levels (KIP-584). v1 adds upgrade types (KIP-778), and v2 makes updates atomic
+//! (KIP-1022).
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -6,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that changes levels.
     UpdateFeaturesRequest {
         timeout_ms: i32 = .., default 60_000;
         feature_updates: Vec<FeatureUpdate> = ..;
@@ -21,7 +21,6 @@ impl Request for UpdateFeaturesRequest {
 }
 
 message! {
-    /// The wanted level of a feature.
     FeatureUpdate {
         feature: Str = ..;
         max_version_level: i16 = ..;
@@ -31,7 +30,6 @@ message! {
 }
 
 message! {
-    /// The answer.
     UpdateFeaturesResponse {
         throttle_time_ms: i32 = ..;
         error_code: i16 = ..;
@@ -41,7 +39,6 @@ message! {
 }
 
 message! {
-    /// The result of a feature.
     UpdatedFeature {
         feature: Str = ..;
         error_code: i16 = ..;

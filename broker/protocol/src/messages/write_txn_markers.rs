@@ -1,5 +1,5 @@
-//! WriteTxnMarkers (27) ends transactions in their partitions: KIP-98, KIP-1228 the transaction's version v2.
-//! The tagged fields are Alluvium's own, for `transactions::fence`.
+//! WriteTxnMarkers (27) writes commit or abort markers to partitions (KIP-98). v2 adds the transaction version
+//! (KIP-1228). The tagged fields are Alluvium extensions, used to fence stale markers.
 
 use super::{
     super::primitive::{DecodeError, Field, Reader, Str, Writer},
@@ -7,7 +7,6 @@ use super::{
 };
 
 message! {
-    /// The request that writes markers.
     WriteTxnMarkersRequest {
         markers: Vec<WritableTxnMarker> = ..;
     }
@@ -20,7 +19,6 @@ impl Request for WriteTxnMarkersRequest {
 }
 
 message! {
-    /// One transaction.
     WritableTxnMarker {
         producer_id: i64 = ..;
         producer_epoch: i16 = ..;
@@ -34,7 +32,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     WritableTxnMarkerTopic {
         name: Str = ..;
         partition_indexes: Vec<i32> = ..;
@@ -43,14 +40,12 @@ message! {
 }
 
 message! {
-    /// The answer.
     WriteTxnMarkersResponse {
         markers: Vec<WritableTxnMarkerResult> = ..;
     }
 }
 
 message! {
-    /// One transaction.
     WritableTxnMarkerResult {
         producer_id: i64 = ..;
         topics: Vec<WritableTxnMarkerTopicResult> = ..;
@@ -58,7 +53,6 @@ message! {
 }
 
 message! {
-    /// One topic.
     WritableTxnMarkerTopicResult {
         name: Str = ..;
         partitions: Vec<WritableTxnMarkerPartitionResult> = ..;
@@ -66,7 +60,6 @@ message! {
 }
 
 message! {
-    /// One partition.
     WritableTxnMarkerPartitionResult {
         partition_index: i32 = ..;
         error_code: i16 = ..;

@@ -1,7 +1,7 @@
-//! OAUTHBEARER (RFC 7628, KIP-768): the client sends a JWT, which one of the issuer's public keys has to have signed.
+//! OAUTHBEARER (RFC 7628, KIP-768): the client sends a JWT, which must verify against one of the issuer's public keys.
 //!
-//! The keys are a JWKS in a file or at a URL. They are read again at intervals, and when a token names a key that is not among them. If that
-//! fails, the old keys stay in use. An issuer that is down does not keep a broker from starting.
+//! The keys come from a JWKS file or URL. They are reloaded periodically, and when a token has an unknown key ID. If a
+//! reload fails, the old keys stay in use. An unreachable issuer does not prevent the broker from starting.
 
 mod keys;
 
@@ -14,14 +14,14 @@ use tokio::time::Instant;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use self::keys::{Key, part_of};
-use super::{AS_ANOTHER, SignedIn, gs2_header};
+use super::{AUTHZID_MISMATCH, Authenticated, gs2_header};
 use crate::tls::provider;
 
-/// The answer to a token that is refused.
+/// The error challenge sent for a rejected token.
 pub const REFUSAL: &str = r#"{"status":"invalid_token"}"#;
-/// The keys are read at most this often, whatever tokens come.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long the issuer may take to answer.
+/// Minimum time between key reloads, however many tokens have unknown key IDs.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for downloading the keys.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The settings `sasl.oauthbearer.*`.
@@ -41,14 +41,14 @@ pub struct OauthSettings {
     pub skew_seconds: u64,
 }
 
-/// Public keys by their ids, or why they cannot be used.
+/// (key ID, public key) pairs. An unusable key is stored as the reason it was rejected.
 type Keys = Vec<(Option<String>, Result<Key, String>)>;
 
-/// The issuer of tokens.
+/// Verifies tokens against an issuer's cached public keys.
 pub(super) struct Issuer {
     settings: OauthSettings,
     keys: ArcSwap<Keys>,
-    /// When the keys were read last; locked while they are read.
+    /// When the keys were last loaded. The lock is held during a reload.
     read_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -67,7 +67,7 @@ impl Issuer {
         runtime.spawn(async move {
             loop {
                 watched.refresh().await;
-                tokio::time::sleep(watched.settings.refresh.max(PAUSE)).await;
+                tokio::time::sleep(watched.settings.refresh.max(MIN_REFRESH_INTERVAL)).await;
             }
         });
         Ok(issuer)
@@ -75,10 +75,10 @@ impl Issuer {
 
     async fn refresh(&self) {
         let mut read_at = self.read_at.lock().await;
-        if read_at.is_some_and(|at| at.elapsed() < PAUSE) {
+        if read_at.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL) {
             return;
         }
-        // Set before, too, because the caller may give up meanwhile.
+        // Also set the time before the reload, because this future may be cancelled.
         *read_at = Some(Instant::now());
         let url = self.settings.url.clone();
         match tokio::task::spawn_blocking(move || read(&url))
@@ -87,24 +87,24 @@ impl Issuer {
             .flatten()
         {
             Ok(keys) => self.keys.store(Arc::new(keys)),
-            Err(why) => tracing::warn!("tokens are checked with the keys known so far: {why}"),
+            Err(why) => tracing::warn!("failed to reload the JWKS; keeping the current keys: {why}"),
         }
         *read_at = Some(Instant::now());
     }
 
-    /// Checks a client's message.
-    pub(super) async fn check(&self, message: &str) -> Result<SignedIn, String> {
-        let (acts_as, token) = token(message).ok_or("a malformed OAUTHBEARER message")?;
+    /// Authenticates a client's OAUTHBEARER message.
+    pub(super) async fn check(&self, message: &str) -> Result<Authenticated, String> {
+        let (authzid, token) = token(message).ok_or("a malformed OAUTHBEARER message")?;
         let header =
             part_of(token, 0).filter(|it| it["alg"].is_string()).ok_or("the token is no signed JWT")?;
-        let is_meant = |(id, _): &&(Option<String>, _)| {
+        let matches_key_id = |(id, _): &&(Option<String>, _)| {
             header["kid"].is_null() || id.as_deref() == header["kid"].as_str()
         };
-        if !self.keys.load().iter().any(|key| is_meant(&key)) {
+        if !self.keys.load().iter().any(|key| matches_key_id(&key)) {
             self.refresh().await;
         }
         let mut claims = Err("the issuer has no key with the token's id".to_owned());
-        for (_, key) in self.keys.load().iter().filter(is_meant) {
+        for (_, key) in self.keys.load().iter().filter(matches_key_id) {
             claims = claims.or_else(|_| {
                 let key = key.as_ref().map_err(|why| format!("the issuer's key cannot be used: {why}"))?;
                 key.claims_of(token).ok_or("the token is malformed, or not signed by the issuer".to_owned())
@@ -114,11 +114,11 @@ impl Issuer {
         self.check_claims(&claims, jsonwebtoken::get_current_timestamp() as f64)?;
         let user = claims[claim].as_str().filter(|user| !user.trim().is_empty());
         let user = user.ok_or_else(|| format!("the token has no claim '{claim}'"))?;
-        if acts_as.is_some_and(|other| other != user) {
-            return Err(AS_ANOTHER.to_owned());
+        if authzid.is_some_and(|other| other != user) {
+            return Err(AUTHZID_MISMATCH.to_owned());
         }
         let expires_ms = claims["exp"].as_f64().map(|seconds| (seconds * 1e3) as i64);
-        Ok(SignedIn { user: user.into(), is_stored: false, expires_ms })
+        Ok(Authenticated { user: user.into(), is_stored: false, expires_ms })
     }
 
     fn check_claims(&self, claims: &Value, now_seconds: f64) -> Result<(), String> {
@@ -150,14 +150,14 @@ impl Issuer {
     }
 }
 
-/// The user whom a client wants to act as, and its token.
+/// Extracts the authorization ID, if any, and the bearer token.
 fn token(message: &str) -> Option<(Option<String>, &str)> {
-    let (acts_as, pairs) = gs2_header(message)?;
+    let (authzid, pairs) = gs2_header(message)?;
     let (scheme, token) = pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some((acts_as, token.trim()))
+    scheme.eq_ignore_ascii_case("bearer").then_some((authzid, token.trim()))
 }
 
-/// Reads the keys. Those for encryption are left out.
+/// Loads the JWKS, skipping encryption keys.
 fn read(url: &str) -> Result<Keys, String> {
     let failed = |why: String| format!("sasl.oauthbearer.jwks.endpoint.url: {why}");
     let bytes = match url.strip_prefix("file://").or_else(|| url.strip_prefix("file:")) {

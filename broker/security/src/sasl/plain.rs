@@ -1,8 +1,8 @@
 //! PLAIN (RFC 4616): the client sends its password.
 //!
-//! To check it against a stored credential takes milliseconds. One blocking thread at a time does that, so wrong passwords cannot use up the
-//! processors, and the clients' addresses take turns.
-//! A password that was right is recognised the next time by a keyed hash, so its user does not queue behind the wrong ones.
+//! Verifying a password against a stored credential takes milliseconds. Only one verification runs at a time, so wrong
+//! passwords cannot exhaust the CPU, and client addresses are served in turn. A correct password is cached as a keyed
+//! hash, so that its user does not queue behind failing attempts next time.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,31 +15,31 @@ use regex::Regex;
 use replication::access::{Access, Scram, Secret};
 
 use super::{
-    AS_ANOTHER, SignedIn,
-    scram::{credential, look_up, random_text, salted, same, sign},
+    AUTHZID_MISMATCH, Authenticated,
+    scram::{constant_time_eq, credential, look_up, random_text, salted, sign},
     wrong_password,
 };
 
-/// The users that `sasl.jaas.config` names, with their passwords.
+/// The static users defined in `sasl.jaas.config`, with their passwords.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FixedUsers(BTreeMap<String, Secret>);
 
 impl FixedUsers {
-    /// Takes each option `user_NAME="PASSWORD"` of a JAAS line, and passes over the rest.
+    /// Extracts the `user_NAME="PASSWORD"` options from a JAAS configuration and ignores the rest.
     ///
     /// # Errors
-    /// A quote is not closed, or a placeholder of Kafka's config providers stands for a password.
+    /// A quote is not closed, or the value contains a Kafka config provider placeholder.
     pub fn parse(line: &str) -> Result<Self, String> {
         let pattern = |text| Regex::new(text).map_err(|error| error.to_string());
         let option = pattern(
             r#"(?s)/\*.*?\*/|//[^\n]*|([^\s=;"']+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s;"']+))"#,
         )?;
         if option.replace_all(line, "").contains(['"', '\'', '=']) {
-            return Err("it takes options such as user_NAME=\"PASSWORD\"".to_owned());
+            return Err("expected options such as user_NAME=\"PASSWORD\"".to_owned());
         }
         if pattern(r#"\$\{[\w.-]+(:[^}"']*)?\}"#)?.is_match(line) {
             return Err(
-                "a placeholder is no password; a TOML file can take ${NAME} from the environment".to_owned()
+                "a config provider placeholder cannot be used as a password; in a TOML file, ${NAME} expands an environment variable".to_owned()
             );
         }
         let escape = pattern(r"\\(.)")?;
@@ -52,12 +52,13 @@ impl FixedUsers {
     }
 }
 
-/// See the module.
+/// Verifies PLAIN passwords one at a time, and caches the correct ones.
 pub(super) struct Passwords {
     key: String,
-    /// For each user, the keyed hash of the credential and the password that fitted last.
-    fitted: Mutex<HashMap<Arc<str>, Vec<u8>>>,
-    /// Each address waits in one of these lines, and the first of each line waits for the turn.
+    /// For each user, a keyed hash of the stored credential and the last password that matched it.
+    verified: Mutex<HashMap<Arc<str>, Vec<u8>>>,
+    /// For fairness, each client address hashes to one of these queues, and only the head of each queue waits for
+    /// `turn`.
     lines: [tokio::sync::Mutex<()>; 256],
     line_of: RandomState,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -67,56 +68,56 @@ impl Passwords {
     pub(super) fn new() -> Self {
         Self {
             key: random_text(),
-            fitted: Mutex::default(),
+            verified: Mutex::default(),
             lines: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             line_of: RandomState::new(),
             turn: Arc::default(),
         }
     }
 
-    fn fitted(&self) -> MutexGuard<'_, HashMap<Arc<str>, Vec<u8>>> {
-        self.fitted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn verified(&self) -> MutexGuard<'_, HashMap<Arc<str>, Vec<u8>>> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks a client's message.
+    /// Authenticates a client's PLAIN message.
     pub(super) async fn check(
         &self,
         access: &Access,
         fixed: &FixedUsers,
         address: IpAddr,
         message: &str,
-    ) -> Result<SignedIn, String> {
+    ) -> Result<Authenticated, String> {
         let (user, password) = match message.splitn(4, '\0').collect::<Vec<_>>()[..] {
-            [acts_as, user, _] if !["", user].contains(&acts_as) => return Err(AS_ANOTHER.to_owned()),
+            [authzid, user, _] if !["", user].contains(&authzid) => return Err(AUTHZID_MISMATCH.to_owned()),
             [_, user, password] if !user.is_empty() && !password.is_empty() => {
                 (Arc::<str>::from(user), password.as_bytes().to_vec())
             }
             _ => return Err("a malformed PLAIN message".to_owned()),
         };
         let fixed = fixed.0.get(&*user);
-        if fixed.is_some_and(|right| same(&right.0, &password)) {
-            return Ok(SignedIn { user, is_stored: false, expires_ms: None });
+        if fixed.is_some_and(|right| constant_time_eq(&right.0, &password)) {
+            return Ok(Authenticated { user, is_stored: false, expires_ms: None });
         }
-        // An unknown user costs as much as one who exists.
+        // Do the same work for an unknown user, so that timing does not reveal which users exist.
         let usual = access.users.get_min().map_or(Scram::Sha256, |((_, scram), _)| *scram);
         let scram = access.credentials(&user).next().map_or(usual, |(scram, _)| scram);
         let (stored, is_known) = look_up(access, &user, scram);
         let mark = sign(scram, &[&stored.stored_key.0[..], &password].concat(), &self.key);
-        if !self.fitted().get(&user).is_some_and(|fitted| same(fitted, &mark)) {
+        if !self.verified().get(&user).is_some_and(|verified| constant_time_eq(verified, &mark)) {
             let _line = self.lines[self.line_of.hash_one(address) as usize % self.lines.len()].lock().await;
             let turn = Arc::clone(&self.turn).lock_owned().await;
             let fits = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
                 let (salt, iterations) = (&stored.salt.0, stored.iterations);
                 let made = credential(scram, &salted(scram, &password, salt, iterations), salt, iterations);
-                same(&made.stored_key.0, &stored.stored_key.0)
+                constant_time_eq(&made.stored_key.0, &stored.stored_key.0)
             });
             if !(fits.await.unwrap_or(false) && is_known) {
                 return Err(wrong_password(&user, is_known || fixed.is_some()));
             }
-            self.fitted().insert(Arc::clone(&user), mark);
+            self.verified().insert(Arc::clone(&user), mark);
         }
-        Ok(SignedIn { user, is_stored: true, expires_ms: None })
+        Ok(Authenticated { user, is_stored: true, expires_ms: None })
     }
 }
 
@@ -156,7 +157,7 @@ mod tests {
         }
 
         #[test]
-        fn no_message_signs_in_without_users(message in "(\0|ann|=|é|.){0,12}") {
+        fn no_message_authenticates_without_users(message in "(\0|ann|=|é|.){0,12}") {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let (passwords, access, fixed) = (Passwords::new(), Access::default(), FixedUsers::default());
             assert!(runtime.block_on(passwords.check(&access, &fixed, [127, 0, 0, 1].into(), &message)).is_err());

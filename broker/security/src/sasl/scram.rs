@@ -1,11 +1,12 @@
-//! SCRAM (RFC 5802, RFC 7677), both sides. As in Kafka, names and passwords are taken as they are, and there is no channel binding.
+//! SCRAM (RFC 5802, RFC 7677), client and server. As in Kafka, names and passwords are not normalized, and there is no
+//! channel binding.
 //!
 //! ```text
 //! client   n,,n=USER,r=NONCE                broker   r=NONCE+MORE,s=SALT,i=ITERATIONS
 //! client   c=biws,r=NONCE+MORE,p=PROOF      broker   v=SIGNATURE
 //! ```
-//! A user who does not exist gets a made-up salt, always the same, and fails at the proof like a wrong password. Libraries for SCRAM do not
-//! offer that, and most lack SHA-512, so only the cryptography comes from one.
+//! An unknown user gets a deterministic fake salt, and fails at the proof step as a wrong password would. SCRAM
+//! libraries do not support that, and most lack SHA-512, so only the cryptographic primitives come from a library.
 
 use std::{num::NonZeroU32, ops::RangeInclusive, sync::Arc};
 
@@ -13,9 +14,9 @@ use aws_lc_rs::{constant_time::verify_slices_are_equal, digest, hmac, pbkdf2};
 use base64::{Engine, prelude::BASE64_STANDARD as BASE64};
 use replication::access::{Access, Credential, Scram, Secret};
 
-use super::{AS_ANOTHER, gs2_header, unescape, wrong_password};
+use super::{AUTHZID_MISMATCH, gs2_header, unescape, wrong_password};
 
-/// The iterations that a credential may have, as in Kafka.
+/// The allowed range of iteration counts, as in Kafka.
 pub const ITERATIONS: RangeInclusive<u32> = 4096..=16_384;
 const MALFORMED: &str = "a malformed SCRAM message";
 
@@ -38,28 +39,28 @@ fn xor(left: &[u8], right: &[u8]) -> Vec<u8> {
     left.iter().zip(right).map(|(left, right)| left ^ right).collect()
 }
 
-/// Compares in a time that does not depend on the contents.
-pub(super) fn same(left: &[u8], right: &[u8]) -> bool {
+/// Constant-time comparison.
+pub(super) fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     verify_slices_are_equal(left, right).is_ok()
 }
 
-/// Random bytes as 25 digits and letters, which is what the salts of Kafka's tools look like.
+/// Encodes random bytes as 25 base-36 characters, like the salts that Kafka's tools generate.
 fn as_text(random: &[u8]) -> String {
     random.iter().take(25).filter_map(|byte| char::from_digit(u32::from(byte % 36), 36)).collect()
 }
 
-/// A salt, a nonce or a key.
+/// Generates a random string for use as a salt, nonce or key.
 ///
 /// # Panics
-/// The system gives no random numbers.
+/// If the OS random number generator fails.
 pub fn random_text() -> String {
     let mut random = [0; 32];
-    // not from aws-lc, whose first call computes for over 100 ms and would delay heartbeats
+    // Avoid aws-lc's generator: its first call takes over 100 ms, which would delay heartbeats.
     getrandom::fill(&mut random).expect("random numbers from the system");
     as_text(&random)
 }
 
-/// The salted password. This takes milliseconds, on purpose.
+/// Derives the salted password with PBKDF2, which is deliberately slow (milliseconds).
 pub fn salted(scram: Scram, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
     let (_, algorithm, digest) = algorithms(scram);
     let mut out = vec![0; digest.output_len()];
@@ -73,7 +74,7 @@ pub fn salted(scram: Scram, password: &[u8], salt: &[u8], iterations: u32) -> Ve
     out
 }
 
-/// What a broker keeps of a salted password; the caller fills in the user's id.
+/// Derives the stored credential from a salted password. The caller sets `user_id`.
 pub fn credential(scram: Scram, salted: &[u8], salt: &[u8], iterations: u32) -> Credential {
     Credential {
         user_id: 0,
@@ -84,7 +85,8 @@ pub fn credential(scram: Scram, salted: &[u8], salt: &[u8], iterations: u32) -> 
     }
 }
 
-/// A user's credential, or a made-up one that no password fits; and whether the user exists. Both take the same work.
+/// Returns the user's credential and whether the user exists. An unknown user gets a decoy that matches no password.
+/// Both cases do the same work.
 pub(super) fn look_up(access: &Access, user: &Arc<str>, scram: Scram) -> (Credential, bool) {
     let key = Secret(vec![0; algorithms(scram).2.output_len()]);
     let decoy = Credential {
@@ -98,7 +100,7 @@ pub(super) fn look_up(access: &Access, user: &Arc<str>, scram: Scram) -> (Creden
     (real.unwrap_or(&decoy).clone(), real.is_some())
 }
 
-/// The values of the first attributes of a message, which must have these names.
+/// Parses the values of a message's leading attributes, which must have these names in this order.
 fn attributes<const N: usize>(message: &str, names: [char; N]) -> Option<[&str; N]> {
     let values = names
         .into_iter()
@@ -107,70 +109,73 @@ fn attributes<const N: usize>(message: &str, names: [char; N]) -> Option<[&str; 
     values.collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
-/// The broker's side, while it waits for the proof.
+/// The server's state while it waits for the client's proof.
 pub struct Challenge {
     scram: Scram,
     user: Arc<str>,
-    /// The header of the first message, as the last one has to repeat it.
+    /// The base64-encoded GS2 header, which the client-final message must repeat.
     header: String,
     nonce: String,
     /// The messages so far, which both sides sign.
-    said: String,
+    transcript: String,
 }
 
 impl Challenge {
-    /// Answers a client's first message.
+    /// Processes the client-first message and returns the server-first message.
     pub(super) fn new(
         access: &Access,
         scram: Scram,
         first: &str,
         own_nonce: &str,
     ) -> Result<(String, Self), String> {
-        let (acts_as, bare) = gs2_header(first).ok_or(MALFORMED)?;
+        let (authzid, bare) = gs2_header(first).ok_or(MALFORMED)?;
         let [user, nonce] =
             attributes(bare, ['n', 'r']).filter(|[_, nonce]| !nonce.is_empty()).ok_or(MALFORMED)?;
         let user: Arc<str> = unescape(user).ok_or(MALFORMED)?.into();
-        if acts_as.is_some_and(|other| *other != *user) {
-            return Err(AS_ANOTHER.to_owned());
+        if authzid.is_some_and(|other| *other != *user) {
+            return Err(AUTHZID_MISMATCH.to_owned());
         }
         let (Credential { salt, iterations, .. }, _) = look_up(access, &user, scram);
         let nonce = format!("{nonce}{own_nonce}");
         let answer = format!("r={nonce},s={},i={iterations}", BASE64.encode(salt.0));
-        let (header, said) = (BASE64.encode(&first[..first.len() - bare.len()]), format!("{bare},{answer}"));
-        Ok((answer, Self { scram, user, header, nonce, said }))
+        let (header, transcript) =
+            (BASE64.encode(&first[..first.len() - bare.len()]), format!("{bare},{answer}"));
+        Ok((answer, Self { scram, user, header, nonce, transcript }))
     }
 
-    /// Checks the client's last message. Returns the answer and the user.
+    /// Verifies the client-final message. Returns the server-final message and the user name.
     pub(super) fn check(self, access: &Access, last: &str) -> Result<(String, Arc<str>), String> {
         let (signed, proof) = last.rsplit_once(",p=").ok_or(MALFORMED)?;
         let [header, nonce] = attributes(signed, ['c', 'r']).ok_or(MALFORMED)?;
-        // librdkafka before 2.6.1 puts its own nonce in front once more.
+        // librdkafka before 2.6.1 prepends its client nonce a second time.
         if header != self.header || !nonce.ends_with(&self.nonce) {
             return Err("the proof belongs to another sign-in".to_owned());
         }
         let proof = BASE64.decode(proof).map_err(|_| MALFORMED)?;
         let (Credential { stored_key, server_key, .. }, is_known) = look_up(access, &self.user, self.scram);
-        let said = format!("{},{signed}", self.said);
-        let client_key = xor(&proof, &sign(self.scram, &stored_key.0, &said));
-        match same(&hash(self.scram, &client_key), &stored_key.0)
+        let transcript = format!("{},{signed}", self.transcript);
+        let client_key = xor(&proof, &sign(self.scram, &stored_key.0, &transcript));
+        match constant_time_eq(&hash(self.scram, &client_key), &stored_key.0)
             && proof.len() == client_key.len()
             && is_known
         {
-            true => Ok((format!("v={}", BASE64.encode(sign(self.scram, &server_key.0, &said))), self.user)),
+            true => {
+                Ok((format!("v={}", BASE64.encode(sign(self.scram, &server_key.0, &transcript))), self.user))
+            }
             false => Err(wrong_password(&self.user, is_known)),
         }
     }
 }
 
-/// A client's first message.
+/// Builds the client-first message.
 pub fn first_message(user: &str, nonce: &str) -> String {
     format!("n,,n={},r={nonce}", user.replace('=', "=3D").replace(',', "=2C"))
 }
 
-/// A client's last message, and the answer to it of a broker that knows the password.
+/// Builds the client-final message, and the server-final message to expect in reply.
 ///
 /// # Errors
-/// The broker's challenge is malformed, belongs to another sign-in, or asks for too few or too many iterations.
+/// The broker's challenge is malformed, belongs to another exchange, or asks for too few or too many iterations.
 pub fn last_message(
     scram: Scram,
     password: &[u8],
@@ -188,13 +193,13 @@ pub fn last_message(
     let salted = salted(scram, password, &salt, iterations);
     let Credential { stored_key, server_key, .. } = credential(scram, &salted, &salt, iterations);
     let signed = format!("c=biws,r={nonce}");
-    let said = format!("{bare},{challenge},{signed}");
-    let proof = xor(&sign(scram, &salted, "Client Key"), &sign(scram, &stored_key.0, &said));
-    let signature = sign(scram, &server_key.0, &said);
+    let transcript = format!("{bare},{challenge},{signed}");
+    let proof = xor(&sign(scram, &salted, "Client Key"), &sign(scram, &stored_key.0, &transcript));
+    let signature = sign(scram, &server_key.0, &transcript);
     Ok((format!("{signed},p={}", BASE64.encode(proof)), format!("v={}", BASE64.encode(signature))))
 }
 
-/// Both messages of a client, a line each. There is no user, so none may get in.
+/// Fuzz target. The input is the two client messages, one per line. No users exist, so authentication must always fail.
 pub fn fuzz(input: &[u8]) {
     let (text, access) = (String::from_utf8_lossy(input), Access::default());
     let (first, last) = text.split_once('\n').unwrap_or((&text, ""));
@@ -240,7 +245,7 @@ mod tests {
         );
         assert_eq!(exchange(FIRST, NONCE, LAST).unwrap(), SIGNATURE);
         assert!(exchange(FIRST, "another", LAST).unwrap_err().contains("another sign-in"));
-        assert_eq!(exchange("n,a=root,n=user,r=x", NONCE, LAST).unwrap_err(), AS_ANOTHER);
+        assert_eq!(exchange("n,a=root,n=user,r=x", NONCE, LAST).unwrap_err(), AUTHZID_MISMATCH);
         for iterations in ["1", "2147483648"] {
             assert!(
                 last_message(SHA, b"pencil", FIRST, &challenge(FIRST).replace("4096", iterations)).is_err()
@@ -252,7 +257,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_changed_message_is_taken(at in 0..FIRST.len() + LAST.len(), new in "[,=anrpc\u{e9}\\x00]{0,3}") {
+        fn tampered_messages_are_rejected(at in 0..FIRST.len() + LAST.len(), new in "[,=anrpc\u{e9}\\x00]{0,3}") {
             let (mut first, mut last) = (FIRST.to_owned(), LAST.to_owned());
             match at.checked_sub(FIRST.len()) {
                 None => first.replace_range(at..=at, &new),

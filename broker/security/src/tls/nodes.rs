@@ -1,5 +1,6 @@
-//! TLS between the nodes of a cluster. Both sides show a certificate from `peer.ssl.truststore.location`'s issuer, and that of the called
-//! node has to name its host. Any such certificate makes a node, so the issuer must not be that of clients.
+//! Mutual TLS between cluster nodes. Both sides present a certificate from a CA in `peer.ssl.truststore.location`, and
+//! the accepting node's certificate must match its host name. Anyone with such a certificate is trusted as a node, so
+//! that CA must not also issue client certificates.
 
 use std::{io, sync::Arc};
 
@@ -11,23 +12,23 @@ use tokio::{
 };
 
 use super::{Tls, call};
-use crate::log_limit::Seldom;
+use crate::log_limit::WarningLimiter;
 
-/// The first byte of a handshake in TLS.
+/// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// See the module.
+/// Wraps peer connections in mutual TLS.
 #[derive(Debug)]
 pub struct NodeTls {
     tls: Arc<Tls>,
     is_required: bool,
     begun: Instant,
-    warnings: Seldom,
+    warnings: WarningLimiter,
 }
 
 impl NodeTls {
     pub fn new(tls: Arc<Tls>, is_required: bool) -> Self {
-        Self { tls, is_required, begun: Instant::now(), warnings: Seldom::default() }
+        Self { tls, is_required, begun: Instant::now(), warnings: WarningLimiter::default() }
     }
 }
 
@@ -39,25 +40,25 @@ impl Sealing for NodeTls {
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         let config = self.tls.loaded.load().caller.clone();
         async move {
-            let config = config.ok_or_else(|| io::Error::other("no issuer of nodes is set"))?;
-            let sealed = call(config, stream, address).await.inspect_err(|why| {
+            let config = config.ok_or_else(|| io::Error::other("peer.ssl.truststore.location is not set"))?;
+            let encrypted = call(config, stream, address).await.inspect_err(|why| {
                 if let Some(more) = self.warnings.pass(self.begun.elapsed()) {
                     tracing::warn!(more, "the node at {address}: {why}");
                 }
             });
-            Ok(Box::new(sealed.map_err(io::Error::other)?) as Box<dyn Stream>)
+            Ok(Box::new(encrypted.map_err(io::Error::other)?) as Box<dyn Stream>)
         }
         .boxed()
     }
 
     fn answer(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         async move {
-            // Only the first byte goes through this buffer.
+            // A one-byte buffer is enough to peek at the first byte. Larger reads bypass it.
             let mut stream = BufReader::with_capacity(1, stream);
             match stream.fill_buf().await? == [HANDSHAKE] {
                 true => Ok(Box::new(self.tls.accept(stream).await?) as Box<dyn Stream>),
                 false if self.is_required => {
-                    Err(io::Error::other("it speaks no TLS, which this node requires"))
+                    Err(io::Error::other("the peer is not using TLS, which this node requires"))
                 }
                 false => Ok(Box::new(stream) as Box<dyn Stream>),
             }

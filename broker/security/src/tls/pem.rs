@@ -23,10 +23,10 @@ use x509_cert::{
 
 use super::provider;
 
-/// The certificates and the key in some files, which together belong to one server or client.
+/// Loads the certificate chain and private key of one server or client. They may be spread over several files.
 ///
 /// # Errors
-/// One of them is missing or cannot be read.
+/// The key or certificate is missing, or a file cannot be read.
 pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
     let (mut chain, mut key) = (Vec::new(), None);
     for path in files {
@@ -37,14 +37,14 @@ pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
             let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
             if mode & 0o007 != 0 {
                 tracing::warn!(
-                    "{}: everybody on this machine may use this private key (mode {:o})",
+                    "{}: this private key is accessible to all users on this machine (mode {:o})",
                     path.display(),
                     mode & 0o777
                 );
             }
         } else if String::from_utf8_lossy(&bytes).contains("BEGIN ENCRYPTED PRIVATE KEY") {
             return Err(format!(
-                "{}: the private key is encrypted; `openssl pkcs8 -in KEY -out NEW` writes it in the clear",
+                "{}: the private key is encrypted; decrypt it with `openssl pkcs8 -in KEY -out NEW`",
                 path.display()
             ));
         }
@@ -58,7 +58,8 @@ pub(super) fn identity(files: &[PathBuf]) -> Result<CertifiedKey, String> {
     }
 }
 
-/// Begins the chain with the certificate of the key. A converted Java keystore has its certificates in any order.
+/// Orders the chain so that it starts with the certificate that matches the key. A converted Java keystore may list
+/// certificates in any order.
 fn certified(
     mut rest: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -66,11 +67,12 @@ fn certified(
     let key = provider()
         .key_provider
         .load_private_key(key)
-        .map_err(|_| "the private key is none of RSA (2048 to 8192 bits), ECDSA and Ed25519: issue another with openssl req -newkey rsa:2048")?;
+        .map_err(|_| "the private key must be RSA (2048 to 8192 bits), ECDSA or Ed25519: generate a new one with openssl req -newkey rsa:2048")?;
     let parsed = |der: &CertificateDer<'_>| Certificate::from_der(der).ok().map(|it| it.tbs_certificate);
     let public = |der: &CertificateDer<'_>| parsed(der)?.subject_public_key_info.to_der().ok();
     let own = rest.iter().position(|it| public(it).as_deref() == key.public_key().as_deref());
-    // a certificate that only clients can read stays where it is
+    // If nothing matches and the first certificate cannot be parsed here, assume it is the leaf: clients may still
+    // accept it.
     let own = own
         .or(public(&rest[0]).is_none().then_some(0))
         .ok_or("none of the certificates belongs to the private key")?;
@@ -86,10 +88,10 @@ fn certified(
     Ok(CertifiedKey::new([chain, rest].concat(), key))
 }
 
-/// The certificates in some files, as issuers and as they are.
+/// Loads truststore files. Returns their certificates both as trust anchors and as a list for exact matching.
 ///
 /// # Errors
-/// There is none, or a file cannot be read.
+/// The files contain no certificate, or a file cannot be read.
 pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
     let (mut roots, mut listed) = (RootCertStore::empty(), Vec::new());
     for path in files {
@@ -100,7 +102,8 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
             if !may_issue(&certificate)
                 && let Some(anchor) = roots.roots.last_mut()
             {
-                // Without a key it verifies no other certificate. Its name stays, because Java's clients choose their certificate by it.
+                // Not a CA: clear its public key so that it cannot verify other certificates. Keep its name, which Java
+                // clients use to select their certificate.
                 anchor.subject_public_key_info = Vec::new().into();
             }
             listed.push(certificate);
@@ -113,7 +116,7 @@ pub(super) fn trusted(files: &[PathBuf]) -> Result<(RootCertStore, Vec<Certifica
     }
 }
 
-/// Whether a certificate is a CA's. One of version 1 cannot say so, and has to be self-issued.
+/// Whether this is a CA certificate. X.509 v1 has no CA flag, so a v1 certificate counts if it is self-issued.
 fn may_issue(certificate: &[u8]) -> bool {
     Certificate::from_der(certificate).is_ok_and(|Certificate { tbs_certificate: it, .. }| match it.version {
         Version::V3 => matches!(it.get(), Ok(Some((_, BasicConstraints { ca: true, .. })))),
@@ -123,7 +126,7 @@ fn may_issue(certificate: &[u8]) -> bool {
 
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-    // The error itself may quote a line, which may be the private key.
+    // Discard the parser's error, which may quote a line of the private key.
     found.map_err(|_: pem::Error| format!("{}: a block between BEGIN and END is malformed", path.display()))
 }
 

@@ -1,4 +1,5 @@
-//! The user that a certificate stands for: its subject as Java writes it (RFC 2253), changed by `ssl.principal.mapping.rules` (KIP-371).
+//! Maps a client certificate to a user name: formats its subject as Java does (RFC 2253), then applies
+//! `ssl.principal.mapping.rules` (KIP-371).
 
 use regex::Regex;
 use x509_cert::{
@@ -7,7 +8,7 @@ use x509_cert::{
     der::{Decode, Encode, Tag, Tagged},
 };
 
-/// The attributes that have a name. The others are written as numbers, with their values in hexadecimal.
+/// The attribute OIDs that have a keyword. Other attributes are written as the OID with a hex-encoded value.
 const KEYWORDS: [(&str, &str); 9] = [
     ("2.5.4.3", "CN"),
     ("2.5.4.6", "C"),
@@ -20,7 +21,7 @@ const KEYWORDS: [(&str, &str); 9] = [
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// The rules; the first that matches the whole subject counts.
+/// Principal mapping rules. The first rule that matches the whole subject applies.
 #[derive(Clone, Debug, Default)]
 pub struct MappingRules(Vec<Rule>);
 
@@ -46,7 +47,8 @@ impl MappingRules {
                 .captures(text)
                 .ok_or_else(|| format!("'{text}' is neither RULE:pattern/replacement/ nor DEFAULT"))?;
             let part = |at, default| found.get(at).map_or(default, |part| part.as_str());
-            // Java ends the number of a group at the first letter, and escapes with a backslash.
+            // Translate Java's replacement syntax: in Java, `$1x` is group 1 followed by `x`, and backslash is the
+            // escape character.
             let replacement =
                 special.replace_all(part(2, "$0"), |it: &regex::Captures<'_>| match it.get(1) {
                     Some(escaped) => escaped.as_str().replace('$', "$$"),
@@ -66,7 +68,7 @@ impl MappingRules {
         Ok(Self(rules))
     }
 
-    /// The user of a certificate in DER.
+    /// Returns the user name for a DER-encoded certificate.
     pub fn user(&self, certificate: &[u8]) -> Result<String, String> {
         let certificate = Certificate::from_der(certificate)
             .map_err(|error| format!("the client's certificate: {error}"))?;
@@ -138,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_rule_is_refused_or_leaves_the_default_its_turn(rule in r"[a/\\$1(),.*L\u{e9}]{0,12}") {
+        fn any_rule_is_rejected_or_falls_through_to_default(rule in r"[a/\\$1(),.*L\u{e9}]{0,12}") {
             if let Ok(rules) = MappingRules::parse(&format!("RULE:{rule}/,DEFAULT")) {
                 prop_assert!(rules.apply("CN=a").is_some());
             }

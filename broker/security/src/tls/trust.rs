@@ -1,4 +1,5 @@
-//! Whose certificates are trusted. As in Java, one that the truststore lists needs no issuer, and may call itself a CA.
+//! Certificate verification. As in Java, a certificate that is itself in the truststore is trusted without an issuer,
+//! even if it is marked as a CA.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use rustls::{
 };
 use x509_cert::{Certificate, Version, der::Decode};
 
-/// Why a certificate of version 1 is rejected, and the way out.
+/// The error for an X.509 v1 certificate, with instructions for reissuing it.
 pub(super) const VERSION_1: &str = "the certificate has X.509 version 1, which cannot be verified here. Issue it again with an extension: \
     openssl x509 -req -in CSR -CA CA -CAkey CA_KEY -extfile <(echo subjectAltName=DNS:NAME) -out NEW";
 
@@ -24,7 +25,7 @@ pub(super) fn is_version_1(certificate: &[u8]) -> bool {
     Certificate::from_der(certificate).is_ok_and(|it| it.tbs_certificate.version != Version::V3)
 }
 
-/// A verifier of rustls, and the certificates of the truststore.
+/// Wraps a rustls verifier to also accept certificates that are listed in the truststore.
 #[derive(Debug)]
 pub(super) struct Trust<V: ?Sized> {
     pub(super) by_issuer: Arc<V>,
@@ -32,7 +33,8 @@ pub(super) struct Trust<V: ?Sized> {
 }
 
 impl<V: ?Sized> Trust<V> {
-    /// Decides on a certificate that has no trusted issuer, or is otherwise rejected with `error`.
+    /// Fallback after chain verification failed with `error`: accepts the certificate if it is in the truststore and
+    /// within its validity period.
     fn check_listed(
         &self,
         certificate: &CertificateDer<'_>,
@@ -56,7 +58,8 @@ impl<V: ?Sized> Trust<V> {
     }
 }
 
-/// The other side's signatures are checked as ever, which proves that it has the certificate's key.
+/// Delegates handshake signature verification to rustls, so the peer must still prove that it has the certificate's
+/// private key.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(

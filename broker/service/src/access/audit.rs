@@ -1,7 +1,9 @@
-//! The log target `audit`: who signed in, what was denied, and who changed what. `log.level=info,audit=off` silences it.
+//! The `audit` log target, which records authentications, denials and changes. Disable it with
+//! `log.level=info,audit=off`.
 //!
-//! Anybody can cause sign-ins and denials, so each kind has a limit of lines, and the next line counts those that were left out. Allowed
-//! changes come under that limit only after the first hundred of a request. Names are written quoted and escaped, so a client cannot forge a line.
+//! Anyone can trigger authentication and denial events, so each kind is rate-limited, and the next line reports how
+//! many were suppressed. Allowed changes are rate-limited only after the first hundred in a request. Names are quoted
+//! and escaped, so a client cannot forge a line.
 
 use std::fmt::Display;
 
@@ -10,37 +12,37 @@ use replication::access::acl::{Operation, ResourceType};
 
 use crate::broker::{Broker, Context};
 
-/// Lines a second of each limited kind.
+/// Maximum lines per second for each rate-limited kind of event.
 const LINES: u64 = 100;
-/// Bytes of a name that are logged.
+/// Logged names are truncated to this many bytes.
 const NAME_BYTES: usize = 512;
 
 fn short(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_BYTES)]
 }
 
-/// A client has shown who it is.
-pub fn signed_in(broker: &Broker, context: &Context, mechanism: &str) {
+/// Records a successful authentication.
+pub fn authenticated(broker: &Broker, context: &Context, mechanism: &str) {
     static LIMIT: LineLimit = LineLimit::new(LINES);
-    broker.metrics.sign_ins.with_label_values(&[mechanism, "ok"]).inc();
+    broker.metrics.authentications.with_label_values(&[mechanism, "ok"]).inc();
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
         let (principal, peer) = (short(context.principal.as_str()), context.peer);
         tracing::info!(target: "audit", principal, %peer, mechanism, suppressed, "signed in");
     }
 }
 
-/// A client has failed to.
+/// Records a failed authentication.
 pub fn refused(broker: &Broker, context: &Context, mechanism: &str, reason: &str) {
     static LIMIT: LineLimit = LineLimit::new(LINES);
-    broker.metrics.sign_ins.with_label_values(&[mechanism, "failed"]).inc();
+    broker.metrics.authentications.with_label_values(&[mechanism, "failed"]).inc();
     if let Some(suppressed) = LIMIT.allow(broker.clock.now_ms()) {
         let (reason, peer) = (short(reason), context.peer);
         tracing::info!(target: "audit", %peer, mechanism, reason, suppressed, "sign-in failed");
     }
 }
 
-/// The authorizer has decided. Of what it allows, only operations that change the cluster are logged. `before` counts the earlier
-/// decisions about the same request.
+/// Records an authorization decision. Allowed operations are logged only if they modify the cluster. `before` is the
+/// number of earlier decisions for the same request.
 pub fn decided(
     broker: &Broker,
     context: &Context,
@@ -52,7 +54,7 @@ pub fn decided(
     use Operation::{Alter, AlterConfigs, Create, Delete};
     static LIMIT: LineLimit = LineLimit::new(LINES);
     let (verdict, suppressed) = match decision.allows() {
-        true if context.is_passed_on || !matches!(operation, Create | Delete | Alter | AlterConfigs) => {
+        true if context.is_forwarded || !matches!(operation, Create | Delete | Alter | AlterConfigs) => {
             return;
         }
         true if before < LINES => ("allowed", Some(0)),
@@ -77,9 +79,10 @@ pub fn decided(
     }
 }
 
-/// A client asks for a change of a user, an ACL or a quota, and may. The line comes before the change, which goes on if the client leaves.
+/// Records an authorized request to change a user, ACL or quota. It is logged up front, because the change proceeds
+/// even if the client disconnects.
 pub fn asked(context: &Context, change: &str, subject: impl Display) {
-    if !context.is_passed_on {
+    if !context.is_forwarded {
         let (principal, peer, subject) = (context.principal.as_str(), context.peer, subject.to_string());
         tracing::info!(target: "audit", principal, %peer, subject, "asks to {change}");
     }

@@ -6,45 +6,46 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use alluvium_security::{Principal, log_limit::Seldom};
+use alluvium_security::{Principal, log_limit::WarningLimiter};
 use tokio::time::Instant;
 
 use crate::{broker::Broker, queues::lock};
 
-/// Connections of each client address, over all listeners.
+/// Connection counts per client IP address, across all listeners.
 pub type ByAddress = Arc<Mutex<HashMap<IpAddr, usize>>>;
 
-/// Counts one open connection, for its client's address and for the whole server, until it is dropped.
+/// A guard that counts one open connection toward the per-IP and broker-wide limits until dropped.
 pub struct Place {
     broker: Arc<Broker>,
     by_address: ByAddress,
     address: IpAddr,
 }
 
-/// Admits the connections of one listener.
+/// Enforces the connection limits for one listener.
 pub struct Admission {
     broker: Arc<Broker>,
     by_address: ByAddress,
     begun: Instant,
-    rejections: Seldom,
+    rejections: WarningLimiter,
 }
 
 impl Admission {
     pub fn new(broker: &Arc<Broker>, by_address: ByAddress) -> Self {
         let (broker, begun) = (Arc::clone(broker), broker.clock.instant());
-        Self { broker, by_address, begun, rejections: Seldom::default() }
+        Self { broker, by_address, begun, rejections: WarningLimiter::default() }
     }
 
-    /// Counts an accepted connection, and returns the client's canonical address. `None`: it is over a limit, and has to be closed.
+    /// Counts an accepted connection and returns the client's canonical address. Returns `None` if a limit is reached;
+    /// the caller must then close the connection.
     pub fn admit(&self, peer: SocketAddr) -> Option<(SocketAddr, Place)> {
         let broker = &self.broker;
-        // A socket on :: takes IPv4 as well, and calls it ::ffff:127.0.0.1.
+        // A socket bound to `::` reports IPv4 clients as mapped addresses, such as ::ffff:127.0.0.1.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         broker.metrics.connections_accepted.inc();
         let place = Place::take(broker, &self.by_address, peer.ip()).inspect_err(|limit| {
             broker.metrics.connections_closed.with_label_values(&["limit"]).inc();
             if let Some(more) = self.rejections.pass(broker.clock.instant() - self.begun) {
-                tracing::warn!(%peer, more, "connection closed at once: {limit}");
+                tracing::warn!(%peer, more, "connection rejected: {limit}");
             }
         });
         Some((peer, place.ok()?))
@@ -52,18 +53,18 @@ impl Admission {
 }
 
 impl Place {
-    /// Counts a connection in. The error names the limit that is reached, and the setting to change.
+    /// Acquires a connection slot. The error names the limit that was reached and the setting to change.
     fn take(broker: &Arc<Broker>, by_address: &ByAddress, address: IpAddr) -> Result<Self, String> {
         let open = usize::try_from(broker.metrics.connections.get()).unwrap_or(0);
         let most = broker.config.max_connections;
         if open >= most {
-            return Err(format!("max.connections={most} are open"));
+            return Err(format!("max.connections={most} reached"));
         }
         let by_descriptors = broker.limits.connections();
         if open as u64 >= by_descriptors {
             return Err(format!(
-                "{by_descriptors} are open, which is the part of clients of this process's {} descriptors; raise `ulimit -n` \
-                 (LimitNOFILE of a systemd unit)",
+                "{by_descriptors} connections are open, the maximum for a limit of {} file descriptors; raise `ulimit \
+                 -n` (LimitNOFILE in a systemd unit)",
                 broker.limits.descriptors
             ));
         }
@@ -71,7 +72,7 @@ impl Place {
         let count = counts.entry(address).or_default();
         let most = broker.config.max_connections_per_ip;
         if *count >= most {
-            return Err(format!("max.connections.per.ip={most} of this address are open"));
+            return Err(format!("max.connections.per.ip={most} reached for this address"));
         }
         *count += 1;
         broker.metrics.connections.inc();
@@ -81,7 +82,7 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // This also runs after a panic of the connection's task, so that its place is free again.
+        // This also runs if the connection's task panics, so the slot is always released.
         if std::thread::panicking() {
             self.broker.metrics.connections_closed.with_label_values(&["panic"]).inc();
         }
@@ -96,22 +97,23 @@ impl Drop for Place {
     }
 }
 
-/// Connections of each authenticated user.
+/// Connection counts per authenticated user.
 pub type ByUser = Mutex<HashMap<String, usize>>;
 
-/// How much of a pool of `most` one user may have.
-pub fn part_of_one_user(most: usize) -> usize {
+/// The share of a broker-wide limit that a single user may use: 90%.
+pub fn per_user_limit(most: usize) -> usize {
     most - most / 10
 }
 
 /// Counts one connection of an authenticated user until it is dropped.
-pub struct UserPlace {
+pub struct UserConnectionSlot {
     broker: Arc<Broker>,
     pub user: String,
 }
 
-impl UserPlace {
-    /// `None` for a client that has not authenticated. The error names the limit.
+impl UserConnectionSlot {
+    /// Acquires a slot for `user`, or returns `None` for an anonymous client. The error names the limit that was
+    /// reached.
     pub fn take(broker: &Arc<Broker>, user: &Principal) -> Result<Option<Self>, String> {
         if user.is_anonymous() {
             return Ok(None);
@@ -122,7 +124,7 @@ impl UserPlace {
             .min(usize::try_from(broker.limits.connections()).unwrap_or(usize::MAX));
         let mut counts = lock(&broker.user_connections);
         let count = counts.entry(user.as_str().to_owned()).or_default();
-        if *count >= part_of_one_user(all) {
+        if *count >= per_user_limit(all) {
             return Err(format!(
                 "the user {:?} has {count} of the broker's {all} connections (max.connections)",
                 user.name()
@@ -133,7 +135,7 @@ impl UserPlace {
     }
 }
 
-impl Drop for UserPlace {
+impl Drop for UserConnectionSlot {
     fn drop(&mut self) {
         let mut counts = lock(&self.broker.user_connections);
         if counts.get_mut(&self.user).is_some_and(|count| {

@@ -16,11 +16,11 @@ use crate::{
     broker::{Broker, Context},
 };
 
-/// The entrance of a listener that is not PLAINTEXT.
+/// Performs TLS and SASL setup for a listener that is not PLAINTEXT.
 pub struct Entrance {
     pub tls: Option<Arc<Tls>>,
     pub sasl: Option<Sasl>,
-    /// The runtime of the thread "sign-in".
+    /// The runtime of the authentication thread (named "sign-in").
     pub runtime: Handle,
 }
 
@@ -30,7 +30,7 @@ pub enum HandshakeError {
 }
 
 impl Entrance {
-    /// Begins TLS. Without SASL, the client's certificate says who it is.
+    /// Performs the TLS handshake. On a listener without SASL, the client certificate determines the principal.
     pub async fn handshake(
         &self,
         tls: &Tls,
@@ -45,7 +45,7 @@ impl Entrance {
         let stream = tokio::io::BufReader::with_capacity(32 << 10, stream);
         let stream = match timeout(HANDSHAKE_TIME, tls.accept(stream)).await {
             Ok(Ok(stream)) => stream,
-            // Load balancers connect and leave, to see whether the port is open.
+            // Not an authentication failure: load balancer health checks connect and immediately disconnect.
             Ok(Err(error)) if error.kind() != std::io::ErrorKind::InvalidData => {
                 return Err(HandshakeError::Socket(error));
             }
@@ -55,7 +55,7 @@ impl Entrance {
         if let (None, Some([certificate, ..])) = (&self.sasl, stream.get_ref().1.peer_certificates()) {
             let rules = &broker.config.listeners[context.listener].security.principals;
             context.principal = Principal::user(&rules.user(certificate).map_err(refused)?);
-            audit::signed_in(broker, context, "SSL");
+            audit::authenticated(broker, context, "SSL");
         }
         Ok(Socket::Tls(Box::new(stream)))
     }

@@ -1,8 +1,9 @@
-//! How long a client has to wait because of its quotas (KIP-13, KIP-124, KIP-219, KIP-599, KIP-612).
+//! Client quotas and throttling (KIP-13, KIP-124, KIP-219, KIP-599, KIP-612).
 //!
-//! Each broker counts for itself. A client's account fills at the quota's rate, up to what Kafka's windows let through at once (ten seconds'
-//! worth). A client that has overdrawn it gets its answer at once, with the time until the debt is paid, and its connection is not read for
-//! that time. The first delay is Kafka's; later ones are even, where Kafka's rise and fall with its windows.
+//! Each broker enforces quotas independently, with token buckets. A bucket refills at the quota rate, up to the burst
+//! that Kafka's quota windows allow (ten seconds' worth). A client that overdraws its bucket gets its response
+//! immediately, with a throttle time that covers the deficit, and its connection is not read for that long. The first
+//! throttle time matches Kafka's. Later ones are steady, whereas Kafka's fluctuate as its windows roll.
 
 use std::{
     collections::HashMap,
@@ -17,27 +18,27 @@ use tokio::time::Instant;
 use crate::broker::{Broker, Context};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// The longest delay that an answer can name.
-const LONGEST: Duration = Duration::from_millis(i32::MAX as u64);
+/// The largest value that fits in `throttle_time_ms`.
+const MAX_THROTTLE: Duration = Duration::from_millis(i32::MAX as u64);
 
-/// The accounts of the clients that have a quota.
+/// The token buckets of the clients that have a quota.
 #[derive(Debug)]
 pub struct Quotas {
-    /// For how long a client can save up.
+    /// The bucket capacity, as the time it takes to fill at the quota rate.
     burst: Duration,
-    accounts: Mutex<Accounts>,
+    buckets: Mutex<Buckets>,
 }
 
 #[derive(Debug, Default)]
-struct Accounts {
-    /// When each account is full again, and the rate with which that was calculated. A full account needs no entry.
+struct Buckets {
+    /// When each bucket will be full again, and the rate used to compute that time. Full buckets need no entry.
     full_at: HashMap<(Entity, Quota), (Instant, f64)>,
-    /// At this many entries, those of full accounts are removed.
+    /// When the map reaches this size, the entries of full buckets are removed.
     sweep_at: usize,
 }
 
-/// One quota of one client.
-pub struct Account<'a> {
+/// The token bucket for one quota of one client.
+pub struct TokenBucket<'a> {
     quotas: &'a Quotas,
     key: (Entity, Quota),
     rate: f64,
@@ -45,11 +46,12 @@ pub struct Account<'a> {
 
 impl Quotas {
     pub fn new(burst: Duration) -> Self {
-        Self { burst, accounts: Mutex::default() }
+        Self { burst, buckets: Mutex::default() }
     }
 
-    /// The most specific quota of a client. All clients of a user share a quota that names no client id, and the other way round.
-    fn find(&self, access: &Access, user: &str, client: &str, quota: Quota) -> Option<Account<'_>> {
+    /// Finds the most specific quota for a client. A user-only quota is shared by all of that user's client IDs, and a
+    /// client-ID-only quota by all users.
+    fn find(&self, access: &Access, user: &str, client: &str, quota: Quota) -> Option<TokenBucket<'_>> {
         let [users, clients] =
             [user, client].map(|name| [Part::Named(name.into()), Part::Default, Part::Absent]);
         let entity = |user: &Part, client: &Part| {
@@ -60,23 +62,23 @@ impl Quotas {
                 let rate = access.quotas.get(&entity(user, client))?.value();
                 let user = if *user == Part::Default { &users[0] } else { user };
                 let client = if *client == Part::Default { &clients[0] } else { client };
-                Some(Account { quotas: self, key: entity(user, client), rate })
+                Some(TokenBucket { quotas: self, key: entity(user, client), rate })
             },
         )
     }
 }
 
-impl<'a> Account<'a> {
-    /// The account of a request's client, if it has this quota.
+impl<'a> TokenBucket<'a> {
+    /// The requesting client's token bucket for this quota type, if it has such a quota.
     pub fn of(broker: &'a Broker, context: &Context, quota: Quota) -> Option<Self> {
         let access = &broker.node.metadata().access;
-        if access.quotas.is_empty() || context.is_passed_on {
+        if access.quotas.is_empty() || context.is_forwarded {
             return None;
         }
         broker.quotas.find(access, context.principal.name(), &context.client_id, quota)
     }
 
-    /// The account of the new connections from an address, if it has a quota.
+    /// The token bucket for new connections from an IP address, if it has a quota.
     fn of_address(broker: &'a Broker, address: IpAddr) -> Option<Self> {
         let quotas = &broker.node.metadata().access.quotas;
         let of = |ip| (Entity { ip, ..Entity::default() }, Quota::Connection);
@@ -85,35 +87,37 @@ impl<'a> Account<'a> {
         Some(Self { quotas: &broker.quotas, key, rate })
     }
 
-    /// The account of all new connections, if `max.connection.creation.rate` is set.
+    /// The broker-wide token bucket for new connections, if `max.connection.creation.rate` is set.
     fn of_listeners(broker: &'a Broker) -> Option<Self> {
         let rate = broker.config.security.connection_rate?;
         Some(Self { quotas: &broker.quotas, key: (Entity::default(), Quota::Connection), rate })
     }
 
-    /// What a full account holds.
+    /// The number of tokens in a full bucket.
     pub fn capacity(&self) -> f64 {
         self.rate * self.quotas.burst.as_secs_f64()
     }
 
-    /// Takes an amount. Returns the time until the account is out of debt.
+    /// Consumes `amount` tokens. Returns the throttle time needed to cover any deficit.
     pub fn take(&self, amount: f64) -> Duration {
-        self.take_within(amount, Duration::MAX).unwrap_or(LONGEST)
+        self.take_within(amount, Duration::MAX).unwrap_or(MAX_THROTTLE)
     }
 
-    /// The same, unless that time would be longer than `patience`. A full account gives any amount, for waiting would not help.
+    /// Like `take`, but fails if the throttle time would exceed the given limit. A full bucket grants any amount, since
+    /// waiting would not help.
     ///
     /// # Errors
-    /// Nothing was taken, and the client should try again after this time.
+    /// Nothing was consumed. The error is how long the client should wait before retrying.
     pub fn take_within(&self, amount: f64, patience: Duration) -> Result<Duration, Duration> {
         let now = Instant::now();
-        let accounts = &mut *self.quotas.accounts.lock().unwrap_or_else(PoisonError::into_inner);
-        if accounts.full_at.len() >= accounts.sweep_at {
-            accounts.full_at.retain(|_, (full_at, _)| *full_at > now);
-            accounts.sweep_at = 2 * accounts.full_at.len() + 64;
+        let buckets = &mut *self.quotas.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        if buckets.full_at.len() >= buckets.sweep_at {
+            buckets.full_at.retain(|_, (full_at, _)| *full_at > now);
+            buckets.sweep_at = 2 * buckets.full_at.len() + 64;
         }
-        let (full_at, rate) = accounts.full_at.entry(self.key.clone()).or_insert((now, self.rate));
-        let time_for = |amount: f64| Duration::from_secs_f64((amount / self.rate).min(LONGEST.as_secs_f64()));
+        let (full_at, rate) = buckets.full_at.entry(self.key.clone()).or_insert((now, self.rate));
+        let time_for =
+            |amount: f64| Duration::from_secs_f64((amount / self.rate).min(MAX_THROTTLE.as_secs_f64()));
         let used = (*full_at - now).as_secs_f64() * *rate;
         let debt = time_for(used + amount).saturating_sub(self.quotas.burst);
         let is_taken = debt <= patience || used == 0.0;
@@ -122,21 +126,24 @@ impl<'a> Account<'a> {
     }
 }
 
-/// Counts the time that the broker has worked for a connection since its last request against `request_percentage`, and sets the delay of
-/// the next answer. As in Kafka, that is at most a second, so that one pause of the broker does not hold up a client for long.
+/// Charges the connection's processing time since its last request to the `request_percentage` quota, and sets the next
+/// response's throttle time. As in Kafka, it is capped at one second, so that a broker pause does not throttle a client
+/// for long.
 pub fn charge_time(broker: &Broker, context: &mut Context) {
-    let account = Account::of(broker, context, Quota::Request);
+    let bucket = TokenBucket::of(broker, context, Quota::Request);
     let percent = 100.0 * context.worked.unwrap_or_default().as_secs_f64();
-    context.worked = account.as_ref().map(|_| Duration::ZERO);
-    context.delay = account
-        .map_or(Duration::ZERO, |account| account.take_within(percent, SECOND).unwrap_or(SECOND).min(SECOND));
+    context.worked = bucket.as_ref().map(|_| Duration::ZERO);
+    context.delay = bucket
+        .map_or(Duration::ZERO, |bucket| bucket.take_within(percent, SECOND).unwrap_or(SECOND).min(SECOND));
 }
 
-/// Waits until the rates of new connections allow one from this address. False: that would take longer than a second, so it is closed.
+/// Waits until the connection rate quotas allow a new connection from `address`. Returns false if that would take more
+/// than a second; the connection must then be closed.
 pub async fn admit(broker: &Broker, address: IpAddr) -> bool {
-    for account in [Account::of_address(broker, address), Account::of_listeners(broker)].into_iter().flatten()
+    for bucket in
+        [TokenBucket::of_address(broker, address), TokenBucket::of_listeners(broker)].into_iter().flatten()
     {
-        match account.take_within(1.0, SECOND) {
+        match bucket.take_within(1.0, SECOND) {
             Ok(Duration::ZERO) => {}
             Ok(delay) => tokio::time::sleep(delay).await,
             Err(_) => return false,
@@ -145,7 +152,7 @@ pub async fn admit(broker: &Broker, address: IpAddr) -> bool {
     true
 }
 
-/// A delay as answers name it: in milliseconds, rounded up.
+/// Converts a delay to milliseconds for a response, rounding up.
 pub fn throttle_time_ms(delay: Duration) -> i32 {
     i32::try_from(delay.as_micros().div_ceil(1_000)).unwrap_or(i32::MAX)
 }
@@ -184,7 +191,7 @@ mod tests {
 
     /// Proves: fault M05.
     #[tokio::test(start_paused = true)]
-    async fn a_debt_takes_as_long_as_the_rate_says() {
+    async fn throttle_time_follows_the_quota_rate() {
         let (quotas, mut access) = (Quotas::new(10 * SECOND), Access::default());
         set(&mut access, "*", "", 100.0);
         let of = |user: &str, client| quotas.find(&access, user, client, Quota::Produce).unwrap();
@@ -198,6 +205,6 @@ mod tests {
             of(&user.to_string(), "a").take(1.0);
             tokio::time::advance(SECOND).await;
         }
-        assert!(quotas.accounts.lock().unwrap().full_at.len() < 100, "idle clients are forgotten");
+        assert!(quotas.buckets.lock().unwrap().full_at.len() < 100, "idle clients are forgotten");
     }
 }

@@ -15,21 +15,21 @@ use replication::access::{
 };
 use uuid::Uuid;
 
-use super::{Asker, CLUSTER, Resource};
+use super::{AccessCheck, CLUSTER, Resource};
 use crate::{
-    access::quotas::{Account, throttle_time_ms},
+    access::quotas::{TokenBucket, throttle_time_ms},
     error::HasErrorCode,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings},
     topics::MOST_PARTITIONS,
 };
 
-impl Asker<'_> {
-    /// Produce, for each topic.
+impl AccessCheck<'_> {
+    /// Requires WRITE on the topic.
     pub fn writes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Write, (Topic, topic))
     }
 
-    /// Fetch, for each topic. A client that says it is a replica needs what a broker would.
+    /// Requires READ on the topic. A fetch with a replica ID requires CLUSTER_ACTION instead.
     pub fn reads(&self, request: &FetchRequest, topic: &str) -> Result<(), ErrorCode> {
         match request.replica_id >= 0 || request.replica_state.replica_id >= 0 {
             true => self.needs(ClusterAction, CLUSTER).map_err(|_| Topic.code()),
@@ -37,22 +37,23 @@ impl Asker<'_> {
         }
     }
 
-    /// Metadata and DescribeTopicPartitions, for a topic that the client names.
+    /// Requires DESCRIBE on a topic that the client explicitly requested.
     pub fn describes(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs(Describe, (Topic, topic))
     }
 
-    /// Whether a list of all topics has this one.
+    /// Whether the client may see this topic in listings. The check is not audited.
     pub fn sees(&self, topic: &str) -> bool {
         self.may(Describe, (Topic, topic))
     }
 
-    /// CreateTopics, and Metadata for a topic that it would create.
+    /// Requires CREATE on the topic or the cluster, for CreateTopics and auto-creation.
     pub fn creates(&self, topic: &str) -> Result<(), ErrorCode> {
         self.needs_or(Create, (Topic, topic), Create)
     }
 
-    /// DeleteTopics. An unknown id is refused here, because the broker that decides may know it and have no authorizer.
+    /// Authorizes deleting a topic. An unknown topic ID is rejected rather than forwarded, because the controller might
+    /// know the ID and have no authorizer.
     pub fn deletes(&self, topic: &DeleteTopicState) -> Result<(), ErrorCode> {
         let image = self.broker.node.metadata();
         let name = match (&topic.name, image.topics_by_id.get(&topic.topic_id)) {
@@ -66,7 +67,7 @@ impl Asker<'_> {
         self.needs_or(Describe, (Topic, name), Delete)?;
         match (self.needs_or(Delete, (Topic, name), Delete), self.partitions_of(name)) {
             (Err(_), None) => Err(ErrorCode::UnknownTopicOrPartition),
-            (allowed, partitions) => allowed.and_then(|()| self.mutates(partitions, 5)),
+            (allowed, partitions) => allowed.and_then(|()| self.charge_mutations(partitions, 5)),
         }
     }
 
@@ -74,10 +75,11 @@ impl Asker<'_> {
         self.broker.node.metadata().topics.get(topic).map(|topic| topic.partitions.len() as i64)
     }
 
-    /// Counts partitions that are created or deleted. From the version `refused_from` on, a client in debt gets error 89 instead.
-    pub fn mutates(&self, partitions: Option<i64>, refused_from: i16) -> Result<(), ErrorCode> {
+    /// Charges created or deleted partitions to the mutation quota. From API version `refused_from`, a client already
+    /// over quota gets THROTTLING_QUOTA_EXCEEDED instead.
+    pub fn charge_mutations(&self, partitions: Option<i64>, refused_from: i16) -> Result<(), ErrorCode> {
         if let Some(partitions @ 1..=MOST_PARTITIONS) = partitions
-            && let Some(account) = Account::of(self.broker, self.context, Quota::Mutation)
+            && let Some(account) = TokenBucket::of(self.broker, self.context, Quota::Mutation)
         {
             if self.context.version >= refused_from && account.take(0.0) > Duration::ZERO {
                 return Err(ErrorCode::ThrottlingQuotaExceeded);
@@ -87,23 +89,26 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// The `throttle_time_ms` that such partitions cause.
-    pub fn mutation_debt(&self) -> i32 {
-        Account::of(self.broker, self.context, Quota::Mutation).map_or(0, |it| throttle_time_ms(it.take(0.0)))
+    /// The client's current throttle time under the mutation quota, in milliseconds.
+    pub fn mutation_throttle_ms(&self) -> i32 {
+        TokenBucket::of(self.broker, self.context, Quota::Mutation)
+            .map_or(0, |it| throttle_time_ms(it.take(0.0)))
     }
 
-    /// Reading as a member of a group.
+    /// Requires READ on the group.
     pub fn joins(&self, group: &str) -> Result<(), ErrorCode> {
         self.needs(Read, (Group, group))
     }
 
-    /// Taking and acknowledging the records of a topic.
+    /// Requires READ on the topic, for ShareFetch and ShareAcknowledge.
     pub fn shares(&self, topic: Uuid) -> Result<(), ErrorCode> {
         let topic = self.broker.partitions.topic_by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
         self.needs(Read, (Topic, &topic.info.name))
     }
 
-    /// Checks a change of settings. Brokers write dead letters, so whoever directs a group's has to be allowed to move the same records.
+    /// Authorizes a config change. The broker writes dead-letter records itself, so a client that sets a group's
+    /// dead-letter topic must be allowed to move those records: READ on the group and WRITE on the topic. Enabling
+    /// record copying also requires READ on the group.
     pub fn alters<'a>(
         &self,
         resource: Resource<'_>,
@@ -125,9 +130,10 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// A broker without an authorizer takes no requests about ACLs: its clients would believe that they count.
+    /// Authorizes an ACL request. Without an authorizer it fails with SECURITY_DISABLED, so that clients do not assume
+    /// that ACLs are enforced.
     pub fn manages_acls(&self, operation: Operation) -> Result<(), ErrorCode> {
-        match self.is_checked() || self.context.is_passed_on {
+        match self.is_checked() || self.context.is_forwarded {
             true => self.needs(operation, CLUSTER),
             false => Err(ErrorCode::SecurityDisabled),
         }

@@ -1,45 +1,46 @@
-//! Files of settings as people have them: TOML, or Kafka's `server.properties`; in UTF-8 or UTF-16, with or without a byte-order mark.
+//! Reads configuration files: TOML or Kafka's `server.properties`, in UTF-8 or UTF-16, with or without a byte-order
+//! mark.
 //!
-//! | in a `server.properties` | here |
+//! | entry in `server.properties` | handling |
 //! | --- | --- |
-//! | a name of [`SETTINGS`](super::SETTINGS) | set |
-//! | another name of Kafka's | ignored, with a warning |
-//! | a setting that Kafka would enforce and this server would not (policies, Java classes) | refused |
-//! | the quorum of controllers, `controller.quorum.*` | ignored, with a warning that names peer.seeds |
-//! | a listener of `controller.listener.names` | left out: there is no controller process |
-//! | a name that is nearly one of ours | refused: it is misspelt |
+//! | a setting in `SETTINGS` | applied |
+//! | any other Kafka setting | ignored, with a warning |
+//! | a setting that Kafka would enforce but this server cannot (policies, Java classes) | rejected |
+//! | `controller.quorum.*` | ignored, with a warning that points to `peer.seeds` |
+//! | a listener named in `controller.listener.names` | skipped: there is no controller process |
+//! | a name close to a supported one | rejected as a misspelling |
 
 use std::{collections::BTreeMap, path::Path};
 
 use alluvium_formats::text_input::decode_text;
 
-use super::{ConfigError, Origin, SETTINGS, canonical, of_listener, suggestion};
+use super::{ConfigError, Origin, SETTINGS, canonical, parse_listener_override, suggestion};
 
-/// Names of the settings of Kafka's brokers in version 4.3.1, one a line.
-const KAFKAS: &str = include_str!("kafka-settings.txt");
+/// The names of all broker settings in Kafka 4.3.1, one per line.
+const KAFKA_SETTING_NAMES: &str = include_str!("kafka-settings.txt");
 
-/// The contents of a file.
+/// A parsed configuration file.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
-    /// Names and values in their order.
+    /// (name, value) pairs, in order.
     pub(super) values: Vec<(String, String)>,
-    /// What is ignored, and why.
+    /// Warnings, such as for ignored settings.
     pub(super) warnings: Vec<String>,
     /// Settings that this server cannot honour.
     pub(super) errors: Vec<ConfigError>,
-    /// The same, which matter only where clients show who they are.
-    pub(super) errors_if_guarded: Vec<ConfigError>,
+    /// Unsupported settings that are errors only if TLS, SASL or ACLs are enabled.
+    pub(super) errors_if_secured: Vec<ConfigError>,
 }
 
-/// Reads a file of settings.
+/// Reads a configuration file.
 ///
 /// # Errors
-/// It cannot be read, or is neither TOML nor properties.
+/// The file cannot be read, or is neither TOML nor a properties file.
 pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Result<Contents, ConfigError> {
     let fail = |reason: String| ConfigError::File { path: path.to_owned(), reason };
     let bytes = std::fs::read(path).map_err(|error| fail(error.to_string()))?;
     let text = decode_text(&bytes).map_err(fail)?;
-    // Java ends lines at a carriage return, too
+    // Java also treats a lone carriage return as a line ending.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     if path.extension().is_some_and(|extension| extension == "properties") || is_properties(&text) {
         return Ok(from_kafka(path, properties(&text)));
@@ -48,16 +49,17 @@ pub(super) fn read(path: &Path, environment: &BTreeMap<String, String>) -> Resul
     Ok(Contents { values, ..Contents::default() })
 }
 
-/// The text of a file that may have settings of clients; empty where it is Kafka's `server.properties`, which has none.
+/// Decodes a configuration file for the client commands. Returns an empty string for a Kafka `server.properties`, which
+/// has no client settings.
 ///
 /// # Errors
-/// It is no text.
+/// The contents are not valid UTF-8 or UTF-16.
 pub fn client_text(bytes: &[u8]) -> Result<String, String> {
     let text = decode_text(bytes)?;
     Ok(if is_properties(&text) { String::new() } else { text })
 }
 
-/// What is wrong with a TOML file, and where. The line is quoted unless the file may have a secret.
+/// Formats a TOML syntax error with its position. Quotes the offending line unless the file may contain a secret.
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     const CAUSES: [(&str, &str); 10] = [
         ("duplicate", "this name is set twice"),
@@ -84,7 +86,7 @@ pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// Whether a file is not TOML but a properties file: each line a bare name, a sign and a bare value.
+/// Whether the text is a Java properties file: it is not valid TOML, and all its names and values are unquoted.
 fn is_properties(text: &str) -> bool {
     text.parse::<toml::Table>().is_err()
         && text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '!'])).all(
@@ -95,7 +97,7 @@ fn is_properties(text: &str) -> bool {
         )
 }
 
-/// The pairs of a properties file, by the rules of `java.util.Properties`; if a name repeats, its last value counts.
+/// Parses a properties file as `java.util.Properties` does. For a repeated name, the last value wins.
 fn properties(text: &str) -> BTreeMap<String, String> {
     let mut pairs = BTreeMap::new();
     let mut lines = text.lines().map(str::trim_start);
@@ -104,7 +106,7 @@ fn properties(text: &str) -> BTreeMap<String, String> {
             continue;
         }
         let mut line = first.to_owned();
-        // An odd number of backslashes at the end: the line goes on.
+        // An odd number of trailing backslashes continues the line.
         while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();
             line.push_str(lines.next().unwrap_or_default());
@@ -145,26 +147,35 @@ fn unescape(text: &str) -> String {
     out
 }
 
-/// Settings that Kafka enforces and this server would not: (name, whether the value asks for it, what is missing).
+/// A setting that Kafka enforces but this server cannot: (name, predicate that matches unsupported values, error
+/// message).
 type Enforced = (&'static str, fn(&str) -> bool, &'static str);
 const ENFORCED: [Enforced; 5] = [
     (
         "process.roles",
         |roles| !roles.split(',').any(|role| role.trim() == "broker"),
-        "this program is a broker",
+        "the broker role is required",
     ),
-    ("create.topic.policy.class.name", is_set, "there are no policies: topics would be created without it"),
-    ("alter.config.policy.class.name", is_set, "there are no policies: settings would be altered without it"),
+    (
+        "create.topic.policy.class.name",
+        is_set,
+        "policy classes are not supported: topics would be created without this check",
+    ),
+    (
+        "alter.config.policy.class.name",
+        is_set,
+        "policy classes are not supported: settings would be altered without this check",
+    ),
     ("client.quota.callback.class", is_set, "quotas are set by user, client id and address, not by a class"),
     (
         "remote.log.storage.system.enable",
         |value| value.eq_ignore_ascii_case("true"),
-        "there is no tiered storage",
+        "tiered storage is not supported",
     ),
 ];
 
-/// Settings that name a Java class which decides who a client is.
-const IDENTIFYING: [&str; 4] = [
+/// Settings that name a Java class involved in client authentication.
+const AUTHENTICATION_CLASSES: [&str; 4] = [
     "principal.builder.class",
     "sasl.server.callback.handler.class",
     "jwt.validator.class",
@@ -190,29 +201,34 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
         }
     }
     for (name, value) in pairs {
-        if IDENTIFYING.iter().any(|end| name.ends_with(end))
+        if AUTHENTICATION_CLASSES.iter().any(|end| name.ends_with(end))
             && is_set(&value)
             && !value.starts_with("org.apache.kafka.")
         {
-            let (name, value, reason) =
-                (name.clone(), value.clone(), "clients would get in without this class".to_owned());
-            contents.errors_if_guarded.push(ConfigError::Invalid { origin: origin(), name, value, reason });
+            let (name, value, reason) = (
+                name.clone(),
+                value.clone(),
+                "Java classes are not supported: clients would be authenticated without this class"
+                    .to_owned(),
+            );
+            contents.errors_if_secured.push(ConfigError::Invalid { origin: origin(), name, value, reason });
         }
         let refusal = ENFORCED.iter().find(|(enforced, asks, _)| *enforced == name && asks(&value));
         if let Some((_, _, reason)) = refusal {
             let reason = (*reason).to_owned();
             contents.errors.push(ConfigError::Invalid { origin: origin(), name, value, reason });
         } else if name == "queued.max.request.bytes" && value == "-1" {
-            contents
-                .warnings
-                .push(format!("{}: {name} = -1 is ignored: there is always a bound", path.display()));
+            contents.warnings.push(format!(
+                "{}: {name} = -1 is ignored: request memory is always limited",
+                path.display()
+            ));
         } else if name.starts_with("controller.quorum.") {
             contents.warnings.push(format!(
                 "{}: {name} is ignored: nodes of a cluster find each other by peer.seeds (--seeds)",
                 path.display()
             ));
         } else if SETTINGS.iter().any(|setting| setting.name == canonical(&name))
-            || of_listener(&name).is_some()
+            || parse_listener_override(&name).is_some()
         {
             if value.contains(" #") || value.contains("\t#") {
                 contents.warnings.push(format!(
@@ -221,13 +237,15 @@ fn from_kafka(path: &Path, mut pairs: BTreeMap<String, String>) -> Contents {
                 ));
             }
             contents.values.push((name, value));
-        } else if !KAFKAS.lines().any(|kafkas| kafkas == name)
+        } else if !KAFKA_SETTING_NAMES.lines().any(|kafka_name| kafka_name == name)
             && let Some(suggestion) = suggestion(&name)
         {
             let suggestion = Some(suggestion);
             contents.errors.push(ConfigError::Unknown { origin: origin(), name, suggestion });
         } else {
-            contents.warnings.push(format!("{}: {name} is ignored: it means nothing here", path.display()));
+            contents
+                .warnings
+                .push(format!("{}: {name} is ignored: it does not apply to Alluvium", path.display()));
         }
     }
     contents

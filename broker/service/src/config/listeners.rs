@@ -1,37 +1,40 @@
-//! `listeners`, joined with `advertised.listeners` and `listener.security.protocol.map`.
+//! Builds the listeners from `listeners`, `advertised.listeners` and `listener.security.protocol.map`.
 
 use std::{
     collections::BTreeMap,
     net::{SocketAddr, ToSocketAddrs},
 };
 
-use super::{ConfigError, ListenerSecurity, OfListeners, Values, invalid};
+use super::{ConfigError, ListenerOverrides, ListenerSecurity, Values, invalid};
 
 /// A listener: its name, the address that it is bound to, and the address that it advertises to clients.
 #[derive(Clone, Debug)]
 pub struct Listener {
-    /// Its name, upper case.
+    /// The listener name, in upper case.
     pub name: String,
     /// Host to bind.
     pub host: String,
-    /// Port to bind; 0 takes a free one.
+    /// Port to bind; 0 picks a free port.
     pub port: u16,
     /// Host advertised to clients.
     pub advertised_host: String,
-    /// Port advertised to clients; 0 stands for the port that was bound.
+    /// Port advertised to clients; 0 means the port that was actually bound.
     pub advertised_port: u16,
-    /// TLS and sign-in.
+    /// TLS and SASL settings.
     pub security: ListenerSecurity,
 }
 
-pub(super) fn listeners(values: &Values, of_listeners: &OfListeners) -> Result<Vec<Listener>, ConfigError> {
+pub(super) fn listeners(
+    values: &Values,
+    listener_overrides: &ListenerOverrides,
+) -> Result<Vec<Listener>, ConfigError> {
     let parse = |setting: &'static str| -> Result<Vec<(String, String, u16)>, ConfigError> {
         let mut parsed: Vec<(String, String, u16)> = Vec::new();
         for item in values[setting].0.split(',').map(str::trim).filter(|item| !item.is_empty()) {
             let fail = |reason: &str| invalid(values, setting, item, reason.to_owned());
             let (name, host, port) = parse_endpoint(item).map_err(fail)?;
             if parsed.iter().any(|(other, ..)| *other == name) {
-                return Err(fail("this listener name stands there twice"));
+                return Err(fail("this listener name appears twice"));
             }
             parsed.push((name, host, port));
         }
@@ -45,13 +48,19 @@ pub(super) fn listeners(values: &Values, of_listeners: &OfListeners) -> Result<V
     let protocols = protocols(values)?;
     for (at, (name, host, port)) in bound.iter().enumerate() {
         if *port != 0 && bound[..at].iter().any(|(_, other, taken)| (other, taken) == (host, port)) {
-            return Err(invalid(values, "listeners", name, format!("{host}:{port} is another listener's")));
+            return Err(invalid(
+                values,
+                "listeners",
+                name,
+                format!("{host}:{port} is already used by another listener"),
+            ));
         }
     }
     let mut joined = Vec::new();
     for (name, host, port) in bound {
-        let told = advertised.iter().position(|(other, ..)| *other == name).map(|at| advertised.remove(at));
-        let (advertised_host, advertised_port) = match told {
+        let configured =
+            advertised.iter().position(|(other, ..)| *other == name).map(|at| advertised.remove(at));
+        let (advertised_host, advertised_port) = match configured {
             Some((_, host, port)) => (host, port),
             None => (host.clone(), 0),
         };
@@ -62,12 +71,12 @@ pub(super) fn listeners(values: &Values, of_listeners: &OfListeners) -> Result<V
         };
         let Some(protocol) = protocols.get(&name) else {
             let reason = format!(
-                "listener.security.protocol.map does not say what {name} speaks; {name}:PLAINTEXT there \
-                 serves it unencrypted, {name}:SSL in TLS"
+                "listener.security.protocol.map has no entry for {name}; add {name}:PLAINTEXT for unencrypted \
+                 connections or {name}:SSL for TLS"
             );
             return Err(invalid(values, "listeners", &name, reason));
         };
-        let security = ListenerSecurity::new(&name, protocol, values, of_listeners)?;
+        let security = ListenerSecurity::new(&name, protocol, values, listener_overrides)?;
         joined.push(Listener { name, host, port, advertised_host, advertised_port, security });
     }
     if let Some((name, ..)) = advertised.first() {
@@ -78,7 +87,7 @@ pub(super) fn listeners(values: &Values, of_listeners: &OfListeners) -> Result<V
     Ok(joined)
 }
 
-/// The protocol of each listener name.
+/// Maps each listener name to its security protocol.
 fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
     const MAP: &str = "listener.security.protocol.map";
     const ALL: [&str; 4] = ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"];
@@ -93,7 +102,7 @@ fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
                     values,
                     MAP,
                     item,
-                    "it takes NAME:PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned(),
+                    "expected NAME:PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned(),
                 ));
             }
         }
@@ -105,9 +114,9 @@ fn protocols(values: &Values) -> Result<BTreeMap<String, String>, ConfigError> {
 fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
     let (name, address) = text.split_once("://").unwrap_or(("PLAINTEXT", text));
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-') {
-        return Err("a listener's name has letters, digits, _ and -");
+        return Err("a listener name may contain only letters, digits, _ and -");
     }
-    let (host, port) = address.rsplit_once(':').ok_or("it takes NAME://HOST:PORT")?;
+    let (host, port) = address.rsplit_once(':').ok_or("expected NAME://HOST:PORT")?;
     let port = port.parse().map_err(|_| "the port is not a number from 0 to 65535")?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     Ok((name.to_ascii_uppercase(), host.to_owned(), port))
@@ -115,7 +124,7 @@ fn parse_endpoint(text: &str) -> Result<(String, String, u16), &'static str> {
 
 fn host_name() -> Option<String> {
     let name = log_store::sys::host_name()?;
-    // A name that this host itself cannot resolve would help no client.
+    // Do not advertise a host name that does not even resolve locally.
     (name.as_str(), 0).to_socket_addrs().is_ok().then_some(name)
 }
 
@@ -125,7 +134,8 @@ impl Listener {
     /// # Errors
     /// The host does not resolve.
     pub fn addresses(&self) -> std::io::Result<Vec<SocketAddr>> {
-        // As in Kafka, no host means every address. A socket on :: takes IPv4 as well, but a system without IPv6 has no ::.
+        // As in Kafka, an empty host binds all interfaces. `::` accepts IPv4 too, but is only available if the system
+        // has IPv6.
         let every = || if log_store::sys::has_ipv6() { "::" } else { "0.0.0.0" };
         let host = if self.host.is_empty() { every() } else { &self.host };
         Ok((host, self.port).to_socket_addrs()?.collect())

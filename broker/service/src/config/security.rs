@@ -1,6 +1,6 @@
-//! The settings of TLS, sign-in, ACLs and quotas, checked and typed.
+//! Validated TLS, SASL, ACL and quota settings.
 //!
-//! As in Kafka, `listener.name.NAME.` in front of a setting of TLS or sign-in makes it count for that listener alone.
+//! As in Kafka, the prefix `listener.name.NAME.` applies a TLS or SASL setting to that listener only.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -13,10 +13,10 @@ use rustls::version::{TLS12, TLS13};
 
 use super::{ConfigError, Origin, Values, find, invalid};
 
-/// The values that single listeners have, by the listeners' names.
-pub(super) type OfListeners = BTreeMap<String, Values>;
+/// Per-listener overrides, keyed by listener name.
+pub(super) type ListenerOverrides = BTreeMap<String, Values>;
 
-/// What counts for all listeners, and for the other ports.
+/// Broker-wide security settings, and TLS for the peer and admin ports.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     /// `authorizer.class.name`, with its settings.
@@ -27,13 +27,13 @@ pub struct Security {
     pub is_peer_tls_required: bool,
     /// `admin.ssl.*`.
     pub admin_tls: Option<TlsSettings>,
-    /// For how long a client can save up its quota.
+    /// The period over which a client can accumulate unused quota for a burst.
     pub quota_burst: Duration,
     /// `max.connection.creation.rate`.
     pub connection_rate: Option<f64>,
 }
 
-/// How the clients of one listener show who they are.
+/// The TLS and SASL settings of one listener.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerSecurity {
     /// `ssl.*`, for SSL and SASL_SSL.
@@ -44,22 +44,23 @@ pub struct ListenerSecurity {
     pub sasl: Option<SaslSettings>,
 }
 
-/// The listener and the setting in a name such as `listener.name.outside.plain.sasl.jaas.config`, if a listener can have that setting.
-pub(super) fn of_listener(name: &str) -> Option<(String, &'static str)> {
+/// Splits a name such as `listener.name.outside.plain.sasl.jaas.config` into listener and setting. Returns `None` if it
+/// is not a per-listener setting.
+pub(super) fn parse_listener_override(name: &str) -> Option<(String, &'static str)> {
     let (listener, rest) = name.strip_prefix("listener.name.")?.split_once('.')?;
     let setting =
         match rest.split_once('.').map(|(mechanism, setting)| (Mechanism::parse(mechanism), setting)) {
-            // The JAAS lines of the other mechanisms name no users.
+            // Only the JAAS configuration for PLAIN defines users.
             Some((Ok(mechanism), "sasl.jaas.config")) if mechanism != Mechanism::Plain => return None,
             Some((Ok(_), setting)) => setting,
             _ => rest,
         };
-    let is_its_own =
+    let is_per_listener =
         ["ssl.", "sasl.", "connections.max.reauth."].iter().any(|start| setting.starts_with(start));
-    Some((listener.to_ascii_uppercase(), find(setting).filter(|_| is_its_own)?.name))
+    Some((listener.to_ascii_uppercase(), find(setting).filter(|_| is_per_listener)?.name))
 }
 
-/// Values whose kinds were checked.
+/// Typed access to values that have already passed type validation.
 #[derive(Clone, Copy)]
 struct Checked<'a>(&'a Values);
 
@@ -92,25 +93,25 @@ impl<'a> Checked<'a> {
         parse(self.text(name)).map_err(|reason| self.wrong(name, reason))
     }
 
-    /// The TLS of a port whose settings begin with `prefix`.
+    /// Reads the TLS settings that start with `prefix`. `port` names the port in error messages.
     fn tls(self, port: &str, prefix: &str, clients: ClientCertificates) -> Result<TlsSettings, ConfigError> {
         let [keystore, truststore] = ["keystore", "truststore"].map(|store| {
             self.list(&format!("{prefix}ssl.{store}.location")).map(PathBuf::from).collect::<Vec<_>>()
         });
         let lacks =
-            |what| Err(ConfigError::Contradiction(format!("{port} speaks SSL, and {prefix}ssl.{what}")));
+            |what| Err(ConfigError::Contradiction(format!("{port} uses SSL, but {prefix}ssl.{what}")));
         if keystore.is_empty() {
-            return lacks("keystore.location names no certificate for it");
+            return lacks("keystore.location is not set");
         }
         if clients != ClientCertificates::None && truststore.is_empty() {
-            return lacks("truststore.location does not say who may issue the certificates of its callers");
+            return lacks("truststore.location is not set; it is required to verify client certificates");
         }
         let enabled = [("TLSv1.3", &TLS13), ("TLSv1.2", &TLS12)]
             .into_iter()
             .filter(|(name, _)| self.list("ssl.enabled.protocols").any(|it| it == *name));
         let versions: Vec<_> = enabled.map(|(_, version)| version).collect();
         if versions.is_empty() {
-            return Err(self.wrong("ssl.enabled.protocols", "it takes TLSv1.2, TLSv1.3 or both"));
+            return Err(self.wrong("ssl.enabled.protocols", "expected TLSv1.2, TLSv1.3 or both"));
         }
         Ok(TlsSettings { keystore, truststore, clients, versions })
     }
@@ -158,7 +159,7 @@ impl Security {
                 let is_open = checked.flag("allow.everyone.if.no.acl.found");
                 Some(checked.parse("super.users", |users| Authorizer::new(users, is_open))?)
             }
-            _ => return Err(checked.wrong("authorizer.class.name", "StandardAuthorizer is the one there is")),
+            _ => return Err(checked.wrong("authorizer.class.name", "only StandardAuthorizer is supported")),
         };
         let tls = |port, prefix, clients| {
             let is_wanted = ["keystore", "truststore"]
@@ -176,7 +177,7 @@ impl Security {
         const RATE: &str = "max.connection.creation.rate";
         Ok(Self {
             authorizer,
-            peer_tls: tls("the peers' port", "peer.", ClientCertificates::Required)?,
+            peer_tls: tls("the peer port", "peer.", ClientCertificates::Required)?,
             is_peer_tls_required: !is_set("peer.ssl.required") || checked.flag("peer.ssl.required"),
             admin_tls: tls("the admin port", "admin.", scrapers)?,
             quota_burst: Duration::from_secs(windows * checked.number("quota.window.size.seconds")),
@@ -195,11 +196,12 @@ impl ListenerSecurity {
         name: &str,
         protocol: &str,
         values: &Values,
-        of_listeners: &OfListeners,
+        listener_overrides: &ListenerOverrides,
     ) -> Result<Self, ConfigError> {
-        let own = of_listeners.get(name).cloned().unwrap_or_default();
+        let own = listener_overrides.get(name).cloned().unwrap_or_default();
         let has_sasl = protocol.starts_with("SASL");
-        // As in Kafka (KIP-684), a listener with SASL asks for certificates only by a setting of its own.
+        // As in Kafka (KIP-684), a SASL listener requests client certificates only if `ssl.client.auth` is set with its
+        // listener prefix.
         let may_ask = !has_sasl || own.contains_key("ssl.client.auth");
         let mut values = values.clone();
         values.extend(own);

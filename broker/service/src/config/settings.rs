@@ -1,54 +1,43 @@
-//! The tables: what settings there are, what each takes, its default, what it does.
+//! The tables of server and client settings: name, type, default and description.
 
 use log_store::config::{SettingKind, TOPIC_SETTINGS, TopicSetting};
 use replication::placement::NODE_SETTINGS;
 
-/// What values a setting takes.
+/// The type and valid range of a setting.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     /// `true` or `false`.
     Bool,
-    /// A whole number within bounds, both inclusive.
-    Integer {
-        /// Smallest.
-        min: i64,
-        /// Largest.
-        max: i64,
-    },
-    /// A number, not always a whole one, within bounds, both inclusive.
-    Double {
-        /// Smallest.
-        min: f64,
-        /// Largest.
-        max: f64,
-    },
-    /// Any text.
+    /// An integer in `min..=max`.
+    Integer { min: i64, max: i64 },
+    /// A floating-point number in `min..=max`.
+    Double { min: f64, max: f64 },
+    /// Any string.
     Text,
-    /// Comma-separated texts.
+    /// A comma-separated list of strings.
     List,
-    /// One of these words.
+    /// One of the listed values.
     OneOf(&'static [&'static str]),
 }
 
-/// One setting of the server.
+/// The definition of a server setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Kafka's name, or ours where Kafka has none.
+    /// The setting's name, which is the same as in Kafka if Kafka has the setting.
     pub name: &'static str,
-    /// What it takes.
     pub kind: Kind,
-    /// The default as one would write it; empty for "not set".
+    /// The default value as written in a configuration file; empty means unset.
     pub default: &'static str,
-    /// What it does, with its unit.
+    /// The user-facing description, including the unit.
     pub meaning: &'static str,
-    /// Whether the setting has an effect here; if not, it is only checked and shown.
+    /// False for settings that are only validated and reported, for compatibility with Kafka tools.
     pub has_effect: bool,
     /// The topic setting for which this is the default.
     pub topic: Option<&'static TopicSetting>,
 }
 
 impl Setting {
-    /// A value that the setting takes as Kafka shows it; see [`TopicSetting::normalize`].
+    /// Formats a valid value as Kafka would report it; see `TopicSetting::normalize`.
     pub fn normalize(&self, value: &str) -> String {
         let normal = match (self.topic, self.kind) {
             (Some(topic), _) => topic.normalize(value).ok(),
@@ -61,18 +50,18 @@ impl Setting {
     }
 }
 
-const LOWEST: &str = "The lowest value that a group may set instead, under the name without 'group.'.";
-const HIGHEST: &str = "The highest value that a group may set instead, under the name without 'group.'.";
+const LOWEST: &str = "The minimum allowed for the per-group override of the setting above (same name, without the 'group.' prefix).";
+const HIGHEST: &str = "The maximum allowed for the per-group override of the setting above (same name, without the 'group.' prefix).";
 
 const fn setting(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
     Setting { name, kind, default, meaning, has_effect: true, topic: None }
 }
 
-const fn shown(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
+const fn no_effect(name: &'static str, kind: Kind, default: &'static str, meaning: &'static str) -> Setting {
     Setting { name, kind, default, meaning, has_effect: false, topic: None }
 }
 
-/// The default, in the same unit, of the topic setting that names it among its synonyms.
+/// Defines the broker-level default for a topic setting. `name` must be a synonym of that setting with the same unit.
 const fn topic_default(name: &'static str) -> Setting {
     let mut at = 0;
     while at < TOPIC_SETTINGS.len() {
@@ -97,7 +86,7 @@ const fn topic_default(name: &'static str) -> Setting {
 }
 
 /// A setting that `alluvium cluster config` can also change at run time.
-const fn of_node(name: &'static str) -> Setting {
+const fn dynamic_setting(name: &'static str) -> Setting {
     let mut at = 0;
     while !same(NODE_SETTINGS[at].name, name) {
         at += 1;
@@ -106,7 +95,7 @@ const fn of_node(name: &'static str) -> Setting {
     setting(name, kind_of(kind), default, meaning)
 }
 
-/// The same setting, not set by default, so that coarser ones (`.minutes`, `.hours`) count.
+/// Clears a setting's default, so that its `.minutes` or `.hours` variant applies unless it is set.
 const fn unset(setting: Setting) -> Setting {
     Setting { default: "", ..setting }
 }
@@ -123,7 +112,7 @@ const fn kind_of(kind: SettingKind) -> Kind {
     }
 }
 
-/// `==`, which constants lack.
+/// String equality for const contexts, where `==` is not available.
 const fn same(left: &str, right: &str) -> bool {
     let (left, right) = (left.as_bytes(), right.as_bytes());
     let mut at = 0;
@@ -145,397 +134,419 @@ pub const SETTINGS: &[Setting] = &[
         "node.id",
         integer(0, I32_MAX),
         "1",
-        "Number of this broker in the cluster; kept in the data directory and checked at start.",
+        "The node ID of this broker. It is stored in the data directory and verified at startup.",
     ),
     setting(
         "broker.rack",
         Kind::Text,
         "",
-        "Rack or zone of this broker, shown in Metadata for consumers that prefer a near replica.",
+        "The rack or zone of this broker, reported in Metadata responses for consumers that prefer a nearby replica.",
     ),
     setting(
         "log.dir",
         Kind::Text,
         "./alluvium-data",
-        "The data directory (`--data-dir`). Kafka's `log.dirs` means the same; there is one directory.",
+        "The data directory (`--data-dir`). Kafka's `log.dirs` is an alias, but only one directory is supported.",
     ),
     setting(
         "wal.dir",
         Kind::Text,
         "",
-        "Directory of the write-ahead log where it should be on another device; empty: `wal` in the data directory.",
+        "The write-ahead log directory, for placing the log on a separate device. If empty, `wal` in the data directory is used.",
     ),
     setting(
         "wal.wipe.interval.ms",
         integer(100, I32_MAX),
         "300000",
-        "How often old records in the write-ahead log are overwritten, so that deleted ones leave the disk; milliseconds.",
+        "How often, in milliseconds, old write-ahead log contents are overwritten, so that deleted records do not remain on disk.",
     ),
     setting(
         "wal.file.bytes",
         integer(1 << 20, 1 << 30),
         "67108864",
-        "Bytes of each file of the write-ahead log, a multiple of 4096. A batch has to fit into one. There are up to eight; of 67108864 bytes or more, up to 48 once the node was busy, but no more than a sixteenth of the free space.",
+        "The size of each write-ahead log file in bytes; must be a multiple of 4096. A batch must fit in one file. The \
+         log uses up to 8 files. With files of 67108864 bytes or more, it grows under load to as many as 48, within a \
+         sixteenth of the free disk space.",
     ),
     setting(
         "listeners",
         Kind::List,
         "PLAINTEXT://127.0.0.1:9092",
-        "Where clients connect: NAME://HOST:PORT, comma-separated; port 0 takes a free one.",
+        "The addresses to listen on for clients, as a comma-separated list of NAME://HOST:PORT. Port 0 picks a free port.",
     ),
     setting(
         "advertised.listeners",
         Kind::List,
         "",
-        "What clients are told to connect to: NAME://HOST:PORT for each listener; empty: the listeners themselves.",
+        "The address advertised to clients for each listener, as NAME://HOST:PORT. If empty, the addresses in listeners are used.",
     ),
     setting(
         "listener.security.protocol.map",
         Kind::List,
         "PLAINTEXT:PLAINTEXT",
-        "Security protocol of each listener whose name does not say it, NAME:PROTOCOL; PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL.",
+        "Maps listener names to security protocols, as NAME:PROTOCOL, where PROTOCOL is PLAINTEXT, SSL, SASL_PLAINTEXT \
+         or SASL_SSL. A listener named after its protocol needs no entry.",
     ),
     setting(
         "ssl.keystore.location",
         Kind::Text,
         "",
-        "PEM files with this broker's private key and its certificates, its own first, for listeners that speak SSL. They are read again when \
-         they change.",
+        "PEM files with the broker's private key and certificate chain, leaf first, for TLS listeners. They are \
+         reloaded when they change.",
     ),
-    shown("ssl.keystore.type", Kind::Text, "PEM", "Only PEM is read."),
+    no_effect("ssl.keystore.type", Kind::Text, "PEM", "Only PEM is supported."),
     setting(
         "ssl.truststore.location",
         Kind::Text,
         "",
-        "PEM files with the certificates of those who may issue certificates of clients. They are read again when they change.",
+        "PEM files with the CA certificates used to verify client certificates. They are reloaded when they change.",
     ),
-    shown("ssl.truststore.type", Kind::Text, "PEM", "Only PEM is read."),
+    no_effect("ssl.truststore.type", Kind::Text, "PEM", "Only PEM is supported."),
     setting(
         "ssl.client.auth",
         Kind::OneOf(&["none", "requested", "required"]),
         "none",
-        "Whether clients of listeners that speak SSL show a certificate: never, if they have one, or else they are not served.",
+        "Whether TLS listeners ask for a client certificate. With requested it is optional; with required, clients \
+         without one are rejected.",
     ),
     setting(
         "ssl.enabled.protocols",
         Kind::List,
         "TLSv1.2,TLSv1.3",
-        "The versions of TLS that callers may speak; older ones never.",
+        "The TLS versions to accept. Versions older than TLSv1.2 are not supported.",
     ),
     setting(
         "ssl.principal.mapping.rules",
         Kind::Text,
         "DEFAULT",
-        "Turns the subject of a client's certificate into a user: RULE:pattern/replacement/[LU] or DEFAULT, separated by commas.",
+        "Comma-separated rules that map a client certificate's subject to a user name: RULE:pattern/replacement/[LU] or DEFAULT.",
     ),
     setting(
         "sasl.enabled.mechanisms",
         Kind::List,
         "SCRAM-SHA-256,SCRAM-SHA-512",
-        "How clients of listeners with SASL sign in: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN, OAUTHBEARER.",
+        "The mechanisms enabled on SASL listeners: any of SCRAM-SHA-256, SCRAM-SHA-512, PLAIN and OAUTHBEARER.",
     ),
     setting(
         "sasl.jaas.config",
         Kind::Text,
         "",
-        "Users who sign in by PLAIN beside those of the cluster, each as user_NAME='PASSWORD'. The value is never shown.",
+        "Static users for SASL/PLAIN, each as user_NAME='PASSWORD', in addition to the users stored in the cluster. \
+         The value is never displayed.",
     ),
     setting(
         "sasl.server.max.receive.size",
         integer(0, I32_MAX),
         "524288",
-        "Bytes of the largest frame before a client has signed in.",
+        "The maximum request size in bytes before a client has authenticated.",
     ),
     setting(
         "sasl.oauthbearer.jwks.endpoint.url",
         Kind::Text,
         "",
-        "Where the public keys of the issuer of tokens are: file:PATH, or a URL.",
+        "The location of the token issuer's public keys (JWKS): file:PATH or a URL.",
     ),
     setting(
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
         integer(0, i64::MAX),
         "3600000",
-        "Milliseconds after which these keys are read again.",
+        "How often, in milliseconds, the token issuer's public keys are reloaded.",
     ),
     setting(
         "sasl.oauthbearer.expected.audience",
         Kind::List,
         "",
-        "A token has to name one of these audiences; empty: it must name none.",
+        "A token must have one of these audiences. If empty, a token must have no audience.",
     ),
     setting(
         "sasl.oauthbearer.expected.issuer",
         Kind::Text,
         "",
-        "The issuer that a token has to name; empty: any.",
+        "The issuer that a token must have. If empty, any issuer is accepted.",
     ),
     setting(
         "sasl.oauthbearer.sub.claim.name",
         Kind::Text,
         "sub",
-        "The claim of a token that names the user.",
+        "The token claim that contains the user name.",
     ),
     setting(
         "sasl.oauthbearer.clock.skew.seconds",
         integer(0, 1_000_000_000),
         "30",
-        "Seconds by which the issuer's clock may differ from this one.",
+        "The allowed clock skew between the token issuer and this broker, in seconds.",
     ),
     setting(
         "connections.max.reauth.ms",
         integer(0, i64::MAX),
         "0",
-        "Milliseconds after which a client has to sign in again, or sooner if its token expires; 0: never.",
+        "The time in milliseconds after which a client must re-authenticate, or sooner if its token expires. 0 sets no limit.",
     ),
     setting(
         "connection.failed.authentication.delay.ms",
         integer(0, I32_MAX),
         "100",
-        "Milliseconds until a failed sign-in is answered.",
+        "How long, in milliseconds, the response to a failed authentication is delayed.",
     ),
     setting(
         "authorizer.class.name",
         Kind::Text,
         "",
-        "StandardAuthorizer, with or without Kafka's package name: clients may do only what ACLs allow. Empty: they may do everything.",
+        "Set to StandardAuthorizer, with or without Kafka's package name, to enforce ACLs. If empty, all operations are allowed.",
     ),
     setting(
         "super.users",
         Kind::Text,
         "",
-        "Principals who may do everything, separated by semicolons: User:admin;User:ops.",
+        "Principals that bypass ACLs, separated by semicolons, such as User:admin;User:ops.",
     ),
     setting(
         "allow.everyone.if.no.acl.found",
         Kind::Bool,
         "false",
-        "Whether a resource without any ACL is open to all.",
+        "Whether everyone may access a resource that has no ACLs.",
     ),
     setting(
         "quota.window.num",
         integer(1, I32_MAX),
         "11",
-        "A client can save up its quota for this many windows, less one.",
+        "The number of quota windows. A client can accumulate unused quota for this many windows minus one.",
     ),
-    setting("quota.window.size.seconds", integer(1, I32_MAX), "1", "Seconds of such a window."),
+    setting(
+        "quota.window.size.seconds",
+        integer(1, I32_MAX),
+        "1",
+        "The length of a quota window in seconds.",
+    ),
     setting(
         "max.connection.creation.rate",
         integer(0, I32_MAX),
         "2147483647",
-        "New connections a second. One that would have to wait longer than a second is closed.",
+        "The maximum number of new connections per second. A connection that would be delayed by more than a second is closed.",
     ),
     setting(
         "admin.ssl.keystore.location",
         Kind::Text,
         "",
-        "PEM files with a private key and its certificates: the admin port speaks HTTPS.",
+        "PEM files with a private key and certificate chain. If set, the admin port uses HTTPS.",
     ),
     setting(
         "admin.ssl.truststore.location",
         Kind::Text,
         "",
-        "PEM files with issuers: callers of the admin port have to show a certificate from one of them.",
+        "PEM files with CA certificates. If set, clients of the admin port must present a certificate issued by one of these CAs.",
     ),
     setting(
         "peer.ssl.keystore.location",
         Kind::Text,
         "",
-        "PEM files with this node's private key and a certificate for the host of peer.advertise: nodes speak TLS with each other.",
+        "PEM files with this node's private key and a certificate for the host in peer.advertise. If set, connections \
+         between nodes use TLS.",
     ),
     setting(
         "peer.ssl.truststore.location",
         Kind::Text,
         "",
-        "PEM files with the issuer of the nodes' certificates. Each of its certificates makes a node, so it must issue none to clients.",
+        "PEM files with the CA that issues node certificates. Anyone with a certificate from this CA is trusted as a \
+         node, so it must not issue client certificates.",
     ),
     setting(
         "peer.ssl.required",
         Kind::Bool,
         "",
-        "False while a running cluster changes over to TLS: a node with a certificate still talks to those without. Not set: true \
-         for a node with a certificate.",
+        "Whether peers must use TLS. Set it to false while migrating a running cluster to TLS, so that nodes with a \
+         certificate can still communicate with nodes without one. If unset, it is true on a node that has a \
+         certificate.",
     ),
     setting(
         "peer.listen",
         Kind::Text,
         "",
-        "Where the other nodes of the cluster connect, HOST:PORT; empty: this node is alone. Whoever reaches it can change the cluster: keep \
-         it on a private network.",
+        "The HOST:PORT to listen on for other nodes. If empty, the node runs standalone. Anyone who can connect to \
+         this port can modify the cluster, so keep it on a private network.",
     ),
     setting(
         "peer.advertise",
         Kind::Text,
         "",
-        "What the other nodes are told to connect to, HOST:PORT, where it differs from peer.listen.",
+        "The HOST:PORT advertised to other nodes, if it differs from peer.listen.",
     ),
     setting(
         "peer.seeds",
         Kind::List,
         "",
-        "The nodes that found the cluster together, HOST:PORT of each one's peer.listen; its own may be among them. The same on all of them.",
+        "The peer.listen addresses (HOST:PORT) of the nodes that bootstrap the cluster. Use the same list on all of \
+         them; it may include this node.",
     ),
     setting(
         "cluster.bootstrap",
         Kind::OneOf(&["majority", "all"]),
         "majority",
-        "How many seeds it takes to found a cluster. With `all`, nodes that have lost their data cannot found a second one while the \
-         others are down.",
+        "How many of the seeds are needed to bootstrap a cluster. With `all`, nodes that have lost their data cannot \
+         form a second cluster while the others are down.",
     ),
     setting(
         "cluster.id",
         Kind::Text,
         "",
-        "The only cluster that this node may belong to, as `alluvium cluster info` shows it. A new cluster gets this ID, and needs all \
-         seeds.",
+        "Restricts this node to the cluster with this ID, as shown by `alluvium cluster info`. A new cluster is \
+         created with this ID, and needs all seeds to bootstrap.",
     ),
-    of_node("replica.absence.max.ms"),
-    of_node("replica.moves.enable"),
-    of_node("replica.moves.disk.max.percent"),
-    of_node("leader.replication.throttled.rate"),
-    of_node("follower.replication.throttled.rate"),
-    of_node("log.check.interval.ms"),
-    of_node("log.cleaner.backoff.ms"),
-    of_node("log.cleaner.dedupe.buffer.size"),
-    of_node("log.cleaner.io.max.bytes.per.second"),
+    dynamic_setting("replica.absence.max.ms"),
+    dynamic_setting("replica.moves.enable"),
+    dynamic_setting("replica.moves.disk.max.percent"),
+    dynamic_setting("leader.replication.throttled.rate"),
+    dynamic_setting("follower.replication.throttled.rate"),
+    dynamic_setting("log.check.interval.ms"),
+    dynamic_setting("log.cleaner.backoff.ms"),
+    dynamic_setting("log.cleaner.dedupe.buffer.size"),
+    dynamic_setting("log.cleaner.io.max.bytes.per.second"),
     setting(
         "admin.listen",
         Kind::Text,
         "127.0.0.1:9644",
-        "Where /metrics, /livez, /readyz and /healthz are served; empty: nowhere; port 0 takes a free one.",
+        "The address that serves /metrics, /livez, /readyz and /healthz. An empty value disables it. Port 0 picks a free port.",
     ),
     setting(
         "http.listen",
         Kind::Text,
         "127.0.0.1:8082",
-        "Where records, queues and the console are served by HTTP; empty: nowhere. A broker with TLS, sign-in or ACLs serves them only if \
-         this is set. Unless it is set, a free port is taken where this one is in use or the first listener has port 0.",
+        "The address of the HTTP API (records and queues) and the console. An empty value disables them. A broker with \
+         TLS, SASL or ACLs serves them only if this is set explicitly. If it is not set, a free port is picked when \
+         the default port is in use or the first listener has port 0.",
     ),
     setting(
         "http.listener.name",
         Kind::Text,
         "",
-        "The listener whose TLS and sign-in hold for HTTP, too; empty: the first with sign-in, else with TLS, else the first.",
+        "The listener whose TLS and authentication settings also apply to HTTP. If empty, the first listener with \
+         authentication is used, or else the first with TLS, or else the first listener.",
     ),
     setting(
         "http.allowed.origins",
         Kind::List,
         "",
-        "Web pages that may use HTTP from a browser besides the console, such as https://example.com or http://localhost:*.",
+        "The origins, besides the console, that may call the HTTP API from a browser, such as https://example.com or http://localhost:*.",
     ),
-    setting("num.partitions", integer(1, 10_000), "1", "Partitions of a topic created without a number."),
+    setting("num.partitions", integer(1, 10_000), "1", "The default number of partitions for new topics."),
     setting(
         "default.replication.factor",
         integer(1, 32_767),
         "1",
-        "Replicas of a topic created without a number; where there are fewer brokers, none is created (error 38). If it is not set, a cluster \
-         of several nodes makes three, or one for each node where there are two.",
+        "The default replication factor for new topics. If there are fewer brokers, creation fails with \
+         INVALID_REPLICATION_FACTOR. If unset, it is 3, or the number of nodes in a smaller cluster.",
     ),
     setting(
         "auto.create.topics.enable",
         Kind::Bool,
         "true",
-        "Whether a topic that a client asks for comes into being by itself.",
+        "Whether a topic is created automatically when a client requests it.",
     ),
     setting("delete.topic.enable", Kind::Bool, "true", "Whether topics may be deleted."),
     setting(
         "socket.request.max.bytes",
         integer(1_024, I32_MAX),
         "104857600",
-        "Largest request, bytes; a longer one closes the connection.",
+        "The maximum request size in bytes. A larger request closes the connection.",
     ),
     setting(
         "queued.max.request.bytes",
         integer(16 << 20, i64::MAX),
         "268435456",
-        "Memory for the requests and responses of all clients, bytes. Unless it is set, at most a quarter of the cgroup's limit.",
+        "The memory budget in bytes for all client requests and responses. If unset, it is capped at a quarter of the \
+         cgroup memory limit.",
     ),
     setting(
         "fetch.max.bytes",
         integer(1_024, I32_MAX),
         "57671680",
-        "Largest fetch response, bytes; the first batch goes out also when larger.",
+        "The maximum size of a fetch response in bytes. The first batch is returned even if it is larger.",
     ),
     setting(
         "max.incremental.fetch.session.cache.slots",
         integer(0, 1_000_000),
         "1000",
-        "Incremental fetch sessions remembered; an evicted client starts over by itself.",
+        "The maximum number of cached incremental fetch sessions. A client whose session is evicted starts a new one automatically.",
     ),
     setting(
         "socket.send.buffer.bytes",
         integer(-1, I32_MAX),
         "102400",
-        "Bytes the system takes of an answer before the client has read; -1: as many as it sees fit. With a buffer of megabytes, a client \
-         that reads old records costs twice the processor; one that is far away needs more than 100 KiB.",
+        "The socket send buffer size (SO_SNDBUF) in bytes; -1 uses the OS default. A buffer of several megabytes \
+         doubles the CPU cost of serving old records, but clients on high-latency links need more than 100 KiB.",
     ),
     setting(
         "connections.max.idle.ms",
         integer(1, i64::MAX),
         "600000",
-        "A connection without a request for so long is closed, milliseconds.",
+        "Connections that are idle for this many milliseconds are closed.",
     ),
     setting(
         "max.connections",
         integer(1, I32_MAX),
         "2147483647",
-        "Connections of clients; more are closed at once. Descriptors bound it as well.",
+        "The maximum number of client connections; further connections are closed immediately. The file descriptor limit also applies.",
     ),
     setting(
         "max.connections.per.ip",
         integer(1, I32_MAX),
         "2147483647",
-        "Connections of clients from one address.",
+        "The maximum number of client connections from one IP address.",
     ),
     setting(
         "offsets.topic.num.partitions",
         integer(1, 10_000),
         "50",
-        "Partitions of __consumer_offsets; fixed once it exists.",
+        "The number of partitions of __consumer_offsets. It cannot change once the topic exists.",
     ),
-    shown("offsets.topic.replication.factor", integer(1, 32_767), "3", "Replicas of __consumer_offsets."),
+    no_effect(
+        "offsets.topic.replication.factor",
+        integer(1, 32_767),
+        "3",
+        "The replication factor of __consumer_offsets.",
+    ),
     setting(
         "offsets.retention.minutes",
         integer(1, I32_MAX),
         "10080",
-        "Committed offsets of an empty group are kept so long, minutes.",
+        "How long, in minutes, the committed offsets of an empty group are retained.",
     ),
     setting(
         "offsets.retention.check.interval.ms",
         integer(1, i64::MAX),
         "600000",
-        "How often expired offsets are looked for, milliseconds.",
+        "How often, in milliseconds, to check for expired offsets.",
     ),
     setting(
         "offset.metadata.max.bytes",
         integer(0, I32_MAX),
         "4096",
-        "Longest text committed beside an offset, bytes.",
+        "The maximum size in bytes of the metadata in an offset commit.",
     ),
     setting(
         "group.initial.rebalance.delay.ms",
         integer(0, I32_MAX),
         "3000",
-        "How long the first rebalance of an empty group waits for more members, milliseconds (0 with --ephemeral and in the demo).",
+        "How long, in milliseconds, the first rebalance of an empty group waits for more members (0 with --ephemeral and in the demo).",
     ),
     setting(
         "group.min.session.timeout.ms",
         integer(1, I32_MAX),
         "6000",
-        "Shortest session timeout that a member may ask for, milliseconds.",
+        "The minimum session timeout that a member may request, in milliseconds.",
     ),
     setting(
         "group.max.session.timeout.ms",
         integer(1, I32_MAX),
         "1800000",
-        "Longest session timeout that a member may ask for, milliseconds.",
+        "The maximum session timeout that a member may request, in milliseconds.",
     ),
-    setting("group.max.size", integer(1, I32_MAX), "2147483647", "Most members of a group."),
+    setting("group.max.size", integer(1, I32_MAX), "2147483647", "The maximum number of members in a group."),
     setting(
         "group.consumer.session.timeout.ms",
         integer(1, I32_MAX),
         "45000",
-        "A member that is silent for so many milliseconds is removed.",
+        "A consumer group member that sends no heartbeat for this many milliseconds is removed.",
     ),
     setting("group.consumer.min.session.timeout.ms", integer(1, I32_MAX), "45000", LOWEST),
     setting("group.consumer.max.session.timeout.ms", integer(1, I32_MAX), "60000", HIGHEST),
@@ -543,7 +554,7 @@ pub const SETTINGS: &[Setting] = &[
         "group.consumer.heartbeat.interval.ms",
         integer(1, I32_MAX),
         "5000",
-        "Milliseconds between the heartbeats of a member.",
+        "The heartbeat interval of consumer group members, in milliseconds.",
     ),
     setting("group.consumer.min.heartbeat.interval.ms", integer(1, I32_MAX), "5000", LOWEST),
     setting("group.consumer.max.heartbeat.interval.ms", integer(1, I32_MAX), "15000", HIGHEST),
@@ -551,7 +562,7 @@ pub const SETTINGS: &[Setting] = &[
         "group.consumer.assignment.interval.ms",
         integer(0, I32_MAX),
         "1000",
-        "Fewest milliseconds between two assignments.",
+        "The minimum time between assignment updates in a consumer group, in milliseconds.",
     ),
     setting("group.consumer.min.assignment.interval.ms", integer(0, I32_MAX), "0", LOWEST),
     setting("group.consumer.max.assignment.interval.ms", integer(0, I32_MAX), "15000", HIGHEST),
@@ -559,7 +570,7 @@ pub const SETTINGS: &[Setting] = &[
         "group.share.session.timeout.ms",
         integer(1, I32_MAX),
         "45000",
-        "A member that is silent for so many milliseconds is removed.",
+        "A share group member that sends no heartbeat for this many milliseconds is removed.",
     ),
     setting("group.share.min.session.timeout.ms", integer(1, I32_MAX), "45000", LOWEST),
     setting("group.share.max.session.timeout.ms", integer(1, I32_MAX), "60000", HIGHEST),
@@ -567,7 +578,7 @@ pub const SETTINGS: &[Setting] = &[
         "group.share.heartbeat.interval.ms",
         integer(1, I32_MAX),
         "5000",
-        "Milliseconds between the heartbeats of a member.",
+        "The heartbeat interval of share group members, in milliseconds.",
     ),
     setting("group.share.min.heartbeat.interval.ms", integer(1, I32_MAX), "5000", LOWEST),
     setting("group.share.max.heartbeat.interval.ms", integer(1, I32_MAX), "15000", HIGHEST),
@@ -575,7 +586,7 @@ pub const SETTINGS: &[Setting] = &[
         "group.share.assignment.interval.ms",
         integer(0, I32_MAX),
         "1000",
-        "Fewest milliseconds between two assignments.",
+        "The minimum time between assignment updates in a share group, in milliseconds.",
     ),
     setting("group.share.min.assignment.interval.ms", integer(0, I32_MAX), "0", LOWEST),
     setting("group.share.max.assignment.interval.ms", integer(0, I32_MAX), "15000", HIGHEST),
@@ -583,18 +594,23 @@ pub const SETTINGS: &[Setting] = &[
         "group.share.record.lock.duration.ms",
         integer(1, I32_MAX),
         "30000",
-        "For how many milliseconds a reader has a record.",
+        "How long, in milliseconds, a consumer holds the lock on an acquired record.",
     ),
     setting("group.share.min.record.lock.duration.ms", integer(1, I32_MAX), "15000", LOWEST),
     setting("group.share.max.record.lock.duration.ms", integer(1, I32_MAX), "60000", HIGHEST),
-    setting("group.share.delivery.count.limit", integer(1, 1_000), "5", "Most deliveries of a record."),
+    setting(
+        "group.share.delivery.count.limit",
+        integer(1, 1_000),
+        "5",
+        "The maximum number of delivery attempts for a record.",
+    ),
     setting("group.share.min.delivery.count.limit", integer(1, 1_000), "2", LOWEST),
     setting("group.share.max.delivery.count.limit", integer(1, 1_000), "10", HIGHEST),
     setting(
         "group.share.partition.max.record.locks",
         integer(1, I32_MAX),
         "2000",
-        "Most records of a partition that readers have at a time.",
+        "The maximum number of records per partition that consumers can have locked at one time.",
     ),
     setting("group.share.min.partition.max.record.locks", integer(1, I32_MAX), "100", LOWEST),
     setting("group.share.max.partition.max.record.locks", integer(1, I32_MAX), "4000", HIGHEST),
@@ -602,68 +618,74 @@ pub const SETTINGS: &[Setting] = &[
         "group.consumer.max.size",
         integer(1, I32_MAX),
         "2147483647",
-        "Most members of a group with group.protocol=consumer.",
+        "The maximum number of members in a group with group.protocol=consumer.",
     ),
     setting(
         "group.consumer.migration.policy",
         Kind::Text,
         "bidirectional",
-        "Whether a group changes its protocol while it has members: bidirectional, upgrade, downgrade or disabled.",
+        "Whether a non-empty group may migrate between the classic and consumer protocols: bidirectional, upgrade, \
+         downgrade or disabled.",
     ),
-    setting("group.share.max.size", integer(1, I32_MAX), "200", "Most members of a share group."),
+    setting(
+        "group.share.max.size",
+        integer(1, I32_MAX),
+        "200",
+        "The maximum number of members in a share group.",
+    ),
     setting(
         "group.share.max.share.sessions",
         integer(1, I32_MAX),
         "2000",
-        "Most members of share groups that read from this broker.",
+        "The maximum number of share sessions on this broker. Each share group member that fetches from it uses one.",
     ),
     setting(
         "transaction.state.log.num.partitions",
         integer(1, 10_000),
         "50",
-        "Partitions of __transaction_state; fixed once it exists.",
+        "The number of partitions of __transaction_state. It cannot change once the topic exists.",
     ),
     setting(
         "transaction.max.timeout.ms",
         integer(1, I32_MAX),
         "900000",
-        "Longest time that a producer may ask for its transactions, milliseconds.",
+        "The maximum transaction timeout that a producer may request, in milliseconds.",
     ),
     setting(
         "transactional.id.expiration.ms",
         integer(1, I32_MAX),
         "604800000",
-        "A transactional id that nobody used for so long is forgotten, milliseconds.",
+        "A transactional ID expires after this many milliseconds without use.",
     ),
     setting(
         "producer.id.expiration.ms",
         integer(1, I32_MAX),
         "86400000",
-        "An idempotent producer that wrote nothing for so long is forgotten, milliseconds.",
+        "An idempotent producer's state expires after this many milliseconds without a write.",
     ),
-    shown(
+    no_effect(
         "replica.lag.time.max.ms",
         integer(1, i64::MAX),
         "30000",
-        "A replica that is behind for longer leaves the in-sync replicas, milliseconds.",
+        "In Kafka, a replica that lags for this many milliseconds is removed from the in-sync replicas.",
     ),
     setting(
         "log.retention.check.interval.ms",
         integer(1, i64::MAX),
         "300000",
-        "How often segments past their retention are looked for, milliseconds.",
+        "How often, in milliseconds, to check for segments that are past their retention.",
     ),
     setting(
         "log.retention.hours",
         integer(-1, I32_MAX),
         "168",
-        "Hours that records are kept where neither minutes nor milliseconds say otherwise; -1: for ever.",
+        "How many hours records are retained, unless log.retention.minutes or log.retention.ms is set. -1 retains them forever.",
     ),
     setting(
         "log.retention.minutes",
         integer(-1, I32_MAX),
         "",
-        "Minutes that records are kept; beats log.retention.hours.",
+        "How many minutes records are retained. Overrides log.retention.hours.",
     ),
     unset(topic_default("log.retention.ms")),
     topic_default("log.retention.bytes"),
@@ -672,7 +694,7 @@ pub const SETTINGS: &[Setting] = &[
         "log.roll.hours",
         integer(1, I32_MAX),
         "168",
-        "Hours after which a segment is closed, unless log.roll.ms says otherwise.",
+        "The number of hours after which a new segment is rolled, unless log.roll.ms is set.",
     ),
     unset(topic_default("log.roll.ms")),
     topic_default("log.roll.jitter.ms"),
@@ -701,63 +723,61 @@ pub const SETTINGS: &[Setting] = &[
         "metrics.partition.level",
         Kind::OneOf(&["auto", "all", "leaders", "off"]),
         "auto",
-        "Which partitions have series of their own in /metrics, eight each and two for each group that reads it: as many as \
-         metrics.partition.series.max lets, all that are held here, those led here (today the same), or none. Sums by topic and by \
-         group are always there.",
+        "Which partitions get their own series in /metrics (eight per partition, plus two per consuming group). auto: \
+         as many as metrics.partition.series.max allows; all or leaders (currently equivalent): every partition that \
+         this broker leads; off: none. Per-topic and per-group totals are always exported.",
     ),
     setting(
         "metrics.partition.series.max",
         integer(0, I32_MAX),
         "50000",
-        "Most series of partitions in /metrics where metrics.partition.level is auto. Groups come first, then topics by name, each with \
-         all of its partitions or none; alluvium_metrics_series_left_out counts what is missing.",
+        "The maximum number of per-partition series in /metrics when metrics.partition.level is auto. Groups are \
+         included first, then topics in name order, each with all of its partitions or none. \
+         alluvium_metrics_series_left_out counts the omitted series.",
     ),
     setting(
         "log.level",
         Kind::Text,
         "info",
-        "What is logged: error, warn, info, or a filter such as `info,alluvium::connection=warn`. Builds for release have no debug and trace.",
+        "The log level: error, warn, info, or a filter such as `info,alluvium::connection=warn`. Release builds do not \
+         support debug or trace.",
     ),
-    setting("log.format", Kind::OneOf(&["text", "json"]), "text", "How log lines look on stderr."),
+    setting("log.format", Kind::OneOf(&["text", "json"]), "text", "The format of the log written to stderr."),
 ];
 
-/// A setting of the commands that talk to brokers, in the order of precedence of those of the server: a flag of its
-/// name, `-X name=value`, a variable, the table `[client]` of a file, default.
+/// A setting for the CLI's client commands. Precedence, highest first: its flag, `-X name=value`, its environment
+/// variable, the `[client]` table of a configuration file, the default.
 #[derive(Debug)]
 pub struct ClientSetting {
-    /// Its name.
     pub name: &'static str,
-    /// What Kafka or librdkafka calls it; taken as well.
+    /// The equivalent Kafka or librdkafka name, which is also accepted.
     pub alias: &'static str,
-    /// The default as one would write it.
+    /// The default value as written in a configuration file.
     pub default: &'static str,
-    /// What it does.
+    /// The user-facing description.
     pub meaning: &'static str,
-    /// Its variable.
+    /// The environment variable for this setting.
     pub variable: &'static str,
-    /// Another variable that means the same.
+    /// An alternative environment variable.
     pub variable_alias: Option<&'static str>,
 }
 
-/// `brokers`.
 pub const BROKERS: ClientSetting = ClientSetting {
     name: "brokers",
     alias: "bootstrap.servers",
     default: "127.0.0.1:9092",
-    meaning: "Brokers to begin with, HOST:PORT separated by commas.",
+    meaning: "The bootstrap brokers, as a comma-separated list of HOST:PORT.",
     variable: "ALLUVIUM_BROKERS",
     variable_alias: Some("ALLUVIUM_BOOTSTRAP_SERVER"),
 };
-/// `output`.
 pub const OUTPUT: ClientSetting = ClientSetting {
     name: "output",
     alias: "output",
     default: "table",
-    meaning: "How results are printed: table, wide, json, jsonl, csv or name.",
+    meaning: "The output format: table, wide, json, jsonl, csv or name.",
     variable: "ALLUVIUM_OUTPUT",
     variable_alias: None,
 };
-/// `color`.
 pub const COLOR: ClientSetting = ClientSetting {
     name: "color",
     alias: "color",
@@ -766,88 +786,78 @@ pub const COLOR: ClientSetting = ClientSetting {
     variable: "ALLUVIUM_COLOR",
     variable_alias: None,
 };
-/// `timeout`.
 pub const TIMEOUT: ClientSetting = ClientSetting {
     name: "timeout",
     alias: "request.timeout.ms",
     default: "4s",
-    meaning: "How long a broker may take to answer, such as 500ms or 10s.",
+    meaning: "The request timeout, such as 500ms or 10s.",
     variable: "ALLUVIUM_TIMEOUT",
     variable_alias: None,
 };
-/// `client-id`.
 pub const CLIENT_ID: ClientSetting = ClientSetting {
     name: "client-id",
     alias: "client.id",
     default: "alluvium-cli",
-    meaning: "The client id that brokers see.",
+    meaning: "The client ID sent to brokers.",
     variable: "ALLUVIUM_CLIENT_ID",
     variable_alias: None,
 };
-/// `security`.
 pub const SECURITY: ClientSetting = ClientSetting {
     name: "security",
     alias: "security.protocol",
     default: "",
-    meaning: "How to speak to brokers: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; empty: as the settings below imply.",
+    meaning: "The security protocol: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL. If empty, it is inferred from the settings below.",
     variable: "ALLUVIUM_SECURITY",
     variable_alias: None,
 };
-/// `ca`.
 pub const CA: ClientSetting = ClientSetting {
     name: "ca",
     alias: "ssl.truststore.location",
     default: "",
-    meaning: "PEM files with the certificates of those who may issue a broker's certificate; empty: those that this machine trusts.",
+    meaning: "PEM files with the CA certificates used to verify brokers. If empty, the system trust store is used.",
     variable: "ALLUVIUM_CA",
     variable_alias: None,
 };
-/// `certificate`.
 pub const CERTIFICATE: ClientSetting = ClientSetting {
     name: "certificate",
     alias: "ssl.keystore.location",
     default: "",
-    meaning: "PEM files with a private key and its certificate, for brokers that want to see one.",
+    meaning: "PEM files with a private key and client certificate, for brokers that request one.",
     variable: "ALLUVIUM_CERTIFICATE",
     variable_alias: None,
 };
-/// `user`.
 pub const USER: ClientSetting = ClientSetting {
     name: "user",
     alias: "sasl.username",
     default: "",
-    meaning: "The user who signs in.",
+    meaning: "The SASL user name.",
     variable: "ALLUVIUM_SASL_USER",
     variable_alias: None,
 };
-/// `password`.
 pub const PASSWORD: ClientSetting = ClientSetting {
     name: "password",
     alias: "sasl.password",
     default: "",
-    meaning: "That user's password.",
+    meaning: "The SASL password.",
     variable: "ALLUVIUM_SASL_PASSWORD",
     variable_alias: None,
 };
-/// `token`.
 pub const TOKEN: ClientSetting = ClientSetting {
     name: "token",
     alias: "sasl.token",
     default: "",
-    meaning: "A JWT to sign in with instead.",
+    meaning: "A JWT to authenticate with, instead of a user name and password.",
     variable: "ALLUVIUM_SASL_TOKEN",
     variable_alias: None,
 };
-/// `mechanism`.
 pub const MECHANISM: ClientSetting = ClientSetting {
     name: "mechanism",
     alias: "sasl.mechanism",
     default: "",
-    meaning: "How to sign in; empty: SCRAM-SHA-256, or OAUTHBEARER with a token.",
+    meaning: "The SASL mechanism. If empty, SCRAM-SHA-256 is used, or OAUTHBEARER if a token is set.",
     variable: "ALLUVIUM_SASL_MECHANISM",
     variable_alias: None,
 };
-/// All of them.
 pub const CLIENT_SETTINGS: [&ClientSetting; 12] = [
     &BROKERS,
     &OUTPUT,

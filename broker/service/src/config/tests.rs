@@ -7,7 +7,7 @@ fn environment(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn annotated_file_in_deploy_is_this_table() {
+fn deployed_config_file_matches_the_settings_table() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/alluvium.toml");
     if std::env::var_os("ALLUVIUM_BLESS").is_some() {
         std::fs::write(path, annotated()).unwrap();
@@ -16,7 +16,7 @@ fn annotated_file_in_deploy_is_this_table() {
 }
 
 #[test]
-fn annotated_file_with_all_comments_taken_off_sets_every_default() {
+fn uncommented_annotated_file_sets_every_default() {
     let text: String = annotated()
         .lines()
         .filter(|line| !line.starts_with("# "))
@@ -65,7 +65,7 @@ fn precedence_is_flag_set_environment_file_default() {
 }
 
 #[test]
-fn unknown_name_says_what_was_meant() {
+fn unknown_setting_gets_a_suggestion() {
     let error = Config::with(&[("log.retention.msec", "1")]).unwrap_err().to_string();
     assert_eq!(
         error,
@@ -76,7 +76,7 @@ fn unknown_name_says_what_was_meant() {
 }
 
 #[test]
-fn bad_values_say_what_is_taken() {
+fn invalid_values_report_what_is_expected() {
     for (name, value, words) in [
         ("num.partitions", "many", "whole number"),
         ("num.partitions", "0", "from 1 to 10000"),
@@ -88,9 +88,9 @@ fn bad_values_say_what_is_taken() {
         ("compression.gzip.level", "0", "from 1 to 9, or -1"),
         ("listeners", "PLAINTEXT://localhost", "HOST:PORT"),
         ("listeners", "A://h:1,A://h:2", "twice"),
-        ("listeners", "SSL://h:1", "ssl.keystore.location names no certificate"),
-        ("listeners", "OTHER://h:1", "OTHER:PLAINTEXT there serves it unencrypted"),
-        ("listeners", "SASL_SSL://h:1", "SASL_SSL speaks SSL"),
+        ("listeners", "SSL://h:1", "ssl.keystore.location is not set"),
+        ("listeners", "OTHER://h:1", "OTHER:PLAINTEXT for unencrypted connections"),
+        ("listeners", "SASL_SSL://h:1", "SASL_SSL uses SSL"),
         ("listeners", "", "no client could connect"),
         ("advertised.listeners", "OTHER://h:1", "not among the listeners"),
         ("listener.security.protocol.map", "A:TLS", "NAME:PLAINTEXT"),
@@ -98,9 +98,9 @@ fn bad_values_say_what_is_taken() {
         ("log.dir", "", "a directory"),
         ("log.dir", "disk1,disk2", "one directory"),
         ("log.dirs", "/a, /b", "one directory"),
-        ("log.level", "verbose", "'verbose' is none of error, warn"),
+        ("log.level", "verbose", "'verbose' is not one of error, warn"),
         ("log.level", "inf", "did you mean 'info'?"),
-        ("log.level", "info,alluvium=loud", "no log filter"),
+        ("log.level", "info,alluvium=loud", "invalid log filter"),
         ("wal.file.bytes", "1048577", "a multiple of 4096"),
         ("group.min.session.timeout.ms", "1800001", "above group.max"),
     ] {
@@ -114,7 +114,7 @@ fn bad_values_say_what_is_taken() {
         ),
         (
             [("listener.security.protocol.map", "A:PLAINTEXT"), ("listeners", "A://h:1,PLAINTEXT://h:1")],
-            "h:1 is another listener's",
+            "h:1 is already used by another listener",
         ),
     ] {
         let error = Config::with(&set).unwrap_err().to_string();
@@ -161,7 +161,7 @@ fn retention_in_milliseconds_beats_minutes_beats_hours() {
 }
 
 #[test]
-fn settings_of_clients_in_the_same_file_are_none_of_the_servers() {
+fn server_ignores_the_client_table() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("alluvium.toml");
     std::fs::write(&path, "node.id = 7\n[client]\nbrokers = [\"a:1\"]\ntimeout = \"9s\"\n").unwrap();
@@ -169,7 +169,7 @@ fn settings_of_clients_in_the_same_file_are_none_of_the_servers() {
     assert_eq!(Config::load(&sources).unwrap().node_id, 7);
 }
 
-/// This must hold in a release build, too, which has neither debug nor trace.
+/// This test must also pass in release builds, where the debug and trace levels are compiled out.
 #[test]
 fn levels_that_a_build_lacks_are_refused() {
     for (filter, needed) in [
@@ -198,7 +198,7 @@ fn files_are_looked_for_in_the_usual_folders() {
 }
 
 #[test]
-fn variables_that_are_no_text_only_matter_where_they_are_ours() {
+fn only_alluvium_variables_must_be_utf8() {
     use std::os::unix::ffi::OsStringExt;
     let bytes = || OsString::from_vec(vec![b'x', 0xff]);
     let others = [("OTHER".into(), bytes()), (bytes(), "x".into()), ("ALLUVIUM_NODE_ID".into(), "3".into())];
@@ -235,7 +235,7 @@ fn topics_get_the_defaults_that_are_written_here() {
     }
 }
 
-/// Proves: M1 (what is advertised is never a wildcard).
+/// Proves: M1 (a wildcard address is never advertised).
 #[test]
 fn wildcard_listener_is_never_advertised() {
     let config = Config::with(&[
@@ -258,7 +258,7 @@ fn in_file(name: &str, text: &[u8]) -> Result<Config, ConfigError> {
     Config::load(&Sources { file: Some(path), ..Sources::default() })
 }
 
-/// The file that Kafka's distribution starts with, most of its comments left out.
+/// The default `server.properties` from the Kafka distribution, with most comments removed.
 const SERVER_PROPERTIES: &str = "\
 # The role of this server. Setting this puts us in KRaft mode
 process.roles=broker,controller
@@ -280,8 +280,8 @@ log.retention.hours=24
 ";
 
 #[test]
-fn kafkas_own_file_is_taken() {
-    // The content of the file says what it is, whatever the file's name.
+fn kafka_server_properties_is_accepted() {
+    // The format is detected from the contents, regardless of the file name.
     for name in ["server.properties", "kafka.conf"] {
         let config = in_file(name, SERVER_PROPERTIES.as_bytes()).unwrap();
         assert_eq!(config.data_dir, Path::new("/tmp/kraft-combined-logs"));
@@ -305,15 +305,15 @@ fn kafkas_own_file_is_taken() {
 }
 
 #[test]
-fn what_kafka_would_enforce_is_refused_all_at_once() {
+fn unenforceable_kafka_settings_are_rejected_together() {
     let text = "authorizer.class.name=com.example.Authorizer\n\
         listeners=SSL://:9093\nlog.dirs=/a,/b\nlog.retention.hous=5\nnum.partitions=none\n\
         controller.quorum.voters=1@a:1,2@b:1\ncom.example.plugin=x\n";
     let error = in_file("server.properties", text.as_bytes()).unwrap_err().to_string();
     for part in [
-        "5 settings are wrong",
-        "StandardAuthorizer is the one there is",
-        "SSL speaks SSL, and ssl.keystore.location names no certificate",
+        "5 settings are invalid",
+        "only StandardAuthorizer is supported",
+        "SSL uses SSL, but ssl.keystore.location is not set",
         "one directory",
         "did you mean 'log.retention.hours'?",
         "num.partitions = 'none'",
@@ -349,7 +349,7 @@ fn files_come_in_every_encoding_that_editors_write() {
         assert_eq!((config.node_id, config.rack.as_deref()), (7, Some("\u{e9}")), "{what}");
     }
     for (bytes, words) in [
-        (b"\"broker.rack\" = \"\xe9\"".to_vec(), "not text in UTF-8"),
+        (b"\"broker.rack\" = \"\xe9\"".to_vec(), "not valid UTF-8"),
         ([&[0xff, 0xfe][..], &little[..5]].concat(), "it begins as UTF-16"),
     ] {
         let error = in_file("a.toml", &bytes).unwrap_err().to_string();
@@ -358,7 +358,7 @@ fn files_come_in_every_encoding_that_editors_write() {
 }
 
 #[test]
-fn a_mistake_in_toml_is_explained_with_its_place() {
+fn toml_errors_report_cause_and_position() {
     for (line, cause) in [
         ("log.dir = \"x", "not closed"),
         ("log.dir = /var/lib", "needs quotes"),
@@ -378,16 +378,16 @@ fn a_mistake_in_toml_is_explained_with_its_place() {
 }
 
 #[test]
-fn everything_that_is_wrong_in_a_file_is_said_at_once() {
+fn all_errors_in_a_file_are_reported_together() {
     let text = "\"num.partitions\" = 0\n\"log.retention.msec\" = 5\n\"listeners\" = \"nowhere\"\n\"log.level\" = \"loud\"";
     let error = in_file("a.toml", text.as_bytes()).unwrap_err().to_string();
-    for part in ["4 settings are wrong", "from 1 to 10000", "'log.retention.ms',", "HOST:PORT", "'loud'"] {
+    for part in ["4 settings are invalid", "from 1 to 10000", "'log.retention.ms',", "HOST:PORT", "'loud'"] {
         assert!(error.contains(part), "{part}: {error}");
     }
 }
 
 #[test]
-fn variables_of_no_setting_are_named_with_the_one_that_was_meant() {
+fn unknown_variables_get_a_suggestion() {
     let warnings = |pairs: &[(&str, &str)]| {
         let known_variables = vec!["ALLUVIUM_PARTITIONS".to_owned()];
         let sources = Sources { environment: environment(pairs), known_variables, ..Sources::default() };
@@ -400,7 +400,7 @@ fn variables_of_no_setting_are_named_with_the_one_that_was_meant() {
         ("ALLUVIUM_NUM_PARTITION", "; did you mean ALLUVIUM_NUM_PARTITIONS?"),
         ("ALLUVIUM_QUITE_SOMETHING_ELSE", ""),
     ] {
-        let expected = format!("environment variable {given} stands for no setting and is ignored{meant}");
+        let expected = format!("environment variable {given} matches no setting and is ignored{meant}");
         assert_eq!(warnings(&[(given, "1")]), [expected]);
     }
     let kubernetes = ["ALLUVIUM_PORT", "ALLUVIUM_PORT_9092_TCP_ADDR", "ALLUVIUM_SERVICE_HOST"];
@@ -411,7 +411,7 @@ fn variables_of_no_setting_are_named_with_the_one_that_was_meant() {
 }
 
 #[test]
-fn kafkas_other_names_for_a_setting_are_taken() {
+fn kafka_aliases_are_accepted() {
     let variables = [("ALLUVIUM_LOG_DIRS", "/data"), ("ALLUVIUM_BROKER_ID", "8")];
     let config =
         Config::load(&Sources { environment: environment(&variables), ..Sources::default() }).unwrap();
@@ -420,7 +420,8 @@ fn kafkas_other_names_for_a_setting_are_taken() {
     assert_eq!(Config::with(&both).unwrap().data_dir, Path::new("/b"), "the later one");
 }
 
-/// A topic's name for a setting leads to the broker's of the same meaning, never to one that is merely spelt alike.
+/// For a topic setting's name, the suggestion is the equivalent broker setting, never one that is merely spelled
+/// similarly.
 #[test]
 fn suggestions_do_not_change_the_meaning() {
     for topic in TOPIC_SETTINGS {
@@ -450,13 +451,13 @@ fn no_host_means_every_address() {
 #[test]
 fn security_is_never_weaker_than_its_settings_say() {
     for (lines, reason) in [
-        ("sasl.jaas.config=user_admin='${env:PASSWORD}'", "a placeholder is no password"),
+        ("sasl.jaas.config=user_admin='${env:PASSWORD}'", "placeholder cannot be used as a password"),
         ("listener.name.a.plain.sasl.server.callback.handler.class=com.example.Ldap", "without this class"),
-        ("peer.ssl.required=true", "peer.ssl.keystore.location names no certificate"),
-        ("sasl.enabled.mechanisms=GSSAPI", "'GSSAPI' is none of"),
+        ("peer.ssl.required=true", "peer.ssl.keystore.location is not set"),
+        ("sasl.enabled.mechanisms=GSSAPI", "'GSSAPI' is not one of"),
         (
             "listener.name.a.plain.connections.max.reauth.ms=0\nlistener.name.a.connections.max.reauth.ms=5",
-            "for all its mechanisms",
+            "all mechanisms of a listener must use the same",
         ),
     ] {
         let text = format!("listeners=A://:1\nlistener.security.protocol.map=A:SASL_PLAINTEXT\n{lines}");

@@ -1,7 +1,8 @@
-//! Bounds the state of this node's group and transaction coordinators. It outlives the requests that add it, so it is apart from their budget.
+//! Limits the memory used by group and transaction coordinator state. This state outlives the requests that create it,
+//! so it is not part of the request memory budget.
 //!
-//! From three quarters of the limit on, each user may add only a 32nd of it. Requests that add nothing are always served, and so is a
-//! coordinator's load after a failover.
+//! Once usage reaches 3/4 of the limit, each user may add only 1/32 of the limit. Requests that add no state are always
+//! allowed, as is loading a coordinator after a failover.
 
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
@@ -14,7 +15,8 @@ use crate::{
     queues::lock,
 };
 
-/// How old a count of the state may be. Until the next one, what was admitted is added to it.
+/// How often the state size is measured. In between, the estimates of admitted requests are added to the last
+/// measurement.
 const RECOUNT: Duration = Duration::from_secs(1);
 
 pub struct StateMemory {
@@ -25,14 +27,15 @@ pub struct StateMemory {
 #[derive(Default)]
 struct Usage {
     bytes: usize,
-    /// When the state was last counted, and the result.
+    /// The time and result of the last measurement.
     counted: Option<(Instant, usize)>,
-    /// What each user has added since memory became short: up to the last count, and since then.
+    /// Bytes each user has added since usage passed 3/4 of the limit: (before the last measurement, after it).
     added: HashMap<String, (usize, usize)>,
 }
 
 impl Usage {
-    /// No user has added more than the state has grown by. Rebalances and transactions are admitted again and again, and leave nothing.
+    /// Records a new measurement, and caps each user's recent charges at the actual growth. Rebalances and transactions
+    /// are charged repeatedly but leave no lasting state.
     fn recount(&mut self, bytes: usize) {
         let grown = bytes.saturating_sub(self.counted.map_or(0, |(_, before)| before));
         for (earlier, recent) in self.added.values_mut() {
@@ -51,7 +54,7 @@ impl StateMemory {
         self.limit
     }
 
-    /// Admits more state if it fits. `count` measures all that there is.
+    /// Admits `bytes` of new state if the limits allow. `count` measures the current total.
     pub fn try_add(&self, user: &str, bytes: usize, count: impl FnOnce() -> usize) -> bool {
         let usage = &mut *lock(&self.usage);
         if usage.counted.is_none_or(|(at, _)| at.elapsed() >= RECOUNT) {
@@ -71,7 +74,7 @@ impl StateMemory {
     }
 }
 
-/// Decides whether a client may add so many bytes of state.
+/// Checks whether a client may add `bytes` of coordinator state.
 pub fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Refusal> {
     static LINES: LineLimit = LineLimit::new(5);
     let count = || broker.groups.memory() + broker.transactions.memory();
@@ -83,8 +86,8 @@ pub fn admit(broker: &Broker, context: &Context, bytes: usize) -> Result<(), Ref
             user = ?context.user_or_address(),
             limit = broker.state_memory.limit,
             suppressed,
-            "a new group, member, offset or transaction is rejected: the coordinators' memory, or this user's part of it, is in use. \
-             Delete unused groups, or raise queued.max.request.bytes and the memory limit"
+            "rejected a new group, member, offset or transaction: the coordinators' memory, or this user's share of \
+             it, is exhausted. Delete unused groups, or raise queued.max.request.bytes and the memory limit"
         );
     }
     Err(Refusal::Unavailable)
@@ -104,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_what_stays_counts_against_a_user() {
+    async fn only_retained_state_counts_against_a_user() {
         let memory = StateMemory::new(320);
         for (state, is_admitted) in [(250, true), (250, true), (250, true), (258, false)] {
             assert_eq!(memory.try_add("ann", 8, || state), is_admitted);

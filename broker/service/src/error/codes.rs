@@ -32,7 +32,7 @@ impl HasErrorCode for BatchError {
     fn code(&self) -> ErrorCode {
         match self {
             Self::Length { .. } | Self::Crc { .. } => ErrorCode::CorruptMessage,
-            // As in Kafka: an unknown, newer format is a corrupt message; an old one is a record that is refused.
+            // As in Kafka, an unknown magic byte is CORRUPT_MESSAGE, while an old message format is INVALID_RECORD.
             Self::UnsupportedMagic { magic } if !(0..=2).contains(magic) => ErrorCode::CorruptMessage,
             Self::TooLarge { .. } => ErrorCode::MessageTooLarge,
             Self::LargerThanSegment { .. } => ErrorCode::RecordListTooLarge,
@@ -127,7 +127,7 @@ impl HasErrorCode for MetadataError {
     }
 }
 
-/// The error of a denied operation on such a resource.
+/// Maps a resource type to its authorization error.
 impl HasErrorCode for ResourceType {
     fn code(&self) -> ErrorCode {
         match self {

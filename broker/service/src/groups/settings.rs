@@ -1,4 +1,5 @@
-//! The settings of single groups. Where a broker has a setting `group.NAME`, that is the default of `NAME`, and two more bound it.
+//! Per-group configuration. If the broker has a setting `group.NAME`, it is the default for the group setting `NAME`,
+//! and the matching min and max settings limit its range.
 
 use std::sync::{Arc, Weak};
 
@@ -12,18 +13,18 @@ use replication::{
 };
 use uuid::Uuid;
 
-use crate::{config::Config, error::Refused};
+use crate::{config::Config, error::ServiceError};
 
-/// The topic of a group's dead letters (KIP-1191).
+/// The setting that names a group's dead-letter topic (KIP-1191).
 pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
-/// Whether dead letters have their records.
+/// The setting that controls whether dead-letter records include the original record's contents.
 pub const COPIES_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
-/// Where a new queue begins.
+/// The setting for a new queue's start offset.
 pub const RESET: &str = "share.auto.offset.reset";
 
 const NUMBER: SettingKind = SettingKind::Int { min: 0, max: i32::MAX };
 
-/// A setting whose default, bounds and meaning stand among those of brokers.
+/// A group setting that takes its default, range and description from the broker's `group.*` settings.
 const fn bounded(name: &'static str) -> TopicSetting {
     TopicSetting::new(name, NUMBER, "", "")
 }
@@ -42,7 +43,7 @@ pub const GROUP_SETTINGS: &[TopicSetting] = &[
         RESET,
         SettingKind::Text,
         "latest",
-        "Where a new queue begins: latest, earliest, or by_duration:PT1H.",
+        "The start offset of a new queue: latest, earliest, or by_duration:PT1H.",
     ),
     TopicSetting::new(
         "share.isolation.level",
@@ -54,43 +55,48 @@ pub const GROUP_SETTINGS: &[TopicSetting] = &[
         "share.renew.acknowledge.enable",
         SettingKind::Boolean,
         "true",
-        "Whether readers may renew their locks.",
+        "Whether consumers may renew their locks.",
     ),
     TopicSetting::new(
         "share.retry.backoff.ms",
         NUMBER,
         "0",
-        "Milliseconds before a record's second delivery; twice as many before each further one.",
+        "The delay in milliseconds before a record is first redelivered. It doubles with each further attempt.",
     ),
-    TopicSetting::new("share.retry.backoff.max.ms", NUMBER, "3600000", "The longest of these pauses."),
+    TopicSetting::new(
+        "share.retry.backoff.max.ms",
+        NUMBER,
+        "3600000",
+        "The maximum redelivery delay in milliseconds.",
+    ),
     TopicSetting::new(
         "share.delivery.delay.ms",
         SettingKind::Long { min: -1 },
         "-1",
-        "Takes the place of the topics' delivery.delay.ms, unless it is -1.",
+        "Overrides the topic's delivery.delay.ms, unless it is -1.",
     ),
     TopicSetting::new(
         "share.lookahead.records",
         SettingKind::Int { min: 1, max: 1_000_000 },
         "2000",
-        "Among how many ready records of a partition priority counts at least.",
+        "The minimum number of available records per partition that are considered when ordering by priority.",
     ),
     TopicSetting::new(
         DEAD_LETTERS,
         SettingKind::Text,
         "",
-        "The topic for records that were rejected or delivered too often; without one they are dropped.",
+        "The dead-letter topic for records that are rejected or exceed the delivery limit. If empty, such records are dropped.",
     ),
     TopicSetting::new(
         COPIES_RECORDS,
         SettingKind::Boolean,
         "true",
-        "Whether a dead letter has the key, value and headers of its record.",
+        "Whether a dead-letter record includes the key, value and headers of the original record.",
     ),
 ];
 
-/// The setting of this name.
-pub fn find(name: &str) -> Result<&'static TopicSetting, Refused> {
+/// Looks up a group setting by name.
+pub fn find(name: &str) -> Result<&'static TopicSetting, ServiceError> {
     GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
         let near = closest(name, GROUP_SETTINGS.iter().map(|setting| setting.name));
         let near =
@@ -99,8 +105,8 @@ pub fn find(name: &str) -> Result<&'static TopicSetting, Refused> {
     })
 }
 
-fn invalid(reason: String) -> Refused {
-    Refused::new(ErrorCode::InvalidConfig, reason)
+fn invalid(reason: String) -> ServiceError {
+    ServiceError::new(ErrorCode::InvalidConfig, reason)
 }
 
 /// The settings of one group.
@@ -125,19 +131,19 @@ impl<'a> GroupSettings<'a> {
         value.map_or_else(|| find(name).map_or("", |setting| setting.default), String::as_str)
     }
 
-    /// A value that was checked to be such a number.
+    /// Parses a setting that has already been validated as a number.
     pub fn number<T: std::str::FromStr + Default>(self, name: &str) -> T {
         self.text(name).trim().parse().unwrap_or_default()
     }
 }
 
-/// Checks the settings of a group that differ from those `before`, and returns all in their normal form.
+/// Validates and normalizes the settings in `next` that differ from `before`, and returns the full set.
 pub fn checked(
     config: &Config,
     image: &MetadataImage,
     before: &Configs,
     mut next: Configs,
-) -> Result<Configs, Refused> {
+) -> Result<Configs, ServiceError> {
     for (name, value) in next.iter_mut().filter(|(name, value)| before.get(*name) != Some(value)) {
         let mut setting = *find(name)?;
         if setting.meaning.is_empty() {
@@ -146,7 +152,7 @@ pub fn checked(
             setting.kind = SettingKind::Int { min, max };
         }
         let wrong =
-            |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': it takes {expected}"));
+            |expected: &str| invalid(format!("'{name}' cannot be '{value:.100}': expected {expected}"));
         let normal = setting.normalize(value).map_err(|_| wrong(&setting.expected()))?;
         if name == RESET && Reset::parse(&normal).is_none() {
             return Err(wrong("latest, earliest, or a duration such as by_duration:P1DT12H"));
@@ -169,8 +175,8 @@ pub fn checked(
     Ok(next)
 }
 
-/// Whether a topic's owner lets groups write to it. Brokers write dead letters, so no ACL would keep them out.
-/// A compacted topic would refuse letters without a key, and lose others.
+/// Whether a topic can be used as a dead-letter topic. It must opt in, because brokers write dead-letter records
+/// without ACL checks. It must not be compacted, since that would reject records without a key and discard others.
 pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
     let has = |name, word| {
         image.topics.get(topic).and_then(|it| it.configs.get(name)).is_some_and(|it| it.contains(word))
@@ -180,12 +186,12 @@ pub fn takes_dead_letters(image: &MetadataImage, topic: &str) -> bool {
         && !has("cleanup.policy", "compact")
 }
 
-/// Where a new queue begins.
+/// The start offset policy for a new queue (`share.auto.offset.reset`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
     Earliest,
     Latest,
-    /// At the records of so many milliseconds ago.
+    /// Start at the timestamp this many milliseconds in the past.
     Back(i64),
 }
 
@@ -194,7 +200,7 @@ impl Reset {
         match text.to_ascii_lowercase().as_str() {
             "earliest" => Some(Self::Earliest),
             "latest" => Some(Self::Latest),
-            // ISO 8601, in which an M before the T would be months
+            // An ISO 8601 duration. An M before the T would mean months, which are not supported.
             other => {
                 let duration = other.strip_prefix("by_duration:p")?;
                 let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
@@ -206,7 +212,7 @@ impl Reset {
     }
 }
 
-/// What coordinators know of the cluster.
+/// Gives group coordinators access to topic metadata and group settings.
 #[derive(Debug)]
 pub(super) struct NodeCatalog {
     pub(super) node: Weak<Node>,

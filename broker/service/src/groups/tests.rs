@@ -34,8 +34,8 @@ use alluvium_top::server;
 use crate::stopping::Stopping;
 use crate::topics;
 
-/// Runs a test with a broker of its own, on one thread: tasks that a request spawns do not run before the test waits for
-/// something. `patience` is how long requests wait for a partition that is being loaded.
+/// Runs a test against a fresh broker on a single thread, so spawned tasks run only when the test awaits. The first
+/// argument is how long requests wait for a coordinator to load.
 fn with_broker(patience: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
     let data = tempfile::tempdir().expect("a data directory");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -65,16 +65,16 @@ fn with_broker(patience: Duration, test: impl AsyncFnOnce(&Arc<Broker>)) {
     });
 }
 
-/// Repeats a check until it is true.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+/// Polls until the condition is true.
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
-    while !is_so().await {
+    while !condition().await {
         assert!(Instant::now() < end, "a minute went by without {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Sends a request through the dispatch, as a connection does.
+/// Sends a request through the API dispatcher, as a connection would.
 async fn call<R: alluvium_protocol::Request>(broker: &Arc<Broker>, request: &R, version: i16) -> R::Response {
     let frame = alluvium_protocol::encode_request(request, version, 1, &"test".into());
     let frame = Bytes::copy_from_slice(&frame[4..]);
@@ -92,7 +92,7 @@ async fn call<R: alluvium_protocol::Request>(broker: &Arc<Broker>, request: &R, 
     alluvium_protocol::decode_response::<R>(bytes.split_off(4).freeze(), version).expect("an answer").1
 }
 
-/// The group `g`, which has no members, commits an offset of partition 0 of the topic `t`; returns the error code.
+/// Commits an offset for partition 0 of topic `t` in the empty group `g`, and returns the error code.
 async fn commit(broker: &Arc<Broker>, committed_offset: i64) -> i16 {
     let request = OffsetCommitRequest {
         group_id: "g".into(),
@@ -106,7 +106,7 @@ async fn commit(broker: &Arc<Broker>, committed_offset: i64) -> i16 {
     call(broker, &request, 8).await.topics[0].partitions[0].error_code
 }
 
-/// The same commit as the state machine gets it, for a topic `t` of this id.
+/// Builds the state machine request equivalent to `commit`, with the given topic ID.
 fn committing(topic_id: Uuid, offset: i64) -> OffsetCommit {
     let offset = PartitionCommit {
         topic: "t".into(),
@@ -127,14 +127,14 @@ fn committing(topic_id: Uuid, offset: i64) -> OffsetCommit {
     }
 }
 
-/// The error code of a fetch of everything that the group `g` committed, and the first offset in the answer.
+/// Fetches all committed offsets of group `g`. Returns the error code and the first offset.
 async fn fetch(broker: &Arc<Broker>) -> (i16, Option<i64>) {
     let request = OffsetFetchRequest { group_id: "g".into(), topics: None, ..Default::default() };
     let fetched = call(broker, &request, 7).await;
     (fetched.error_code, fetched.topics.first().map(|topic| topic.partitions[0].committed_offset))
 }
 
-/// What every API of groups answers about the group `g`, by the API's name.
+/// Calls every group API for group `g`, and returns (API name, error code) pairs.
 async fn codes(broker: &Arc<Broker>) -> Vec<(&'static str, i16)> {
     let g = || alluvium_protocol::Str::from("g");
     let protocol = JoinGroupRequestProtocol { name: "p".into(), ..Default::default() };
@@ -168,7 +168,7 @@ async fn codes(broker: &Arc<Broker>) -> Vec<(&'static str, i16)> {
     ]
 }
 
-/// What is answered to requests that are wrong whatever the group's state.
+/// The error codes for requests that are invalid regardless of the group's state.
 async fn codes_of_wrong_requests(broker: &Arc<Broker>) -> [i16; 5] {
     let nameless = JoinGroupRequest { session_timeout_ms: 30_000, ..Default::default() };
     let impatient = JoinGroupRequest { group_id: "g".into(), session_timeout_ms: 1, ..Default::default() };
@@ -185,23 +185,23 @@ async fn codes_of_wrong_requests(broker: &Arc<Broker>) -> [i16; 5] {
     ]
 }
 
-/// What a coordinator that serves answers to [`codes`].
+/// The error codes that `codes` returns once the coordinator is loaded.
 const SERVED: [i16; 10] = [79, 25, 25, 0, 0, 0, 0, 0, 0, 0];
 
-/// Without an offsets topic the answer is that this node has no coordinator. While the coordinator reads its partition, the
-/// answer is that it is loading, except to heartbeats, which succeed so that members go on. Then it serves. A request that is
-/// wrong in itself is refused at any time.
+/// Without an offsets topic, requests fail with NOT_COORDINATOR. During loading they fail with
+/// COORDINATOR_LOAD_IN_PROGRESS, except heartbeats, which succeed so that members keep consuming. Invalid requests are
+/// rejected in every state.
 ///
 /// Proves: G15.
 #[test]
-fn a_coordinator_that_loads_says_so() {
+fn a_loading_coordinator_reports_load_in_progress() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, "t").await.expect("a topic");
         const WRONG: [i16; 5] = [24, 26, 24, 24, 24];
         assert_eq!(codes_of_wrong_requests(broker).await, WRONG);
         for (api, code) in codes(broker).await {
             let expected = match api {
-                // There is no group anywhere.
+                // Without the offsets topic, no group exists.
                 "describe" | "list" => 0,
                 "delete" => 69,
                 _ => 16,
@@ -209,7 +209,7 @@ fn a_coordinator_that_loads_says_so() {
             assert_eq!(code, expected, "{api}, without the offsets topic");
         }
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
-        // One that has loaded already is made to do so again, which begins after a while.
+        // Force a loaded coordinator to reload. The reload starts after a delay.
         let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
         host.wait_until_loaded(PATIENCE).await;
         host.end();
@@ -224,7 +224,7 @@ fn a_coordinator_that_loads_says_so() {
     });
 }
 
-/// A tool that asks only once gets its answer from a coordinator that has only begun to load.
+/// A request to a coordinator that has just started loading succeeds without a retry.
 #[test]
 fn requests_wait_for_a_load() {
     with_broker(PATIENCE, async |broker| {
@@ -235,9 +235,9 @@ fn requests_wait_for_a_load() {
     });
 }
 
-/// The largest record of a group follows the settings of the offsets topic, also those that change at run time.
+/// The maximum group record size follows the offsets topic's configuration, including dynamic changes.
 #[test]
-fn records_grow_with_the_topics_messages() {
+fn record_limit_follows_max_message_bytes() {
     with_broker(PATIENCE, async |broker| {
         let topic = topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         let host = broker.groups.coordinators.of(broker, "g").expect("the coordinator");
@@ -255,17 +255,17 @@ fn records_grow_with_the_topics_messages() {
                 Ok::<_, MetadataError>(configs)
             }
         };
-        assert_eq!(limit(), (1 << 20) + 12 - AROUND_A_RECORD);
+        assert_eq!(limit(), (1 << 20) + 12 - RECORD_OVERHEAD);
         broker.node.alter_broker(None, set("message.max.bytes", "2000000")).await.expect("a default");
-        assert_eq!(limit(), 2_000_000 - AROUND_A_RECORD);
+        assert_eq!(limit(), 2_000_000 - RECORD_OVERHEAD);
         broker.node.alter_topic(topic.id, set("max.message.bytes", "3000000")).await.expect("a setting");
-        assert_eq!(limit(), 3_000_000 - AROUND_A_RECORD);
+        assert_eq!(limit(), 3_000_000 - RECORD_OVERHEAD);
         broker.node.alter_topic(topic.id, set("max.message.bytes", "30000000")).await.expect("a setting");
         assert!(limit() < 4 << 20, "no file of the write-ahead log could hold it");
     });
 }
 
-/// A panic while the state changes, or in the task that serves it, costs the state in memory and nothing else.
+/// A panic during a state change or in the serving task loses only the in-memory state.
 #[test]
 fn a_coordinator_that_panics_is_loaded_again() {
     with_broker(Duration::ZERO, async |broker| {
@@ -281,15 +281,15 @@ fn a_coordinator_that_panics_is_loaded_again() {
         host.panics.store(true, Ordering::SeqCst);
         host.change(|_, _| Outcome::default());
         until("the second panic", async || !host.panics.load(Ordering::SeqCst)).await;
-        // Without the serving task no commit is answered.
+        // A commit can only complete if the serving task was restarted.
         let served = until("a commit after it", async || commit(broker, 7).await == 0);
         tokio::time::timeout(Duration::from_secs(60), served).await.expect("a coordinator that serves");
         assert_eq!(fetch(broker).await, (0, Some(7)));
     });
 }
 
-/// When an append fails, all waiting clients, also those of earlier appends, are sent to look for the coordinator. What was
-/// only in memory is lost; what the log has is there.
+/// When an append fails, all waiting requests fail with NOT_COORDINATOR, including those of earlier appends. Only the
+/// state in the log survives.
 #[test]
 fn a_failed_append_throws_the_state_away() {
     with_broker(Duration::ZERO, async |broker| {
@@ -301,12 +301,12 @@ fn a_failed_append_throws_the_state_away() {
             let commit = committing(broker.partitions.topic("t").expect("the topic").info.id, 9);
             host.change(|groups, now_ms| {
                 let mut outcome = groups.handle(Request::OffsetCommit(commit), Token(0), now_ms);
-                // No file of the write-ahead log can hold it.
+                // Too large for a write-ahead log file, so the append fails.
                 outcome.records[0].value = Some(vec![0; 8 << 20].into());
                 outcome
             });
         };
-        // These begin in this order, before any append ends.
+        // The three operations start in this order, before any append completes.
         let (earlier, (), later) = futures_util::join!(commit(broker, 8), fails, fetch(broker));
         assert_eq!((earlier, later.0), (16, 16));
         assert_eq!(fetch(broker).await.0, 14, "it is loaded again");
@@ -316,7 +316,7 @@ fn a_failed_append_throws_the_state_away() {
     });
 }
 
-/// Commits for a deleted topic may still be stored when a topic of the same name is created: the new topic has no commits.
+/// A recreated topic has no committed offsets, even if those of the deleted topic are still stored.
 ///
 /// Proves: O11.
 #[test]
@@ -337,9 +337,9 @@ fn a_topic_does_not_inherit_offsets() {
     });
 }
 
-/// When the offsets topic is deleted, its coordinators leave memory, and their tasks end.
+/// Deleting the offsets topic frees its coordinators and stops their tasks.
 #[test]
-fn coordinators_go_with_their_topic() {
+fn coordinators_stop_when_their_topic_is_deleted() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         broker.groups.load(broker);

@@ -1,4 +1,4 @@
-//! The records of each queue by state, reported by its group's coordinator.
+//! Queue metrics: record counts by state. Each queue is reported by its group's coordinator.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::Families;
 use crate::{broker::Broker, queues::offsets::standings};
 
-/// A queue whose leaders take longer is left out of the scrape.
+/// A queue is omitted from the scrape if its partition leaders do not respond within this time.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
@@ -17,7 +17,7 @@ pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
     let asked: Vec<_> =
         groups.iter().map(|group| timeout(TIMEOUT, standings(broker, group, None, true))).collect();
     for (group, topics) in groups.iter().zip(join_all(asked).await) {
-        // a sum over some of the partitions would be wrong
+        // Skip topics with missing partition counts, because a partial sum would be misleading.
         for topic in
             topics.into_iter().flatten().flatten().filter(|it| it.partitions.iter().all(|it| it.ready >= 0))
         {
@@ -32,12 +32,12 @@ pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
                 families.add(
                     "alluvium_queue_records",
                     "gauge",
-                    "Unfinished records of a queue",
+                    "Records in a queue's backlog, by state",
                     &labels,
                     count,
                 );
             }
-            let help = "Records of a queue that went to its dead-letter topic";
+            let help = "Records moved from a queue to its dead-letter topic";
             families.add(
                 "alluvium_queue_dead_lettered_total",
                 "counter",
@@ -46,7 +46,7 @@ pub(super) async fn add(broker: &Arc<Broker>, families: &mut Families) {
                 sum(|it| it.dead_lettered),
             );
             let oldest_ms = topic.partitions.iter().map(|it| it.oldest_age_ms).fold(0, i64::max);
-            let help = "Age of a queue's oldest unfinished record";
+            let help = "Age of the oldest record in a queue's backlog";
             families.add("alluvium_queue_oldest_age_seconds", "gauge", help, &labels, oldest_ms as f64 / 1e3);
         }
     }

@@ -1,8 +1,9 @@
-//! What nodes ask each other about queues. Only the port between nodes takes these; permissions are checked before.
+//! Inter-node RPCs for queues. They are only accepted on the peer port, and the sender checks permissions beforehand.
 //!
-//! A call is the API key -1 and a [`Call`], and its answer a `Result` whose error is (code, reason), both encoded by `postcard`. Nodes of
-//! two versions work together, so variants are only ever added at the end. A node that does not know one answers with no bytes.
-//! A user's name may follow a call, for that user's limits. Earlier versions ignore it.
+//! A request is the API key -1 followed by a `Call`; the response is a `Result` whose error is (code, reason). Both are
+//! encoded with `postcard`. To support mixed-version clusters, only add variants at the end. A node sends an empty
+//! response to a variant it does not know. The call may be followed by a user name for per-user limits, which older
+//! versions ignore.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,104 +26,108 @@ use replication::features::QUEUES;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{Consumer, Reader, Verdicts, counts};
+use super::{AckRanges, Consumer, Reader, counts};
 use crate::{
     broker::Broker,
-    caller::{ANSWER, Caller, Patience, Site, among_handlers},
-    error::Refused,
+    caller::{Caller, REQUEST_TIMEOUT, RetryBackoff, RouteTarget, on_handler_runtime},
+    error::ServiceError,
     groups::settings::Reset,
 };
 
 const KEY: [u8; 2] = (-1_i16).to_be_bytes();
-/// Where a new queue begins for HTTP: a script that sends and then receives expects its records.
-const UNSET: Reset = Reset::Earliest;
+/// The default start position of a queue created over HTTP. It is the earliest offset, because a script that sends and
+/// then receives expects to get its records.
+const HTTP_DEFAULT_RESET: Reset = Reset::Earliest;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Call {
-    /// To a group's coordinator that does not know [`Call::Open`]; the answer is the [`Progress`].
+    /// Fallback for an older group coordinator that does not support `Call::Open`. Returns the queue's `Progress`.
     Load { group: String, partition: PartitionId, lease: Lease, start: i64 },
-    /// To a group's coordinator.
+    /// Asks the group coordinator to persist a change to a queue's progress.
     Store { group: String, partition: PartitionId, lease: Lease, change: Progress },
-    /// To every node: end the queues of this group whose leases have ended.
+    /// Asks a node to revalidate the leases of this group's queues, and unload those whose lease was revoked.
     Confirm { group: String },
-    /// To the leader of partitions: answer when one has records.
+    /// Long-polls the partitions' leader until one of them has records available.
     Wait { group: String, partitions: Vec<PartitionId>, wait: Duration },
-    /// To the leader of partitions; the answer has (partition, [`super::Taken`]) for those with records.
+    /// Acquires records from the partitions' leader. Returns (partition, `Taken`) for each partition that had records.
     Take { reader: Reader, partitions: Vec<PartitionId>, room: Room },
-    /// To the leader of a partition that does not know [`Call::Settle`].
-    Acknowledge { reader: Reader, partition: PartitionId, verdicts: Verdicts },
-    /// To a group's coordinator; the answer is the [`Progress`], if the queue has begun.
+    /// Fallback for an older partition leader that does not support `Call::Settle`.
+    Acknowledge { reader: Reader, partition: PartitionId, verdicts: AckRanges },
+    /// Loads a queue's `Progress` from the group coordinator. Returns `None` if the queue is not initialized.
     Open { group: String, partition: PartitionId, lease: Lease, log_start: i64 },
-    /// To a group's coordinator: the start position of a new queue.
+    /// Asks the group coordinator to initialize a new queue with these start offsets.
     Begin { group: String, topic: Uuid, starts: BTreeMap<i32, i64> },
-    /// To the leader of a partition; the answer has the offsets whose locks have ended.
+    /// Acknowledges records at the partition leader. Returns the offsets whose locks were no longer held.
     Settle { reader: Reader, partition: PartitionId, offsets: Vec<i64>, settlement: Settlement },
-    /// To the leader of partitions; the answer has (partition, [`counts::Counted`]).
+    /// Asks the partitions' leader for record counts. Returns (partition, `Counted`) pairs.
     Count { group: String, partitions: Vec<PartitionId> },
-    /// To a group's coordinator: it has a consumer by HTTP.
+    /// Notifies the group coordinator that the group has an HTTP consumer.
     Consumes { group: String },
-    /// To a group's coordinator; the answer is the epoch of the leader that has made the queue's progress, if any.
+    /// Asks the group coordinator for the leader epoch in which the queue's progress was stored, if any.
     LeaderEpoch { group: String, partition: PartitionId },
-    /// To a group's coordinator: the records of that epoch end at this offset. The answer is whether the queue was beyond it.
+    /// Asks the group coordinator to rewind a queue to `end`, the end offset of `epoch`. Returns whether the queue was
+    /// past that offset.
     Truncate { group: String, partition: PartitionId, epoch: Option<i32>, end: i64 },
 }
 
 impl Call {
-    /// The call, and the user for whom it is made.
+    /// Decodes a call, and the user on whose behalf it is made.
     pub fn in_frame(frame: &[u8]) -> Option<(Self, Principal)> {
         let (call, rest) = postcard::take_from_bytes(frame.strip_prefix(&KEY)?).ok()?;
         Some((call, postcard::from_bytes(rest).map_or_else(|_| Principal::anonymous(), Principal::user)))
     }
 
-    /// Asks a node, which may be this one.
-    pub async fn ask<T: DeserializeOwned>(self, broker: &Arc<Broker>, node: i32) -> Result<T, Refused> {
+    /// Sends the call to `node`, which may be the local node.
+    pub async fn ask<T: DeserializeOwned>(self, broker: &Arc<Broker>, node: i32) -> Result<T, ServiceError> {
         self.ask_for(broker, node, &Principal::anonymous()).await
     }
 
-    /// The same, within the limits of a user.
+    /// Sends the call on behalf of `user`, whose per-user limits apply.
     pub async fn ask_for<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
         node: i32,
         user: &Principal,
-    ) -> Result<T, Refused> {
+    ) -> Result<T, ServiceError> {
         let answer = match node == broker.config.node_id {
-            true => among_handlers(broker, self.answer(Arc::clone(broker), user.clone())).await,
-            false => Some(broker.node.ask_node(node, encode(&(KEY, self, user.name())), ANSWER).await?)
-                .filter(|answer| !answer.is_empty())
-                .ok_or_else(|| {
-                    Refused::new(
-                        ErrorCode::UnsupportedVersion,
-                        format!("node {node} runs an earlier version"),
-                    )
-                })?,
+            true => on_handler_runtime(broker, self.answer(Arc::clone(broker), user.clone())).await,
+            false => {
+                Some(broker.node.ask_node(node, encode(&(KEY, self, user.name())), REQUEST_TIMEOUT).await?)
+                    .filter(|answer| !answer.is_empty())
+                    .ok_or_else(|| {
+                        ServiceError::new(
+                            ErrorCode::UnsupportedVersion,
+                            format!("node {node} runs an older version"),
+                        )
+                    })?
+            }
         };
         let answer: Result<T, (i16, String)> =
             postcard::from_bytes(&answer).map_err(|_| ErrorCode::NetworkException)?;
         answer.map_err(|(code, reason)| {
-            Refused::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
+            ServiceError::new(ErrorCode::from_number(code).unwrap_or(ErrorCode::UnknownServerError), reason)
         })
     }
 
     pub async fn ask_at<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
-        site: Site<'_>,
-    ) -> Result<T, Refused> {
+        site: RouteTarget<'_>,
+    ) -> Result<T, ServiceError> {
         self.ask(broker, site.node(broker).await?).await
     }
 
-    /// Asks again after errors that pass.
-    pub(super) async fn insist<T: DeserializeOwned>(
+    /// Sends the call, retrying after retriable errors.
+    pub(super) async fn send_with_retries<T: DeserializeOwned>(
         self,
         broker: &Arc<Broker>,
-        site: Site<'_>,
-    ) -> Result<T, Refused> {
-        let patience = Patience::new();
+        site: RouteTarget<'_>,
+    ) -> Result<T, ServiceError> {
+        let patience = RetryBackoff::new();
         loop {
             match self.clone().ask_at(broker, site).await {
                 Ok(answer) => return Ok(answer),
-                Err(refused) => patience.bear(refused).await?,
+                Err(refused) => patience.back_off(refused).await?,
             }
         }
     }
@@ -136,9 +141,9 @@ impl Call {
         .boxed()
     }
 
-    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Bytes, Refused> {
+    async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Bytes, ServiceError> {
         let Broker { groups, queues, .. } = &**broker;
-        let consumer = Consumer { user, unset: UNSET };
+        let consumer = Consumer { user, unset: HTTP_DEFAULT_RESET };
         match self {
             Self::Load { group, partition, lease, start } => {
                 let loaded = groups.act(broker, &group, |groups, now_ms, outcome| {
@@ -169,7 +174,7 @@ impl Call {
                 _ = join_all(queues.of_group(&group).iter().map(|queue| queue.stored())).await
             }
             Self::Wait { group, partitions, wait } => {
-                queues.wait(broker, &group, &partitions, consumer, 1, wait.min(ANSWER / 2)).await
+                queues.wait(broker, &group, &partitions, consumer, 1, wait.min(REQUEST_TIMEOUT / 2)).await
             }
             Self::Take { reader, partitions, room } => {
                 queues.wait(broker, &reader.group, &partitions, consumer, 1, Duration::ZERO).await;
@@ -237,8 +242,9 @@ impl Call {
     }
 }
 
-/// Tells all nodes that the progress of a group was moved or deleted. One that does not hear it finds out within seconds.
-pub async fn tell_leaders(broker: &Arc<Broker>, group: &str) {
+/// Notifies all nodes that a group's queue offsets were reset or deleted. A node that misses this finds out within
+/// seconds, at its next lease check.
+pub async fn notify_leaders(broker: &Arc<Broker>, group: &str) {
     let image = broker.node.metadata();
     let nodes = image
         .brokers

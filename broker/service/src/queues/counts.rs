@@ -1,4 +1,4 @@
-//! How many records of a queue are in which state. Only the partitions' leaders know that.
+//! Counts a queue's records by state. Only the partition leaders have this information.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,23 +8,23 @@ use replication::metadata::TopicInfo;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Absent, calls::Call, hosted::Hosted, reading};
+use super::{Absent, calls::Call, hosted::HostedQueue, reading};
 use crate::{broker::Broker, caller::by_leader};
 
-/// How long a leader waits for a queue to load, and to look at its new records.
-const LOADING: Duration = Duration::from_secs(1);
-/// How long it then reads beyond the lookahead.
-const SCANNING: Duration = Duration::from_millis(300);
+/// How long a count waits for queues to load and scan their new records.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a count may spend scanning the backlog beyond the lookahead window.
+const SCAN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// One partition of a queue.
+/// The record counts for one partition of a queue.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Counted {
     pub counts: Counts,
-    /// The age of the first unfinished record, by its timestamp.
+    /// The age of the first record in the backlog, based on its timestamp.
     pub oldest_age_ms: Option<i64>,
 }
 
-/// Asks the leaders. Partitions without a response are left out.
+/// Fetches the counts from the partition leaders. Partitions whose leader does not respond are omitted.
 pub async fn of(
     broker: &Arc<Broker>,
     group: &str,
@@ -34,19 +34,19 @@ pub async fn of(
     let asked = by_leader(broker, topic, indexes).await.into_iter().map(async |(node, indexes)| {
         let partitions = indexes.into_iter().map(|index| (topic.id, index)).collect();
         let count = Call::Count { group: group.to_owned(), partitions };
-        timeout(2 * LOADING, count.ask::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
+        timeout(2 * LOAD_TIMEOUT, count.ask::<Vec<(i32, Counted)>>(broker, node?)).await.ok()?.ok()
     });
     join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
 }
 
-/// Counts queues that have begun, in partitions that are led here.
+/// Counts the records of initialized queues in the partitions that this node leads.
 pub(super) async fn here(
     broker: &Arc<Broker>,
     group: &str,
     partitions: Vec<PartitionId>,
 ) -> Vec<(i32, Counted)> {
     let open = |id: &PartitionId| broker.queues.open(broker, group, *id, Absent::Load).ok()?;
-    let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOADING);
+    let (queues, end) = (Vec::from_iter(partitions.iter().filter_map(open)), Instant::now() + LOAD_TIMEOUT);
     for queue in &queues {
         while queue.is_behind(broker) && Instant::now() < end {
             sleep(Duration::from_millis(5)).await;
@@ -57,8 +57,8 @@ pub(super) async fn here(
             while scan_backlog(broker, queue).await.is_some() {}
         }
     };
-    // the next count goes on from there
-    let _ = timeout(SCANNING, scans).await;
+    // On timeout, the next count resumes where this scan stopped.
+    let _ = timeout(SCAN_TIMEOUT, scans).await;
     let mut counted = Vec::new();
     for queue in queues {
         counted.extend(queue.count(broker).await.map(|it| (queue.id().1, it)));
@@ -66,8 +66,9 @@ pub(super) async fn here(
     counted
 }
 
-/// Reads a further part of the records beyond a queue's lookahead. `None` if there is nothing more to read now.
-async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<Hosted>) -> Option<()> {
+/// Scans the next chunk of records beyond a queue's lookahead window. Returns `None` if nothing more can be scanned
+/// now.
+async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<HostedQueue>) -> Option<()> {
     let next = || {
         let offsets =
             hosted.partition.offsets().ok().filter(|_| broker.queues.memory.is_plentiful(broker))?;
@@ -86,7 +87,7 @@ async fn scan_backlog(broker: &Arc<Broker>, hosted: &Arc<Hosted>) -> Option<()> 
     let turn = Arc::clone(&broker.queues.counting).lock_owned().await;
     let scan = next()?;
     let (broker, hosted) = (Arc::clone(broker), Arc::clone(hosted));
-    // a scan that outlasts its count keeps the turn, and its result is used
+    // If the count times out, this task still holds the lock until it finishes, and its result is still applied.
     let scanned = tokio::task::spawn_blocking(move || {
         let (_turn, before) = (turn, scan.settings.clone());
         let (range, records) = scan.run(&hosted.partition).ok()?;

@@ -1,4 +1,5 @@
-//! Dead letters: copies of the records that a share group gave up on, with the headers of KIP-1191, and their way back.
+//! Writes records that a share group failed to process to its dead-letter topic, with the KIP-1191 headers, and
+//! converts them back for a redrive.
 
 use std::sync::Arc;
 
@@ -15,55 +16,56 @@ use consumer_groups::share::Cause;
 use replication::Isolation;
 
 use super::{
-    hosted::{Hosted, Settings},
+    hosted::{HostedQueue, Settings},
     reading::{self, DELAY, DELIVER_AT, ONLY_GROUP, READ_BYTES, damaged},
 };
-use crate::{broker::Broker, caller::Caller, error::Refused, groups::settings::takes_dead_letters};
+use crate::{broker::Broker, caller::Caller, error::ServiceError, groups::settings::takes_dead_letters};
 
-/// Begins the names of the headers that a dead letter has besides those of its record.
+/// The name prefix of the headers added to a dead-letter record.
 const PREFIX: &str = "__dlq.errors.";
-/// The header of a letter without its record.
+/// The header that marks a dead-letter record written without the original contents.
 const OMITTED: &str = "record.omitted";
 
-/// About how much memory the letters take that are written at a time.
-const LETTERS_BYTES: usize = 4 << 20;
+/// Approximate memory limit for the dead-letter records in one write.
+const MAX_WRITE_BYTES: usize = 4 << 20;
 
-/// A record that has failed for good.
+/// A record that has permanently failed.
 pub(super) struct Dead {
     pub(super) offset: i64,
-    /// Its deliveries.
+    /// The delivery count.
     pub(super) count: i16,
     pub(super) cause: Cause,
-    /// What its consumer said.
+    /// The failure reason given by the consumer.
     pub(super) reason: Option<Arc<str>>,
 }
 
-/// Writes the letters of the first few of these records. Returns of how many; `None` if the group has no topic for them.
+/// Writes dead-letter records for a prefix of `dead` and returns how many. Returns `None` if the group has no
+/// dead-letter topic for them.
 pub(super) async fn write(
     broker: &Arc<Broker>,
-    queue: &Hosted,
+    queue: &HostedQueue,
     settings: &Settings,
     dead: &[Dead],
-) -> Result<Option<usize>, Refused> {
+) -> Result<Option<usize>, ServiceError> {
     if settings.dead_letters.is_empty() {
         return Ok(None);
     }
     let topic = broker.partitions.topic(&settings.dead_letters).filter(|it| {
         !it.config.cleanup_policy.compact && takes_dead_letters(&broker.node.metadata(), &it.info.name)
     });
-    let topic = topic.ok_or(Refused::new(
+    let topic = topic.ok_or(ServiceError::new(
         ErrorCode::InvalidConfig,
         "the topic is missing, is compacted, or lacks errors.deadletterqueue.group.enable=true",
     ))?;
-    // A group that reads its own dead letters would make new ones for ever.
+    // A group that consumes its own dead-letter topic would otherwise loop forever.
     if topic.info.id == queue.id().0 {
         return Ok(None);
     }
     let offsets: Vec<_> = dead.iter().map(|it| it.offset).collect();
-    let (found, next) = reading::aside(&queue.partition, move |partition| {
+    let (found, next) = reading::run_blocking(&queue.partition, move |partition| {
         let (batches, next) = reading::read(partition, offsets[0], READ_BYTES, Isolation::ReadUncommitted)?;
         let bytes = batches.iter().map(|batch| batch.to_bytes()).collect::<Vec<_>>().concat().into();
-        let (place, mut room) = ((partition.topic(), partition.index()), LETTERS_BYTES);
+        let (place, mut room) = ((partition.topic(), partition.index()), MAX_WRITE_BYTES);
         let picked = bounded::pick(bytes, place, &mut room, |it| offsets.binary_search(&it).is_ok())
             .map_err(damaged)?;
         Ok((picked.records, picked.rest.unwrap_or(next)))
@@ -91,7 +93,7 @@ pub(super) async fn write(
 }
 
 fn letter(
-    queue: &Hosted,
+    queue: &HostedQueue,
     Dead { offset, count, cause, reason }: &Dead,
     record: Option<ConsumedRecord>,
 ) -> ProducedRecord {
@@ -115,36 +117,37 @@ fn letter(
     letter
 }
 
-/// A record without the headers that were meant for its last way.
+/// Copies a record, without its dead-letter, delay and target group headers or any malformed queue headers.
 fn copy(ConsumedRecord { key, value, mut headers, .. }: ConsumedRecord) -> ProducedRecord {
     headers.retain(|(name, value)| {
         !name.starts_with(PREFIX.as_bytes())
-            && reading::wish(name, value.as_deref().unwrap_or_default()).is_ok()
+            && reading::parse_delivery_header(name, value.as_deref().unwrap_or_default()).is_ok()
             && ![DELAY, DELIVER_AT, ONLY_GROUP].contains(&&name[..])
     });
     ProducedRecord { key, value, headers, ..ProducedRecord::default() }
 }
 
-/// The group whose offsets say how far the dead letters of a share group were sent back.
+/// The group whose committed offsets track a share group's redrive progress.
 pub fn redrive_group(group: &str) -> String {
     format!("{group}.redrive")
 }
 
-/// What becomes of a dead letter when those of a group are sent back.
+/// What a redrive does with one dead-letter record.
 pub enum Return {
-    /// This record goes to this topic. No other share group gets it.
+    /// Produce the record to this topic, marked so that other share groups skip it.
     To(String, ProducedRecord),
-    /// It does not have its record.
+    /// Skip it: the original record's contents were not stored.
     Omitted,
-    /// It names a topic that is compacted, that the group does not read, or that the user may not see.
-    Refused,
-    /// It is not of this group.
+    /// Skip it: the source topic is compacted, not consumed by the group, or not visible to the user.
+    Rejected,
+    /// Skip it: the record does not belong to this group.
     Foreign,
 }
 
-/// `takes`: whether the group has a queue over a topic, and that is not compacted. A user who may write letters must not reach other
-/// topics by them, and in a compacted topic an old record would replace the newer ones of its key.
-pub fn way_back(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
+/// Decides how to redrive a dead-letter record. `takes` must accept only non-compacted topics that the group consumes.
+/// Otherwise a user could write to other topics by forging dead-letter records, or an old record could replace newer
+/// values for its key.
+pub fn redrive_action(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> bool) -> Return {
     let fact = |fact: &str| {
         let (_, value) = letter
             .headers
@@ -159,7 +162,7 @@ pub fn way_back(group: &str, letter: ConsumedRecord, takes: impl Fn(&str) -> boo
         return Return::Omitted;
     }
     if !takes(&topic) {
-        return Return::Refused;
+        return Return::Rejected;
     }
     let partition = fact("partition").and_then(|index| index.parse().ok());
     let mut record = ProducedRecord { partition, ..copy(letter) };

@@ -1,6 +1,8 @@
-//! One queue, and the task that loads it, feeds it from the log, stores its progress and writes its dead letters.
+//! A loaded queue, and the task that loads it, feeds it from the log, persists its progress and writes its dead-letter
+//! records.
 //!
-//! While the coordinator cannot store, the queue keeps its locks and changes, and tries again. It ends if the coordinator refuses its lease.
+//! While the coordinator is unavailable, the queue keeps its locks and pending changes and retries. It stops if the
+//! coordinator rejects its lease.
 
 use std::{
     convert::Infallible,
@@ -24,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    CATCH_UP, Consumer, Taken,
+    CATCH_UP_TIMEOUT, Consumer, Taken,
     calls::Call,
     counts::Counted,
     dead_letters::{self, Dead},
@@ -35,24 +37,24 @@ use super::{
 use crate::{
     broker::Broker,
     budget::{Budget, Share},
-    caller::{ANSWER, Site},
+    caller::{REQUEST_TIMEOUT, RouteTarget},
     clock::entropy,
-    error::Refused,
+    error::ServiceError,
     groups::settings::{COPIES_RECORDS, DEAD_LETTERS, GroupSettings, Reset},
 };
 
-/// How soon changes are stored for which no reader waits; also the pause after an error.
-const LATER: Duration = Duration::from_secs(1);
-/// How often a queue without changes makes sure of its lease.
-const CONFIRM: Duration = Duration::from_secs(10);
-/// A queue ends when no reader has asked for so long.
-const UNUSED: Duration = Duration::from_secs(120);
-/// How long other records go first after a page could not be read.
+/// The delay before persisting changes that no consumer is waiting for. Also the backoff after an error.
+const STORE_DELAY: Duration = Duration::from_secs(1);
+/// How often an unchanged queue revalidates its lease with the coordinator.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A queue is unloaded after this long without a consumer request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long to postpone a range of records that could not be re-read. Other records are delivered in the meantime.
 const READ_AGAIN_MS: i64 = 10_000;
-/// Most dead letters that are written at a time.
-const LETTERS: usize = 1000;
+/// Maximum number of dead-letter records per write.
+const MAX_DEAD_LETTERS: usize = 1000;
 
-/// What the settings of a group and a topic say about their queues.
+/// A queue's effective settings, derived from the group and topic configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Settings {
     pub(super) policy: Policy,
@@ -91,48 +93,48 @@ impl Settings {
     }
 }
 
-/// What a queue has for readers.
+/// How much data a queue has available for consumers.
 pub(super) enum Supply {
     Bytes(usize),
-    /// Nothing yet, but it is being loaded or has records to look at.
+    /// Nothing is available yet, but the queue is still loading or has records to scan.
     Unknown,
 }
 
 struct State {
-    /// `None` while it is loaded; an error once it has ended.
-    queue: Result<Option<Queue>, Refused>,
+    /// `Ok(None)` while the queue is loading, and an error once it has stopped.
+    queue: Result<Option<Queue>, ServiceError>,
     settings: Settings,
-    /// The version of the metadata that the settings are from.
+    /// The metadata version that `settings` was derived from.
     version: i64,
-    /// The correction of the clock that the locks include.
+    /// The clock correction already applied to the lock deadlines.
     correction_ms: i64,
-    /// Why the log could not be read at the last try.
-    unreadable: Option<Refused>,
+    /// The error from the last log read, if it failed.
+    unreadable: Option<ServiceError>,
     used: Instant,
-    /// The number of the last change that was taken to be stored, and when.
+    /// The sequence number of the last change sent to the coordinator, and when it was sent.
     taken: (u64, Instant),
-    /// The first unfinished offset at the last count, and its timestamp.
+    /// Caches the backlog's first offset and its timestamp from the last count.
     oldest: (i64, i64),
 }
 
-pub(super) struct Hosted {
+pub(super) struct HostedQueue {
     pub(super) group: String,
     pub(super) partition: Arc<Partition>,
     pub(super) epoch: i32,
     state: Mutex<State>,
-    /// What it holds of the queues' memory.
+    /// Bytes charged to the queue memory limit for this queue.
     held: Mutex<usize>,
-    /// Wakes the readers that wait.
+    /// Wakes waiting consumers.
     pub(super) readers: Notify,
-    /// Each wakes one part of the task.
+    /// This field and the next two wake the task's loops: log reading, persisting and dead-lettering.
     feeding: Arc<FetchWaiter>,
     storing: Notify,
-    burying: Notify,
-    /// The number of the last change that is stored; an error once the queue has ended.
-    stored: watch::Sender<Result<u64, Refused>>,
+    dead_lettering: Notify,
+    /// The sequence number of the last persisted change, or an error once the queue has stopped.
+    stored: watch::Sender<Result<u64, ServiceError>>,
 }
 
-impl Hosted {
+impl HostedQueue {
     pub(super) fn start(
         broker: &Arc<Broker>,
         group: &str,
@@ -159,7 +161,7 @@ impl Hosted {
             readers: Notify::new(),
             feeding: Arc::default(),
             storing: Notify::new(),
-            burying: Notify::new(),
+            dead_lettering: Notify::new(),
             stored: watch::Sender::new(Ok(0)),
         });
         broker.queues.memory.set(&mut lock(&hosted.held), QUEUE_BYTES);
@@ -174,8 +176,8 @@ impl Hosted {
             this.stored.send_modify(|stored| *stored = Err(end));
             this.readers.notify_waiters();
             if !was_loaded {
-                // readers get the reason meanwhile
-                sleep(LATER).await;
+                // Keep the failed queue registered briefly, so that consumers see why it failed to load.
+                sleep(STORE_DELAY).await;
             }
             broker.queues.remove(&this);
             broker.queues.memory.set(&mut lock(&this.held), 0);
@@ -188,8 +190,8 @@ impl Hosted {
         (self.partition.topic_id(), self.partition.index())
     }
 
-    /// Counts the bytes that are ready, up to `enough`.
-    pub(super) fn supply(&self, broker: &Broker, enough: usize) -> Result<Supply, Refused> {
+    /// Counts the bytes available for delivery, up to `enough`.
+    pub(super) fn supply(&self, broker: &Broker, enough: usize) -> Result<Supply, ServiceError> {
         let offsets = self.offsets()?;
         let supply = self.with(broker, |queue, settings, now_ms| match queue.ready_bytes(enough) {
             0 if queue.wanted(offsets.visible_to(settings.isolation), now_ms).is_some() => None,
@@ -207,7 +209,7 @@ impl Hosted {
         }
     }
 
-    /// Whether it is being loaded, or has records to look at.
+    /// Whether the queue is still loading or has records to scan.
     pub(super) fn is_behind(&self, broker: &Broker) -> bool {
         let Ok(offsets) = self.offsets() else { return false };
         lock(&self.state).used = Instant::now();
@@ -217,7 +219,7 @@ impl Hosted {
         wanted.is_ok_and(|wanted| wanted.unwrap_or(true))
     }
 
-    /// `None` unless it is loaded.
+    /// Counts the queue's records by state. Returns `None` if it is not loaded.
     pub(super) async fn count(&self, broker: &Broker) -> Option<Counted> {
         let offsets = self.offsets().ok()?;
         let counted = self.with(broker, |queue, settings, now_ms| {
@@ -232,13 +234,13 @@ impl Hosted {
         Some(Counted { counts, oldest_age_ms: timestamp.map(|ms| (broker.clock.now_ms() - ms).max(0)) })
     }
 
-    /// The latest timestamp in the batch at an offset.
+    /// The maximum timestamp of the batch that contains `offset`.
     async fn timestamp_at(&self, offset: i64) -> Option<i64> {
         let known = lock(&self.state).oldest;
         if known.0 == offset {
             return Some(known.1);
         }
-        let read = reading::aside(&self.partition, move |partition| {
+        let read = reading::run_blocking(&self.partition, move |partition| {
             let (batches, _) = reading::read(partition, offset, 1, Isolation::ReadUncommitted)?;
             Ok(batches.first().map(|batch| batch.max_timestamp()))
         });
@@ -247,7 +249,7 @@ impl Hosted {
         Some(timestamp)
     }
 
-    /// Locks ready records for a reader, and reads them.
+    /// Acquires available records for a consumer and reads them.
     pub(super) async fn take(
         &self,
         broker: &Broker,
@@ -255,9 +257,9 @@ impl Hosted {
         member: &str,
         room: &mut Room,
         memory: &mut Share,
-    ) -> Result<Option<Taken>, Refused> {
-        // A queue that takes long to load must not look empty.
-        if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP)
+    ) -> Result<Option<Taken>, ServiceError> {
+        // Return an error if loading is slow, so that the queue does not appear empty.
+        if matches!(*lock(&self.state), State { queue: Ok(None), taken: (_, begun), .. } if begun.elapsed() >= CATCH_UP_TIMEOUT)
         {
             return Err(gone());
         }
@@ -266,8 +268,8 @@ impl Hosted {
         }
         match budget.for_records() {
             0 => {
-                // so that the consumer does not ask again at once
-                sleep(LATER / 100).await;
+                // Memory is exhausted. Pause so that the consumer does not retry in a tight loop.
+                sleep(STORE_DELAY / 100).await;
                 return Ok(None);
             }
             bytes => room.bytes = room.bytes.min(bytes),
@@ -278,7 +280,8 @@ impl Hosted {
         memory.charge(
             wanted.chunk_by(|one, next| one.batch == next.batch).map(|it| it[0].batch_bytes as usize).sum(),
         );
-        let read = reading::aside(&self.partition, move |partition| reading::batches_of(partition, &wanted));
+        let read =
+            reading::run_blocking(&self.partition, move |partition| reading::batches_of(partition, &wanted));
         let (batches, gone) = match tokio::try_join!(read, self.confirm_leadership()) {
             Ok((read, ())) => read,
             Err(refused) => {
@@ -297,44 +300,48 @@ impl Hosted {
         Ok(Some(Taken { records, batches }))
     }
 
-    /// A leader that was replaced without knowing it would deliver records that consumers have accepted at its successor.
-    async fn confirm_leadership(&self) -> Result<(), Refused> {
+    /// Confirms leadership with a quorum. A deposed leader could otherwise deliver records that were already
+    /// acknowledged at the new leader.
+    async fn confirm_leadership(&self) -> Result<(), ServiceError> {
         self.partition.confirm_leadership().await?;
         self.offsets().map(drop)
     }
 
-    /// Changes the queue; `None` while it is being loaded.
+    /// Modifies the queue and wakes its task. Returns `None` while the queue is loading.
     pub(super) fn change<T>(
         &self,
         broker: &Broker,
         change: impl FnOnce(&mut Queue, &Settings, i64) -> T,
-    ) -> Result<Option<T>, Refused> {
+    ) -> Result<Option<T>, ServiceError> {
         self.feeding.wake.notify_one();
         self.with(broker, change)
     }
 
-    /// Waits until all changes so far are stored.
-    pub(super) async fn stored(&self) -> Result<(), Refused> {
+    /// Waits until all changes so far are persisted.
+    pub(super) async fn stored(&self) -> Result<(), ServiceError> {
         let (taken, _) = lock(&self.state).taken;
         self.storing.notify_one();
         let mut stored = self.stored.subscribe();
-        match timeout(ANSWER / 2, stored.wait_for(|stored| !matches!(stored, Ok(last) if *last <= taken)))
-            .await
+        match timeout(
+            REQUEST_TIMEOUT / 2,
+            stored.wait_for(|stored| !matches!(stored, Ok(last) if *last <= taken)),
+        )
+        .await
         {
             Ok(Ok(stored)) => stored.clone().map(drop),
-            _ => Err(Refused::new(
+            _ => Err(ServiceError::new(
                 ErrorCode::CoordinatorNotAvailable,
-                "the group's coordinator has not stored it yet",
+                "the group coordinator has not stored the change yet",
             )),
         }
     }
 
-    /// Brings settings and time up to date, and calls `act`.
+    /// Refreshes the queue's settings, advances its clock, and calls `act`.
     fn with<T>(
         &self,
         broker: &Broker,
         act: impl FnOnce(&mut Queue, &Settings, i64) -> T,
-    ) -> Result<Option<T>, Refused> {
+    ) -> Result<Option<T>, ServiceError> {
         let state = &mut *lock(&self.state);
         let Some(queue) = state.queue.as_mut().map_err(|end| end.clone())? else { return Ok(None) };
         if std::mem::replace(&mut state.version, broker.node.metadata().next_offset) != state.version {
@@ -349,15 +356,19 @@ impl Hosted {
         Ok(Some(act(queue, &state.settings, now_ms)))
     }
 
-    fn offsets(&self) -> Result<Offsets, Refused> {
+    fn offsets(&self) -> Result<Offsets, ServiceError> {
         Some(self.partition.offsets()?).filter(|offsets| offsets.epoch == self.epoch).ok_or_else(gone)
     }
 
-    async fn run(self: Arc<Self>, broker: Arc<Broker>, unset: Option<Reset>) -> Result<Infallible, Refused> {
+    async fn run(
+        self: Arc<Self>,
+        broker: Arc<Broker>,
+        unset: Option<Reset>,
+    ) -> Result<Infallible, ServiceError> {
         self.offsets()?;
         let lease = Lease { leader_epoch: self.epoch, id: entropy() | 1, sequence: 0 };
-        // Clients know no error of coordinators in a fetch.
-        let for_readers = |refused: Refused| if refused.error.is_retriable() { gone() } else { refused };
+        // Clients do not expect coordinator errors in a fetch response, so map them to NOT_LEADER_OR_FOLLOWER.
+        let for_readers = |refused: ServiceError| if refused.error.is_retriable() { gone() } else { refused };
         let progress =
             start::load(&broker, &self.group, &self.partition, lease, unset).await.map_err(for_readers)?;
         let policy = lock(&self.state).settings.policy;
@@ -368,13 +379,13 @@ impl Hosted {
             end = self.bury(&broker) => end,
             () = broker.stopping.wait() => Err(gone()),
         };
-        // Before any other task runs, so that no reader gets locks that are about to be dropped.
+        // Mark the queue as stopped before yielding, so that no consumer acquires locks that are about to be dropped.
         lock(&self.state).queue = Err(end.clone());
         Err(end)
     }
 
-    /// Reads what the queue wants of the log, and wakes whoever has something to do.
-    async fn feed(&self, broker: &Broker) -> Result<Infallible, Refused> {
+    /// Scans the log ranges that the queue needs, and wakes consumers and the other loops when they have work.
+    async fn feed(&self, broker: &Broker) -> Result<Infallible, ServiceError> {
         self.partition.wait(&self.feeding);
         let (mut log_start, mut has_read) = (0, true);
         loop {
@@ -390,9 +401,9 @@ impl Hosted {
                     self.readers.notify_waiters();
                 }
                 if queue.dead().next().is_some() {
-                    self.burying.notify_one();
+                    self.dead_lettering.notify_one();
                 }
-                let pause = if queue.is_changed() { LATER } else { CONFIRM };
+                let pause = if queue.is_changed() { STORE_DELAY } else { LEASE_CHECK_INTERVAL };
                 if taken.elapsed() >= pause {
                     self.storing.notify_one();
                 }
@@ -405,7 +416,7 @@ impl Hosted {
                     group: self.group.clone(),
                     settings: settings.clone(),
                 });
-                (used.elapsed() < UNUSED || queue.is_busy() || queue.is_changed())
+                (used.elapsed() < IDLE_TIMEOUT || queue.is_busy() || queue.is_changed())
                     .then_some((scan, pause.min(due_in)))
             });
             match next?.flatten().ok_or_else(gone)? {
@@ -426,7 +437,7 @@ impl Hosted {
                 group,
                 ?partition,
                 offsets,
-                "records were deleted before their queue had finished them"
+                "records were deleted before their queue had finished processing them"
             );
         }
     }
@@ -449,9 +460,9 @@ impl Hosted {
         }
     }
 
-    async fn read(&self, broker: &Broker, scan: reading::Scan) -> Result<(), Refused> {
+    async fn read(&self, broker: &Broker, scan: reading::Scan) -> Result<(), ServiceError> {
         let (before, page) = (scan.settings.clone(), scan.unfinished.as_ref().map(|_| scan.range.start));
-        let read = reading::aside(&self.partition, move |partition| scan.run(partition)).await;
+        let read = reading::run_blocking(&self.partition, move |partition| scan.run(partition)).await;
         lock(&self.state).unreadable = read.as_ref().err().filter(|_| page.is_none()).cloned();
         match (read, page) {
             (Ok((range, records)), _) => {
@@ -459,24 +470,25 @@ impl Hosted {
                     (*settings == before).then(|| queue.seen(range, &records, now_ms))
                 })?
             }
-            (Err(Refused { reason, .. }), Some(offset)) => {
+            (Err(ServiceError { reason, .. }), Some(offset)) => {
                 let (topic, partition) = (&**self.partition.topic(), self.partition.index());
                 tracing::warn!(
                     group = self.group,
                     topic,
                     partition,
                     offset,
-                    "records of a queue cannot be read: {reason}"
+                    "failed to read queue records: {reason}"
                 );
                 self.with(broker, |queue, _, now_ms| queue.postpone(offset, now_ms + READ_AGAIN_MS))?;
             }
-            (Err(_), None) => sleep(LATER).await,
+            (Err(_), None) => sleep(STORE_DELAY).await,
         }
         Ok(())
     }
 
-    /// Stores one change at a time, so that all acknowledgements that come meanwhile share the next one.
-    async fn store(&self, broker: &Arc<Broker>, mut lease: Lease) -> Result<Infallible, Refused> {
+    /// Persists changes one request at a time. Acknowledgements that arrive in the meantime are batched into the next
+    /// request.
+    async fn store(&self, broker: &Arc<Broker>, mut lease: Lease) -> Result<Infallible, ServiceError> {
         loop {
             self.storing.notified().await;
             lease.sequence += 1;
@@ -488,24 +500,26 @@ impl Hosted {
                 lease,
                 change: change.clone(),
             };
-            match store.ask_at(broker, Site::Coordinator(&self.group)).await {
+            match store.ask_at(broker, RouteTarget::Coordinator(&self.group)).await {
                 Ok(()) => self.stored.send_modify(|stored| *stored = Ok(lease.sequence)),
                 Err(refused) if refused.error.is_retriable() => {
                     self.with(broker, |queue, _, _| queue.keep_change(&change))?;
-                    sleep(LATER / 20).await;
+                    sleep(STORE_DELAY / 20).await;
                     self.storing.notify_one();
                 }
-                Err(refused) => return Err(Refused { error: ErrorCode::NotLeaderOrFollower, ..refused }),
+                Err(refused) => {
+                    return Err(ServiceError { error: ErrorCode::NotLeaderOrFollower, ..refused });
+                }
             }
         }
     }
 
-    async fn bury(&self, broker: &Arc<Broker>) -> Result<Infallible, Refused> {
+    async fn bury(&self, broker: &Arc<Broker>) -> Result<Infallible, ServiceError> {
         let mut has_warned = false;
         loop {
-            self.burying.notified().await;
+            self.dead_lettering.notified().await;
             let dead = self.with(broker, |queue, settings, _| {
-                let dead = queue.dead().take(LETTERS);
+                let dead = queue.dead().take(MAX_DEAD_LETTERS);
                 let dead = dead.map(|(offset, count, cause)| Dead {
                     offset,
                     count,
@@ -525,23 +539,23 @@ impl Hosted {
                     })?;
                     self.storing.notify_one();
                 }
-                Err(Refused { reason, .. }) => {
+                Err(ServiceError { reason, .. }) => {
                     if !had_warned {
                         tracing::warn!(
                             group = self.group,
                             topic = settings.dead_letters,
-                            "dead letters wait in their queue: {reason}"
+                            "failed to write dead-letter records; will retry: {reason}"
                         );
                     }
-                    sleep(LATER).await;
-                    self.burying.notify_one();
+                    sleep(STORE_DELAY).await;
+                    self.dead_lettering.notify_one();
                 }
             }
         }
     }
 }
 
-/// The error of a queue that has ended. Clients ask again.
-fn gone() -> Refused {
+/// The retriable error returned for a queue that has stopped.
+fn gone() -> ServiceError {
     ErrorCode::NotLeaderOrFollower.into()
 }

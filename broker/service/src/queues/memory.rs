@@ -1,12 +1,12 @@
-//! The memory of the queues that are loaded on this node. It is half as large as the budget for requests, and apart from it, because queues
-//! stay loaded for minutes.
+//! Limits the memory used by loaded queues to half the size of the request budget. It is accounted separately from that
+//! budget, because queues stay loaded for minutes.
 //!
-//! | in use | what changes |
+//! | usage | restriction |
 //! | --- | --- |
-//! | half | a queue reads ahead only when it has nothing ready, and only a little |
-//! | three quarters | no queue is loaded only to be counted |
-//! | nine tenths | no queue is loaded for an authenticated user that has many |
-//! | all | no queue is loaded |
+//! | 50% | a queue reads ahead only when it has no records available, and in small steps |
+//! | 75% | queues are not loaded just to count their records |
+//! | 90% | no more queues are loaded for an authenticated user that already has many |
+//! | 100% | no more queues are loaded |
 
 use std::{
     collections::HashMap,
@@ -22,18 +22,18 @@ use alluvium_security::Principal;
 use consumer_groups::share::queue::{Queue, RECORD_BYTES};
 
 use super::{lock, reading::SCAN_OFFSETS};
-use crate::{access::connections::part_of_one_user, broker::Broker, error::Refused};
+use crate::{access::connections::per_user_limit, broker::Broker, error::ServiceError};
 
-/// What a queue without records takes, with its tasks.
+/// The memory used by an empty queue, including its tasks.
 pub(super) const QUEUE_BYTES: usize = 16 << 10;
-/// Most new offsets of one scan while memory is short.
+/// Maximum number of new offsets per scan under memory pressure.
 const SHORT_SCAN: i64 = 128;
 
 #[derive(Default)]
 pub(super) struct Memory {
     /// The estimated bytes of all loaded queues.
     used: AtomicUsize,
-    /// Each queue that was loaded for a user holds one reference.
+    /// Counts loaded queues per user: each queue holds one strong reference.
     tickets: Mutex<HashMap<String, Weak<()>>>,
 }
 
@@ -42,12 +42,13 @@ impl Memory {
         self.used.load(Ordering::Relaxed) < broker.budget.total() / 8 * quarters
     }
 
-    /// Whether backlogs may be counted by state. They leave room for the lookahead.
+    /// Whether there is enough memory to scan backlogs for counts. The threshold is low, to leave memory for delivery
+    /// lookahead.
     pub(super) fn is_plentiful(&self, broker: &Broker) -> bool {
         self.is_below(broker, 1)
     }
 
-    /// Counts a queue as a user's until the result is dropped.
+    /// Counts one queue against `user` until the returned ticket is dropped.
     pub(super) fn ticket(&self, user: &Principal) -> Arc<()> {
         let mut tickets = lock(&self.tickets);
         tickets.get(user.as_str()).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -58,34 +59,36 @@ impl Memory {
         })
     }
 
-    /// Whether what is left is kept for other users.
-    fn has_its_part(&self, broker: &Broker, user: &Principal) -> bool {
+    /// Whether the user has reached its limit, so that the remaining memory is reserved for other users.
+    fn is_at_user_limit(&self, broker: &Broker, user: &Principal) -> bool {
         let most = broker.budget.total() / 2;
         let queues = || lock(&self.tickets).get(user.as_str()).map_or(0, Weak::strong_count);
         !user.is_anonymous()
-            && self.used.load(Ordering::Relaxed) >= part_of_one_user(most)
+            && self.used.load(Ordering::Relaxed) >= per_user_limit(most)
             && queues() * QUEUE_BYTES >= most / 20
     }
 
-    /// Fails if no further queue may be loaded for this user's consumer, or, without one, to be counted.
-    pub(super) fn check(&self, broker: &Broker, user: Option<&Principal>) -> Result<(), Refused> {
+    /// Fails if memory does not allow loading another queue. `user` is `None` if the queue would only be loaded to
+    /// count its records.
+    pub(super) fn check(&self, broker: &Broker, user: Option<&Principal>) -> Result<(), ServiceError> {
         let who = match user {
             _ if !self.is_below(broker, if user.is_some() { 4 } else { 3 }) => "this broker",
-            Some(user) if self.has_its_part(broker, user) => "this user",
+            Some(user) if self.is_at_user_limit(broker, user) => "this user",
             _ => return Ok(()),
         };
         let reason =
             format!("{who} has as many queues loaded as memory allows (queued.max.request.bytes): try again");
-        Err(Refused::new(ErrorCode::RequestTimedOut, reason))
+        Err(ServiceError::new(ErrorCode::RequestTimedOut, reason))
     }
 
-    /// Changes what a queue holds.
+    /// Updates a queue's memory charge from `held` to `bytes`.
     pub(super) fn set(&self, held: &mut usize, bytes: usize) {
         self.used.fetch_add(bytes, Ordering::Relaxed);
         self.used.fetch_sub(std::mem::replace(held, bytes), Ordering::Relaxed);
     }
 
-    /// Counts a queue anew. Returns the part of the offsets that it wants which it may read, and counts that too.
+    /// Returns the part of the `wanted` offsets that memory allows the queue to scan, and updates its memory charge to
+    /// include them.
     pub(super) fn allow(
         &self,
         broker: &Broker,

@@ -15,17 +15,17 @@ use futures_util::{StreamExt, stream};
 use crate::{
     broker::Broker,
     caller::{Caller, END, START},
-    error::Refused,
+    error::ServiceError,
     queues::counts,
 };
 
-/// Where the queues of a group that is coordinated here stand.
+/// Returns the start offset and lag of each share partition of a group that this broker coordinates.
 pub async fn standings(
     broker: &Arc<Broker>,
     group: &str,
     asked: Option<Vec<RequestTopic>>,
     with_counts: bool,
-) -> Result<Vec<ResponseTopic>, Refused> {
+) -> Result<Vec<ResponseTopic>, ServiceError> {
     let stored = broker.groups.act(broker, group, |groups, _, _| {
         let (ledger, standings) = (groups.ledger(), groups.ledger().standings(group));
         let topics = BTreeSet::from_iter(standings.keys().map(|(topic, _)| *topic));
@@ -68,7 +68,7 @@ pub async fn standings(
     Ok(topics.buffered(CONCURRENT_TOPICS).collect().await)
 }
 
-/// A topic's count may wait for its leaders.
+/// Number of topics described concurrently, since each may have to wait for its partition leaders.
 const CONCURRENT_TOPICS: usize = 32;
 
 fn described(

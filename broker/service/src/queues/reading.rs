@@ -1,4 +1,4 @@
-//! What queues read of their logs: when records are due, and the batches of those that are delivered.
+//! Log reads for queues: scanning records for their due time and priority, and fetching the batches to deliver.
 
 use std::{
     ops::{ControlFlow, Range},
@@ -16,40 +16,41 @@ use log_store::{RecordBatch, log::Waiting};
 use replication::{Isolation, Partition, ReplicationError};
 
 use super::hosted::Settings;
-use crate::error::Refused;
+use crate::error::ServiceError;
 
-/// The headers that queues heed.
+/// The record headers that control queue delivery.
 pub(super) const DELAY: &[u8] = b"alluvium-delay";
 pub(super) const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
 pub(super) const ONLY_GROUP: &[u8] = b"alluvium-only-group";
 const PRIORITY: &[u8] = b"alluvium-priority";
 
-/// Bytes of one read.
+/// The size of one log read.
 pub(super) const READ_BYTES: usize = 256 << 10;
-/// Most offsets of one scan: a compressed batch may have millions.
+/// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
 
-/// Runs `read` on a thread that may wait for the disk.
-pub(super) async fn aside<T: Send + 'static>(
+/// Runs `read` on the blocking thread pool.
+pub(super) async fn run_blocking<T: Send + 'static>(
     partition: &Arc<Partition>,
-    read: impl FnOnce(&Arc<Partition>) -> Result<T, Refused> + Send + 'static,
-) -> Result<T, Refused> {
+    read: impl FnOnce(&Arc<Partition>) -> Result<T, ServiceError> + Send + 'static,
+) -> Result<T, ServiceError> {
     let partition = Arc::clone(partition);
     tokio::task::spawn_blocking(move || read(&partition)).await.map_err(|_| ReplicationError::Stopping)?
 }
 
-/// The error of records that cannot be decoded.
-pub fn damaged(reason: impl ToString) -> Refused {
-    Refused::new(ErrorCode::KafkaStorageError, reason.to_string())
+/// The error for records that cannot be decoded.
+pub fn damaged(reason: impl ToString) -> ServiceError {
+    ServiceError::new(ErrorCode::KafkaStorageError, reason.to_string())
 }
 
-/// The batches from an offset on that readers see, and the offset after what was read or is no longer in the log.
+/// Reads the consumer-visible batches starting at `offset`. Also returns the next offset to read, which is the log
+/// start offset if `offset` has been deleted.
 pub(super) fn read(
     partition: &Arc<Partition>,
     offset: i64,
     bytes: usize,
     isolation: Isolation,
-) -> Result<(Vec<RecordBatch>, i64), Refused> {
+) -> Result<(Vec<RecordBatch>, i64), ServiceError> {
     let read = match partition.read(offset, bytes, true, isolation, Waiting::ForDisk) {
         Err(ReplicationError::OffsetOutOfRange { start, .. }) if offset < start => {
             return Ok((Vec::new(), start));
@@ -67,18 +68,19 @@ pub(super) fn read(
     Ok((batches.into_iter().filter_map(|(batch, is_seen)| is_seen.then_some(batch)).collect(), next))
 }
 
-/// A look at the records in a range.
+/// A scan that collects delivery metadata for the records in an offset range.
 pub(super) struct Scan {
     pub(super) range: Range<i64>,
-    /// If the range was read before, its unfinished offsets. All of them are read, up to an open transaction.
+    /// For a rescan, the offsets in the range that are still pending. All of them are read, unless an open transaction
+    /// ends the scan early.
     pub(super) unfinished: Option<Vec<i64>>,
     pub(super) group: String,
     pub(super) settings: Settings,
 }
 
 impl Scan {
-    /// The part of the range that was read, and its records for the group.
-    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), Refused> {
+    /// Returns the range that was actually scanned, and the metadata of the group's records in it.
+    pub(super) fn run(self, partition: &Arc<Partition>) -> Result<(Range<i64>, Vec<Sighting>), ServiceError> {
         let Range { start, mut end } = self.range;
         let isolation = self.settings.isolation;
         end = end.min(partition.offsets()?.visible_to(isolation)).max(start);
@@ -96,7 +98,7 @@ impl Scan {
                 bounded::for_each(batch, |record| {
                     let at = record.as_ref().map_or_else(|place| place.offset, |it| it.offset);
                     if (offset..end).contains(&at) {
-                        seen.extend(self.sight(batch, record));
+                        seen.extend(self.record_meta(batch, record));
                     }
                     if at < end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 })
@@ -107,24 +109,24 @@ impl Scan {
         Ok((start..end, seen))
     }
 
-    /// `None` for a record that is for another group. A header that cannot be read counts as absent, as do those of a record that is too
-    /// large for memory.
-    fn sight(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<Sighting> {
+    /// Extracts a record's delivery metadata, or returns `None` if it targets another group. Malformed headers are
+    /// ignored, as are all headers of a record that is too large to load.
+    fn record_meta(&self, batch: &RecordBatch, record: Bounded<'_>) -> Option<Sighting> {
         let (offset, timestamp) =
             record.as_ref().map_or_else(|it| (it.offset, it.timestamp), |it| (it.offset, it.timestamp));
         let (mut delay_ms, mut at_ms, mut priority) = (self.settings.policy.delay_ms, None, 0);
         for (name, value) in record.into_iter().flat_map(|it| it.headers) {
-            match wish(name, value.unwrap_or_default()) {
-                Ok(Some(Wish::Delay(ms))) => delay_ms = ms,
-                Ok(Some(Wish::At(ms))) => at_ms = Some(ms),
-                Ok(Some(Wish::Priority(level))) => priority = level,
+            match parse_delivery_header(name, value.unwrap_or_default()) {
+                Ok(Some(DeliveryOption::Delay(ms))) => delay_ms = ms,
+                Ok(Some(DeliveryOption::At(ms))) => at_ms = Some(ms),
+                Ok(Some(DeliveryOption::Priority(level))) => priority = level,
                 _ if name == ONLY_GROUP && value.is_some_and(|group| group != self.group.as_bytes()) => {
                     return None;
                 }
                 _ => {}
             }
         }
-        // Without a delay, a producer's clock that is ahead holds nothing back.
+        // Without a delay the record is due immediately, even if the producer's clock is ahead.
         let due_ms = at_ms.unwrap_or(if delay_ms > 0 { timestamp.saturating_add(delay_ms) } else { 0 });
         Some(Sighting {
             offset,
@@ -136,39 +138,41 @@ impl Scan {
     }
 }
 
-/// What a header asks of queues.
-pub enum Wish {
+/// A delivery option set by a record header.
+pub enum DeliveryOption {
     Delay(i64),
     At(i64),
     Priority(u8),
 }
 
-/// Reads a header. The error says what it takes.
-pub fn wish(name: &[u8], value: &[u8]) -> Result<Option<Wish>, &'static str> {
+/// Parses a queue header. Returns `None` for other headers. The error describes the expected format.
+pub fn parse_delivery_header(name: &[u8], value: &[u8]) -> Result<Option<DeliveryOption>, &'static str> {
     let text = || str::from_utf8(value).unwrap_or_default().trim();
     match name {
         DELAY => text()
             .parse()
             .ok()
             .or_else(|| parse_duration(text()))
-            .map(Wish::Delay)
+            .map(DeliveryOption::Delay)
             .ok_or("the header alluvium-delay takes milliseconds, or a duration such as 1h30m"),
         DELIVER_AT => Instant::parse(text())
-            .map(|time| Wish::At(time.ms))
+            .map(|time| DeliveryOption::At(time.ms))
             .ok_or("the header alluvium-deliver-at takes a time such as 2027-01-31T08:00Z"),
-        PRIORITY => {
-            text().parse().map(Wish::Priority).map_err(|_| "the header alluvium-priority takes 0 to 255")
-        }
+        PRIORITY => text()
+            .parse()
+            .map(DeliveryOption::Priority)
+            .map_err(|_| "the header alluvium-priority takes 0 to 255"),
         _ => return Ok(None),
     }
     .map(Some)
 }
 
-/// The batches that have these records, and the offsets of those that retention or compaction has removed with their batches.
+/// Reads the batches that contain the `wanted` records. Also returns the wanted offsets whose batches were removed by
+/// retention or compaction.
 pub(super) fn batches_of(
     partition: &Arc<Partition>,
     mut wanted: &[Sighting],
-) -> Result<(Vec<u8>, Vec<i64>), Refused> {
+) -> Result<(Vec<u8>, Vec<i64>), ServiceError> {
     let (mut bytes, mut gone) = (Vec::new(), Vec::new());
     while let Some(run) =
         wanted.chunk_by(|one, next| one.batch == next.batch || one.offset + 1 == next.offset).next()

@@ -1,7 +1,7 @@
-//! Which dead letters a redrive sends back, and how it remembers them.
+//! Selects the dead-letter records to redrive, and tracks which ones have been redriven.
 //!
-//! The group `GROUP.redrive` commits, for each partition of the dead letters, the offset below which all were sent. The commit's metadata lists
-//! the later ones that a selection has sent, such as `7,10-12`.
+//! For each partition of the dead-letter topic, the group `GROUP.redrive` commits the offset below which everything has
+//! been redriven. The commit metadata lists any later offsets that were redriven selectively, such as `7,10-12`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,28 +13,28 @@ use alluvium_formats::records::json::ConsumedRecord;
 /// The default of `offset.metadata.max.bytes`.
 const METADATA_BYTES: usize = 4096;
 
-/// The letters that a user asks for; all, if it is empty.
+/// The dead-letter records to redrive. An empty selection means all of them.
 #[derive(Debug, Default)]
 pub struct Selection {
     /// Partitions and offsets in the dead-letter topic.
     letters: BTreeSet<(i32, i64)>,
-    /// A text in the key, the value or a header.
+    /// A substring that must occur in the key, the value or a header value.
     filter: Option<String>,
 }
 
 impl Selection {
-    /// `letters` are written `PARTITION:OFFSET`.
+    /// Parses a selection. Each listed record has the form `PARTITION:OFFSET`.
     pub fn parse(letters: &[String], filter: Option<String>) -> Result<Self, String> {
         let place = |text: &String| {
             let place = text
                 .split_once(':')
                 .and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
             place.filter(|(index, offset)| *index >= 0 && (0..i64::MAX).contains(offset)).ok_or_else(|| {
-                format!("'{text:.100}' names no dead letter: write its PARTITION:OFFSET in the dead-letter topic, such as 0:12")
+                format!("'{text:.100}' is not a valid position: expected PARTITION:OFFSET in the dead-letter topic, such as 0:12")
             })
         };
         if filter.as_deref() == Some("") {
-            return Err("the filter is empty: leave it out to send all dead letters back".to_owned());
+            return Err("the filter is empty: omit it to redrive all dead-letter records".to_owned());
         }
         Ok(Self { letters: letters.iter().map(place).collect::<Result<_, _>>()?, filter })
     }
@@ -43,15 +43,15 @@ impl Selection {
         self.letters.is_empty() && self.filter.is_none()
     }
 
-    /// Fails if a letter is named that was never written. `ends` has the end offset of each partition.
+    /// Fails if a selected record does not exist yet. `ends` has the end offset of each partition.
     pub fn check(&self, ends: &BTreeMap<i32, i64>) -> Result<(), String> {
         match self.letters.iter().find(|(index, offset)| ends.get(index).is_none_or(|end| offset >= end)) {
-            Some((index, offset)) => Err(format!("there is no dead letter {index}:{offset}")),
+            Some((index, offset)) => Err(format!("there is no dead-letter record at {index}:{offset}")),
             None => Ok(()),
         }
     }
 
-    /// The part of a partition's unsent offsets that has to be read.
+    /// Narrows `unsent` to the offset range that must be read for this selection.
     pub fn within(&self, partition: i32, unsent: Range<i64>) -> Range<i64> {
         if self.letters.is_empty() {
             return unsent;
@@ -73,17 +73,17 @@ impl Selection {
     }
 }
 
-/// What was sent back of one partition.
+/// The offsets already redriven from one dead-letter partition.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// All below this offset.
+    /// Everything below this offset has been redriven.
     pub below: i64,
-    /// Runs of later ones, in order.
+    /// Later offset ranges that have been redriven, in order.
     runs: Vec<Range<i64>>,
 }
 
 impl Sent {
-    /// Of a commit. Metadata that another tool wrote lists nothing.
+    /// Parses a committed offset and its metadata. Metadata in another format, such as from another tool, is ignored.
     pub fn of(below: i64, metadata: &str) -> Self {
         let run = |text: &str| {
             let (first, last) = text.split_once('-').unwrap_or((text, text));
@@ -95,10 +95,11 @@ impl Sent {
         Self { below, runs }
     }
 
-    /// Keeps the letters that are selected and were not sent, and counts them as sent. The log was read up to `next`.
+    /// Retains the records that are selected and not yet redriven, and marks them as redriven. `next` is the offset up
+    /// to which the log was read.
     ///
     /// # Errors
-    /// The selection is too scattered to be remembered.
+    /// The redriven ranges no longer fit in the commit metadata.
     pub fn choose(
         &mut self,
         selection: &Selection,
@@ -123,7 +124,10 @@ impl Sent {
         });
         match self.metadata().len() <= METADATA_BYTES {
             true => Ok(()),
-            false => Err("too many separate dead letters were selected to remember them: select fewer, or send all back".to_owned()),
+            false => Err(
+                "too many non-contiguous dead-letter records to track: select fewer, or redrive all of them"
+                    .to_owned(),
+            ),
         }
     }
 
@@ -144,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_letter_is_sent_once(selections in vec(vec(0..20_i64, 1..8), 0..5), noise in "[0-9,-]{0,12}") {
+        fn each_record_is_redriven_once(selections in vec(vec(0..20_i64, 1..8), 0..5), noise in "[0-9,-]{0,12}") {
             Sent::of(0, &noise).metadata();
             let letter = |offset| ConsumedRecord { topic: "dead".into(), partition: 0, offset, timestamp: 0, key: None, value: None, headers: Vec::new() };
             let (mut sent, mut all) = (Sent::default(), Vec::new());

@@ -1,4 +1,4 @@
-//! Share sessions: which partitions a member reads from this node, and the number of its next request.
+//! Share sessions, which track the partitions that a member fetches from this node and its next session epoch.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -12,23 +12,24 @@ use consumer_groups::assigned::PartitionId;
 
 use super::{Reader, lock};
 use crate::{
-    access::connections::part_of_one_user,
+    access::connections::per_user_limit,
     broker::{Broker, Context},
     groups::settings::GroupSettings,
 };
 
-/// The epochs of a session's first and last request.
+/// The session epochs that open and close a session.
 pub const OPENS: i32 = 0;
 pub const CLOSES: i32 = -1;
-/// Most partitions of a session.
+/// Maximum number of partitions in a session.
 const MOST_PARTITIONS: usize = 20_000;
-/// A session grows beyond the first number of partitions only while all sessions together have at most the second.
+/// (per session, total): a session may grow beyond the first partition count only while all sessions together stay
+/// within the second.
 const LARGE_SESSIONS: (usize, usize) = (250, 500_000);
 
 struct Session {
     epoch: i32,
     partitions: BTreeSet<PartitionId>,
-    /// The client's address and the listener, as of its last request.
+    /// The client address and listener index of the session's last request.
     connection: (SocketAddr, usize),
     user: Principal,
 }
@@ -37,7 +38,7 @@ struct Session {
 pub struct Sessions(Mutex<HashMap<Reader, Session>>);
 
 impl Sessions {
-    /// Counts a request, which may change the session's partitions. Returns them.
+    /// Validates and advances the session epoch, applies `change` to the session's partitions, and returns them.
     pub fn advance(
         &self,
         broker: &Broker,
@@ -54,16 +55,16 @@ impl Sessions {
             let most = GroupSettings::of(&broker.config, &broker.node.metadata(), "")
                 .number("share.max.share.sessions");
             let user = context.principal.clone();
-            let has_its_part =
-                || sessions.values().filter(|it| it.user == user).count() >= part_of_one_user(most);
+            let is_at_user_limit =
+                || sessions.values().filter(|it| it.user == user).count() >= per_user_limit(most);
             if !sessions.contains_key(reader)
-                && (sessions.len() >= most || !user.is_anonymous() && has_its_part())
+                && (sessions.len() >= most || !user.is_anonymous() && is_at_user_limit())
             {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
             let before = sessions
                 .insert(reader.clone(), Session { epoch, partitions: BTreeSet::new(), connection, user });
-            // The client has given up its last connection, and what was on its way there.
+            // The client has reconnected, so release the records that were acquired over its old connection.
             if before.is_some_and(|it| it.connection != connection) {
                 broker.queues.abandon(broker, reader);
             }
@@ -89,12 +90,12 @@ impl Sessions {
         Err(error)
     }
 
-    /// Whether a reader's session has gone on at another connection.
+    /// Whether the consumer's session has moved to another connection.
     pub fn has_moved(&self, context: &Context, reader: &Reader) -> bool {
         lock(&self.0).get(reader).is_some_and(|it| it.connection != (context.peer, context.listener))
     }
 
-    /// Ends the sessions of a connection. Returns their readers.
+    /// Closes a connection's sessions and returns their members.
     pub(super) fn end_of(&self, context: &Context) -> Vec<Reader> {
         let mut sessions = lock(&self.0);
         sessions

@@ -1,4 +1,4 @@
-//! Loads a queue's progress. At its first use, stores one start position for all partitions of its topic.
+//! Loads a queue's progress. On first use, initializes the start offsets of all the topic's partitions together.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,33 +9,34 @@ use replication::Partition;
 use super::calls::Call;
 use crate::{
     broker::Broker,
-    caller::{Caller, END, Patience, START, Site},
-    error::Refused,
+    caller::{Caller, END, RetryBackoff, RouteTarget, START},
+    error::ServiceError,
     groups::settings::{GroupSettings, RESET, Reset},
 };
 
-/// `unset`: where a new queue begins if its group does not say. Without it, only a queue that has begun is loaded.
+/// Loads a queue's progress from the coordinator. `unset` is the start position for a new queue whose group configures
+/// none. If it is `None`, only an initialized queue can be loaded.
 pub(super) async fn load(
     broker: &Arc<Broker>,
     group: &str,
     replica: &Partition,
     lease: Lease,
     unset: Option<Reset>,
-) -> Result<Progress, Refused> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), Site::Coordinator(group));
+) -> Result<Progress, ServiceError> {
+    let (partition, coordinator) = ((replica.topic_id(), replica.index()), RouteTarget::Coordinator(group));
     if replica.had_unclean_election() {
         match truncate(broker, group, replica).await {
-            Ok(()) | Err(Refused { error: ErrorCode::UnsupportedVersion, .. }) => {}
+            Ok(()) | Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => {}
             Err(refused) => return Err(refused),
         }
     }
     loop {
         let log_start = replica.offsets()?.log_start;
         let open = Call::Open { group: group.to_owned(), partition, lease, log_start };
-        let is_older = match open.insist(broker, coordinator).await {
+        let is_older = match open.send_with_retries(broker, coordinator).await {
             Ok(Some(progress)) => return Ok(progress),
             Ok(None) => false,
-            Err(Refused { error: ErrorCode::UnsupportedVersion, .. }) => true,
+            Err(ServiceError { error: ErrorCode::UnsupportedVersion, .. }) => true,
             Err(refused) => return Err(refused),
         };
         let unset = unset.ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -43,44 +44,50 @@ pub(super) async fn load(
         let group = group.to_owned();
         if is_older {
             let start = starts.get(&partition.1).copied().unwrap_or(log_start);
-            return Call::Load { group, partition, lease, start }.insist(broker, coordinator).await;
+            return Call::Load { group, partition, lease, start }
+                .send_with_retries(broker, coordinator)
+                .await;
         }
-        Call::Begin { group, topic: partition.0, starts }.insist::<()>(broker, coordinator).await?;
+        Call::Begin { group, topic: partition.0, starts }
+            .send_with_retries::<()>(broker, coordinator)
+            .await?;
     }
 }
 
-/// Moves a queue back to where an unclean election has truncated its log, as a consumer does by KIP-320. It would otherwise skip the new
-/// records at those offsets.
-async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), Refused> {
-    let (partition, coordinator) = ((replica.topic_id(), replica.index()), Site::Coordinator(group));
-    let epoch: Option<i32> =
-        Call::LeaderEpoch { group: group.to_owned(), partition }.insist(broker, coordinator).await?;
+/// Rewinds a queue to the offset at which an unclean election truncated the log, as consumers do under KIP-320.
+/// Otherwise it would skip the new records at those offsets.
+async fn truncate(broker: &Arc<Broker>, group: &str, replica: &Partition) -> Result<(), ServiceError> {
+    let (partition, coordinator) = ((replica.topic_id(), replica.index()), RouteTarget::Coordinator(group));
+    let epoch: Option<i32> = Call::LeaderEpoch { group: group.to_owned(), partition }
+        .send_with_retries(broker, coordinator)
+        .await?;
     let current = replica.offsets()?.epoch;
     let Some((_, end)) = replica.end_offset_for_epoch(epoch.unwrap_or(current))? else { return Ok(()) };
     let truncate = Call::Truncate { group: group.to_owned(), partition, epoch, end };
-    if truncate.insist(broker, coordinator).await? {
-        tracing::warn!(group, partition = ?replica, offset = end, "a queue is moved back, because a recovery truncated its log");
+    if truncate.send_with_retries(broker, coordinator).await? {
+        tracing::warn!(group, partition = ?replica, offset = end, "rewound a queue because recovery truncated its log");
     }
     Ok(())
 }
 
-/// The start offset of each partition. A coordinator that `is_older` takes only that of this one, also for a queue that has begun.
+/// Resolves the start offset of each partition. If the coordinator runs an older version (`is_older`), it needs only
+/// this replica's offset, but needs it even for an initialized queue.
 async fn starts(
     broker: &Arc<Broker>,
     group: &str,
     replica: &Partition,
     unset: Reset,
     is_older: bool,
-) -> Result<BTreeMap<i32, i64>, Refused> {
-    let patience = Patience::new();
+) -> Result<BTreeMap<i32, i64>, ServiceError> {
+    let patience = RetryBackoff::new();
     let image = loop {
         if is_older {
             break broker.node.metadata();
         }
-        // a setting that was acknowledged may not have reached this node yet
+        // Use confirmed metadata: an acknowledged configuration change may not have reached this node yet.
         match broker.node.confirmed_metadata().await {
             Ok(image) => break image,
-            Err(_) => patience.bear(ErrorCode::LeaderNotAvailable.into()).await?,
+            Err(_) => patience.back_off(ErrorCode::LeaderNotAvailable.into()).await?,
         }
     };
     let topic = image.topics_by_id.get(&replica.topic_id()).ok_or(ErrorCode::UnknownTopicId)?;
@@ -96,7 +103,7 @@ async fn starts(
             Reset::Earliest => offsets(START).await,
             Reset::Latest => offsets(END).await,
             Reset::Back(ms) => {
-                // in this order, so that no record that comes in between is skipped
+                // Fetch the end offsets first, so that records appended between the two lookups are not skipped.
                 let ends = offsets(END).await;
                 let found = offsets(broker.clock.now_ms().saturating_sub(ms).max(0)).await.into_iter();
                 found
@@ -104,10 +111,10 @@ async fn starts(
                     .collect()
             }
         };
-        // a partition that is left out starts at its first record
+        // With `Earliest`, a partial result is enough: omitted partitions start at their first record.
         if starts.len() == all.len() || reset == Reset::Earliest && !starts.is_empty() {
             return Ok(starts);
         }
-        patience.bear(ErrorCode::LeaderNotAvailable.into()).await?;
+        patience.back_off(ErrorCode::LeaderNotAvailable.into()).await?;
     }
 }

@@ -1,6 +1,7 @@
-//! How a partition becomes part of a transaction: its leader asks the coordinator before the first batch (KIP-890).
+//! Before a partition leader appends a transaction's first batch, it checks with the transaction coordinator (KIP-890).
 //!
-//! Programs of Kafka 4 leave it to the leader to add the partition; earlier ones have added it themselves, and the leader only asks.
+//! Kafka 4 clients rely on the leader to add the partition to the transaction. Older clients add it themselves, and the
+//! leader only verifies that they did.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,29 +17,29 @@ use consumer_groups::{
 };
 use tokio::time::Instant;
 
-use super::old_code;
+use super::compatible_error_code;
 use crate::{broker::Broker, error::HasErrorCode, routing::ask_node, topics::TRANSACTION_STATE};
 
-/// How long a leader waits for the end of the producer's last transaction.
-const ENDING: Duration = Duration::from_millis(100);
-/// How soon it asks again.
-const AGAIN: Duration = Duration::from_millis(5);
-/// How long a coordinator may take to answer.
+/// How long a leader retries on CONCURRENT_TRANSACTIONS, while the producer's previous transaction completes.
+const CONCURRENT_TXN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The backoff between retries on CONCURRENT_TRANSACTIONS.
+const RETRY_BACKOFF: Duration = Duration::from_millis(5);
+/// Timeout for a request to the coordinator.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How partitions join a transaction.
+/// Whether to verify partitions or add them to the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joins {
-    /// They must have been added.
+    /// Only verify that the client has added the partitions.
     Added,
-    /// They are added now.
+    /// Add the partitions on the client's behalf.
     Now,
 }
 
-/// Asks a transaction's coordinator, wherever it is, whether partitions belong to it, or has it add them.
+/// Asks the transaction coordinator, local or remote, to verify or add the partitions.
 ///
 /// # Errors
-/// The coordinator's: [`ErrorCode::TransactionAbortable`] for partitions that do not belong to it.
+/// The coordinator's error, which is TRANSACTION_ABORTABLE if a partition is not in the transaction.
 pub async fn join(
     broker: &Broker,
     id: &str,
@@ -49,10 +50,10 @@ pub async fn join(
     let begun = Instant::now();
     loop {
         let joined = join_once(broker, id, producer, partitions, joins).await;
-        if joined != Err(ErrorCode::ConcurrentTransactions) || begun.elapsed() >= ENDING {
+        if joined != Err(ErrorCode::ConcurrentTransactions) || begun.elapsed() >= CONCURRENT_TXN_TIMEOUT {
             return joined;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_BACKOFF).await;
     }
 }
 
@@ -94,7 +95,8 @@ async fn join_once(
     }
 }
 
-/// Adds partitions for a producer that does so itself, if this node coordinates the transaction. `knows_fenced`: see [`old_code`].
+/// Handles a producer's own AddPartitionsToTxn request at the local coordinator. `knows_fenced` says whether the client
+/// understands PRODUCER_FENCED.
 pub async fn add(
     broker: &Broker,
     id: &str,
@@ -105,16 +107,13 @@ pub async fn add(
     let add = Request::Add { id: Arc::from(id), producer, partitions, bumps: false };
     let added = match broker.transactions.ask(broker, id, add).await {
         Ok(Response::Add(added)) => added,
-        Ok(other) => unreachable!("{other:?} to Add"),
+        Ok(other) => unreachable!("unexpected response to Add: {other:?}"),
         Err(error) => Err(error),
     };
-    added.err().map_or(ErrorCode::None, |error| old_code(&error, knows_fenced))
+    added.err().map_or(ErrorCode::None, |error| compatible_error_code(&error, knows_fenced))
 }
 
-/// [`join`] where this node coordinates the transaction. Returns the partitions that do not belong to it.
-///
-/// # Errors
-/// The coordinator's.
+/// Like `join`, when this node is the coordinator. Returns the partitions that are not in the transaction.
 pub async fn join_here(
     broker: &Broker,
     id: &str,
@@ -130,6 +129,6 @@ pub async fn join_here(
     match broker.transactions.ask(broker, id, request).await? {
         Response::Add(added) => added.map(|()| BTreeMap::new()),
         Response::Find(lacks) => lacks,
-        other => unreachable!("{other:?} to Add or Find"),
+        other => unreachable!("unexpected response to Add or Find: {other:?}"),
     }
 }

@@ -1,4 +1,4 @@
-//! Markers: what ends a transaction in each of its partitions.
+//! Writes the commit or abort markers that end a transaction in each of its partitions.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,33 +16,34 @@ use crate::{
     broker::Broker, error::HasErrorCode, partitions::Lookup, routing::ask_node, topics::CONSUMER_OFFSETS,
 };
 
-/// How soon partitions are tried again, first and at most.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// How long a leader may take to write its markers.
+/// The initial and maximum backoff between attempts to write markers.
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// Timeout for a WriteTxnMarkers request.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The transaction's version in requests, where its markers have a later epoch than its batches.
-const BUMPS: i8 = 2;
+/// The `transaction_version` sent in WriteTxnMarkers when the marker has a bumped producer epoch.
+const EPOCH_BUMP_VERSION: i8 = 2;
 
-/// The end of a producer's transaction.
+/// The details of a transaction marker to write.
 #[derive(Clone, Copy, Debug)]
 pub struct End {
-    /// The producer, with the marker's epoch.
+    /// The producer ID and epoch to write in the marker.
     pub producer: Producer,
-    /// What the marker says.
+    /// Commit or abort, and the coordinator epoch.
     pub marker: Marker,
-    /// Whether its epoch is later than that of the batches.
+    /// Whether the marker's producer epoch is higher than that of the transaction's batches.
     pub bumped: bool,
-    /// See [`super::fence`]. It is 0 if the epoch tells the transactions apart, and from an operator or an older version.
+    /// The sequence number that `Fence` uses to reject delayed markers. It is 0 if the producer epoch already
+    /// identifies the transaction, or if the marker comes from an operator or an older version.
     pub number: i64,
     /// No coordinator has sent this marker before, so no duplicate of it is in flight.
     pub is_first_attempt: bool,
 }
 
-/// The partitions that get a marker, by topic, each with the leader epoch that the coordinator knows.
+/// The partitions that need a marker: topic, then partition index, then the leader epoch known to the coordinator.
 pub type Targets = BTreeMap<Arc<str>, BTreeMap<i32, i32>>;
 
-/// Writes the markers of a transaction into all its partitions, and tries again until each has one. `false`: this node coordinates it no
-/// longer.
+/// Writes a transaction's marker to all of its partitions, retrying until each has one. Returns false if this node
+/// stops being the coordinator.
 pub async fn write_all(
     broker: &Arc<Broker>,
     decision: &Decision,
@@ -60,14 +61,15 @@ pub async fn write_all(
         is_first_attempt: !is_inherited,
     };
     let mut left = decision.partitions.clone();
-    let mut wait = AGAIN.0;
+    let mut wait = RETRY_BACKOFF.0;
     loop {
         let by_leader = leaders(broker, &left);
         let asked = by_leader.into_iter().map(|(node, partitions)| write_at(broker, node, end, partitions));
         for (topic, index, code) in join_all(asked).await.into_iter().flatten() {
             let is_over = match code {
                 ErrorCode::None => true,
-                // an earlier request or another coordinator has ended it, or a later epoch of the producer wrote there
+                // An earlier request or another coordinator already ended the transaction, or a newer producer epoch
+                // has written to the partition.
                 ErrorCode::TransactionCoordinatorFenced | ErrorCode::InvalidProducerEpoch => {
                     tracing::info!(id = &*decision.id, %topic, index, "a marker is not needed any more: {}", code.name());
                     true
@@ -85,17 +87,17 @@ pub async fn write_all(
             return true;
         }
         tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(AGAIN.1);
+        wait = (wait * 2).min(RETRY_BACKOFF.1);
         if !coordinates() {
             return false;
         }
     }
 }
 
-/// Drops the partitions that were deleted and need no marker. This node's metadata may be older than a partition, so the controller has to
-/// confirm that it is gone: without its commit marker a transaction would end with the producer's next abort.
+/// Removes deleted partitions from `left`. Local metadata may be stale, so the controller must confirm each deletion:
+/// if a commit marker were wrongly skipped, the producer's next abort would abort this transaction too.
 async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
-    // a topic may have been created again with fewer partitions
+    // The topic may have been recreated with fewer partitions.
     let exists = |image: &MetadataImage, name: &str, index: i32| {
         let count = image.topics.get(name).map_or(0, |topic| topic.partitions.len());
         usize::try_from(index).is_ok_and(|index| index < count)
@@ -110,7 +112,7 @@ async fn forget_deleted(broker: &Broker, left: &mut Partitions) {
     }
 }
 
-/// The partitions by the nodes that lead them.
+/// Groups the partitions by leader node ID.
 fn leaders(broker: &Broker, left: &Partitions) -> BTreeMap<i32, Targets> {
     let image = broker.node.metadata();
     let mut by_leader: BTreeMap<i32, Targets> = BTreeMap::new();
@@ -150,7 +152,7 @@ async fn write_at(
         transaction_result: end.marker.commits,
         topics: topics.collect(),
         coordinator_epoch: end.marker.coordinator_epoch,
-        transaction_version: if end.bumped { BUMPS } else { 0 },
+        transaction_version: if end.bumped { EPOCH_BUMP_VERSION } else { 0 },
         decision_number: end.number,
         is_first_attempt: end.is_first_attempt,
     };

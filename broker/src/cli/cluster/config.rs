@@ -17,9 +17,9 @@ use super::super::{
 };
 use crate::cli::error::CommandError;
 
-// Kafka's numbers for the source of a value. The lowest wins.
-const OF_NODE: i8 = 2;
-const OF_CLUSTER: i8 = 3;
+// Kafka's config source codes. The lowest code takes precedence.
+const NODE_SOURCE: i8 = 2;
+const CLUSTER_SOURCE: i8 = 3;
 const STATIC: i8 = 4;
 
 #[derive(Subcommand)]
@@ -28,7 +28,7 @@ pub(in crate::cli) enum ConfigCommand {
     Get(GetArgs),
     /// Change settings without a restart
     Set(SetArgs),
-    /// Remove values that were set, so that the earlier ones apply again
+    /// Remove dynamic settings, reverting to the cluster-wide, static or default value
     Unset(UnsetArgs),
 }
 
@@ -65,16 +65,15 @@ pub(in crate::cli) struct UnsetArgs {
 
 #[derive(Args)]
 struct Scope {
-    /// Change this broker's own value, which overrides that of the cluster
+    /// Change only this broker's value, which overrides the cluster-wide value
     #[arg(long, value_name = "ID")]
     node: Option<i32>,
-    /// Check everything and change nothing
+    /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
 }
 
 impl ConfigCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Get(_) => "cluster config get",
@@ -114,7 +113,8 @@ async fn describe(
     Ok(described)
 }
 
-/// Fails for a key that none of the described brokers has. During an upgrade some may lack one.
+/// Rejects a key that no described broker knows. One broker is enough, because versions differ during a rolling
+/// upgrade.
 fn check_keys<'a>(
     mut keys: impl Iterator<Item = &'a str>,
     described: &[(i32, Result<Vec<Setting>, Failure>)],
@@ -152,8 +152,8 @@ async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> R
     shown.sort_by(|(left, _), (right, _)| left.name.cmp(&right.name));
     for (setting, node) in shown {
         let source = match setting.config_source {
-            OF_NODE => "node",
-            OF_CLUSTER => "cluster",
+            NODE_SOURCE => "node",
+            CLUSTER_SOURCE => "cluster",
             STATIC => "static",
             _ => "default",
         };
@@ -168,7 +168,7 @@ async fn get(context: &Context, command: &'static str, arguments: &GetArgs) -> R
     report.print(&context.terminal)
 }
 
-/// The value that applies once the one from `source` is `value`.
+/// The setting's effective value after `source` is set to `value`, or unset if `value` is `None`.
 fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> Option<&'a str> {
     let others = setting.synonyms.iter().filter(|it| it.name == setting.name && it.source != source);
     let values =
@@ -183,7 +183,7 @@ async fn change(
     scope: &Scope,
 ) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
-    // A broker that is down gets the change when it returns, so it is no failure here.
+    // An offline broker is not an error: it picks up the change when it returns.
     let before = describe(&client, scope.node).await?;
     check_keys(changes.iter().map(|(key, _)| *key), &before)?;
     client.alter_brokers(scope.node, changes, scope.dry_run).await?;
@@ -195,7 +195,7 @@ async fn change(
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new(command, &columns);
-    let source = if scope.node.is_some() { OF_NODE } else { OF_CLUSTER };
+    let source = if scope.node.is_some() { NODE_SOURCE } else { CLUSTER_SOURCE };
     for (key, value) in changes {
         let result = match (value.is_some(), scope.dry_run) {
             (true, false) => "set",

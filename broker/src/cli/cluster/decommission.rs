@@ -1,4 +1,4 @@
-//! `alluvium cluster decommission`: a broker leaves, and the command says how far it is, or why it does not get on.
+//! `alluvium cluster decommission`: removes a broker, reporting progress and the reason for any stall.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +14,21 @@ use super::{
         notice::note,
         output::{Column, Report},
     },
-    AGAIN,
-    nodes::{PAUSE, STALLED, STATE},
+    POLL_INTERVAL,
+    nodes::{PAUSE, STALL_TIMEOUT, STATE},
     partitions,
 };
 use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct DecommissionArgs {
-    /// Number of the broker
+    /// Node ID of the broker
     #[arg(value_name = "BROKER")]
     broker: i32,
-    /// Keep it after all; what has moved away comes back by itself
+    /// Cancel the decommission; replicas that have already moved return automatically
     #[arg(long)]
     cancel: bool,
-    /// Show how far it is until it is done
+    /// Wait until the decommission completes, showing progress
     #[arg(short, long, conflicts_with = "cancel")]
     wait: bool,
 }
@@ -40,8 +40,8 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     client.set_on_broker(Some(broker), STATE, state).await?;
     let begun = Instant::now();
     let mut first = None;
-    // how many partitions were left, and since when nothing has changed or been explained
-    let mut standing = (0, begun);
+    // (Partitions remaining, time of the last progress or stall report.)
+    let mut last_progress = (0, begun);
     let (left, bytes) = loop {
         let response = client.metadata(None).await?;
         let disk = client.disk_use_of(broker).await;
@@ -64,13 +64,13 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
         };
         let megabytes = disk.unwrap_or(0) / 1_000_000;
         note(format!("broker {broker} still has {left} of {all} partitions, {megabytes} MB{time_left}"));
-        if standing.0 != left {
-            standing = (left, Instant::now());
-        } else if standing.1.elapsed() >= STALLED {
-            standing.1 = Instant::now();
+        if last_progress.0 != left {
+            last_progress = (left, Instant::now());
+        } else if last_progress.1.elapsed() >= STALL_TIMEOUT {
+            last_progress.1 = Instant::now();
             explain(&client, &response, broker).await;
         }
-        tokio::time::sleep(AGAIN / 2).await;
+        tokio::time::sleep(POLL_INTERVAL / 2).await;
     };
     let mut report = Report::new(
         "cluster decommission",
@@ -90,44 +90,43 @@ pub(super) async fn run(context: &Context, arguments: &DecommissionArgs) -> Resu
     report.print(&context.terminal)
 }
 
-/// Says of each partition with a replica on the broker why that is still there.
+/// Prints why each replica that remains on `broker` has not moved yet.
 async fn explain(client: &Client, response: &MetadataResponse, broker: i32) {
-    let answering: BTreeSet<i32> = response.brokers.iter().map(|it| it.node_id).collect();
-    // what cannot be asked is no reason to end the wait
+    let live_brokers: BTreeSet<i32> = response.brokers.iter().map(|it| it.node_id).collect();
+    // These lookups are best-effort: an error must not abort the wait.
     let settings = client.settings_of_broker(response.controller_id).await.unwrap_or_default();
-    let mut coming = BTreeMap::new();
+    let mut adding = BTreeMap::new();
     for topic in client.moving().await.unwrap_or_default() {
         let named = topic.partitions.into_iter();
-        coming.extend(named.map(|it| (format!("{}-{}", topic.name, it.partition_index), it.adding_replicas)));
+        adding.extend(named.map(|it| (format!("{}-{}", topic.name, it.partition_index), it.adding_replicas)));
     }
     for (name, partition) in partitions(response).filter(|(_, it)| it.replica_nodes.contains(&broker)) {
         note(format!(
             "{name}: {}",
-            reason(partition, coming.get(&name).map(Vec::as_slice), &answering, &settings)
+            reason(partition, adding.get(&name).map(Vec::as_slice), &live_brokers, &settings)
         ));
     }
 }
 
-/// `coming`: the brokers that get a replica, if the partition moves. `settings`: those of a broker, a line each.
+/// Explains why a partition's move is stalled. `adding` lists the replicas being added, if a reassignment is in
+/// progress. `settings` holds broker configs as `NAME=VALUE` lines.
 fn reason(
     partition: &MetadataPartition,
-    coming: Option<&[i32]>,
-    answering: &BTreeSet<i32>,
+    adding: Option<&[i32]>,
+    live_brokers: &BTreeSet<i32>,
     settings: &str,
 ) -> String {
     let is_set = |name, value| settings.lines().any(|line| line == format!("{name}={value}"));
-    let is_possible = answering.iter().any(|it| !partition.replica_nodes.contains(it));
-    match coming {
-        _ if is_set(PAUSE, true) => {
-            "moves are paused; 'alluvium cluster balance on' lets them go on".to_owned()
-        }
-        _ if partition.leader_id < 0 => "it has no leader: most of its replicas have to be there".to_owned(),
-        Some(coming) => match coming.iter().find(|it| !answering.contains(it)) {
-            Some(away) => format!("it is to be copied to broker {away}, which does not answer"),
-            None => format!("it is being copied to {coming:?}, within leader.replication.throttled.rate"),
+    let is_possible = live_brokers.iter().any(|it| !partition.replica_nodes.contains(it));
+    match adding {
+        _ if is_set(PAUSE, true) => "moves are paused; 'alluvium cluster balance on' resumes them".to_owned(),
+        _ if partition.leader_id < 0 => "no leader: a majority of its replicas must be online".to_owned(),
+        Some(adding) => match adding.iter().find(|it| !live_brokers.contains(it)) {
+            Some(offline) => format!("waiting to be copied to broker {offline}, which is offline"),
+            None => format!("being copied to {adding:?}, limited by leader.replication.throttled.rate"),
         },
-        None if !is_possible => "every broker that answers has a replica of it already".to_owned(),
-        None => "it waits for other moves, or for a disk below replica.moves.disk.max.percent".to_owned(),
+        None if !is_possible => "every online broker has a replica of it already".to_owned(),
+        None => "waiting for other moves, or for a disk below replica.moves.disk.max.percent".to_owned(),
     }
 }
 
@@ -137,17 +136,17 @@ mod tests {
 
     #[test]
     fn each_stall_has_its_reason() {
-        for (leader_id, coming, answering, settings, words) in [
+        for (leader_id, adding, live_brokers, settings, words) in [
             (1, Some(&[4][..]), 1..=4, "replica.moves.paused=true", "paused"),
             (-1, None, 4..=4, "", "no leader"),
-            (1, Some(&[4]), 1..=3, "", "broker 4, which does not answer"),
+            (1, Some(&[4]), 1..=3, "", "broker 4, which is offline"),
             (1, Some(&[4]), 1..=4, "replica.moves.enable=false", "being copied to [4]"),
             (1, None, 1..=3, "", "has a replica of it already"),
             (1, None, 1..=4, "replica.moves.enable=true", "replica.moves.disk.max.percent"),
         ] {
             let partition =
                 MetadataPartition { leader_id, replica_nodes: vec![1, 2, 3], ..Default::default() };
-            let said = reason(&partition, coming, &answering.collect(), settings);
+            let said = reason(&partition, adding, &live_brokers.collect(), settings);
             assert!(said.contains(words), "{said}");
         }
     }

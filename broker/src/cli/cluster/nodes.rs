@@ -1,4 +1,4 @@
-//! Commands that change what brokers are there for, and where replicas are.
+//! The `maintenance`, `balance`, `reassign`, `moves`, `quorum` and `features` subcommands of `alluvium cluster`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,12 +19,12 @@ use super::{
         notice::note,
         output::{Column, Report},
     },
-    AGAIN,
+    POLL_INTERVAL,
 };
 use crate::cli::error::CommandError;
 
-/// A command that waits says why after so long without progress.
-pub(super) const STALLED: Duration = Duration::from_secs(60);
+/// How long `--wait` goes without progress before it prints the reason.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const STATE: &str = "node.state";
 pub(super) const MOVES: &str = "replica.moves.enable";
 pub(super) const PAUSE: &str = "replica.moves.paused";
@@ -37,20 +37,21 @@ pub(in crate::cli) enum Switch {
 
 #[derive(Args)]
 pub(in crate::cli) struct MaintenanceArgs {
-    /// On: the broker leads nothing, so that it can be stopped unnoticed. Off: it serves as before
+    /// On: move leadership off the broker, so that stopping it does not affect clients. Off: return it to normal
+    /// service
     #[arg(value_name = "on|off")]
     switch: Switch,
-    /// Number of the broker
+    /// Node ID of the broker
     #[arg(value_name = "BROKER")]
     broker: i32,
-    /// Wait until it leads nothing that has another replica
+    /// Wait until the broker leads no partition that has another replica
     #[arg(short, long)]
     wait: bool,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct BalanceArgs {
-    /// Off: no move begins automatically; a decommission goes on. Pause: all moves stand still
+    /// Off: start no automatic moves, but continue decommissions. Pause: suspend all moves
     #[arg(value_name = "on|off|pause")]
     switch: Balance,
 }
@@ -64,20 +65,21 @@ enum Balance {
 
 #[derive(Args)]
 pub(in crate::cli) struct ReassignArgs {
-    /// A topic
+    /// Topic name
     #[arg(value_name = "TOPIC")]
     topic: String,
-    /// Partitions and their brokers, the preferred leader first, such as 0:1,2,3; without brokers (0:) the present move is taken back
+    /// Partitions and their replicas, preferred leader first, such as 0:1,2,3; an empty list (0:) cancels the
+    /// reassignment in progress
     #[arg(value_name = "PARTITION:BROKERS", required = true)]
     moves: Vec<String>,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct FeaturesArgs {
-    /// Raise a feature to a level. Brokers that run an earlier version cannot come back after that
+    /// Raise a feature to this level. Brokers that run an older version cannot rejoin afterwards
     #[arg(value_name = "FEATURE=LEVEL")]
     raise: Option<String>,
-    /// Only say whether the level can be raised
+    /// Only check whether the level can be raised
     #[arg(long, requires = "raise")]
     dry_run: bool,
 }
@@ -92,7 +94,7 @@ pub(super) async fn maintenance(
         Switch::Off => None,
     };
     client.set_on_broker(Some(arguments.broker), STATE, state).await?;
-    let mut told = Instant::now();
+    let mut last_notice = Instant::now();
     let leads = loop {
         let response = client.metadata(None).await?;
         let led = || super::partitions(&response).filter(|(_, it)| it.leader_id == arguments.broker);
@@ -105,13 +107,13 @@ pub(super) async fn maintenance(
             }
             break led().count();
         }
-        if told.elapsed() >= STALLED {
-            told = Instant::now();
+        if last_notice.elapsed() >= STALL_TIMEOUT {
+            last_notice = Instant::now();
             for (name, _) in led().filter(|(_, it)| it.replica_nodes.len() > 1 && it.isr_nodes.len() < 2) {
                 note(format!("{name} keeps its leader: no other replica is in sync"));
             }
         }
-        tokio::time::sleep(AGAIN / 4).await;
+        tokio::time::sleep(POLL_INTERVAL / 4).await;
     };
     let mut report = Report::new(
         "cluster maintenance",
@@ -127,7 +129,7 @@ pub(super) async fn balance(context: &Context, arguments: &BalanceArgs) -> Resul
     if arguments.switch == Balance::Pause {
         client.set_on_broker(None, PAUSE, Some("true")).await?;
     } else {
-        // first, because brokers of an earlier version refuse all other changes while a setting is stored that they do not know
+        // Unset `PAUSE` first: older brokers reject all other changes while a setting they do not know is stored.
         client.set_on_broker(None, PAUSE, None).await?;
         client.set_on_broker(None, MOVES, (!moves).then_some("false")).await?;
     }
@@ -153,7 +155,7 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
     for (partition, code, message) in client.reassign(topic, &moves, PIN).await? {
         if code != 0 {
             let item = format!("{topic}-{partition}");
-            report.fail(answered(code, &item, &format!("{item} does not move"), message.as_deref()));
+            report.fail(answered(code, &item, &format!("{item} was not reassigned"), message.as_deref()));
             continue;
         }
         let replicas = wanted.get(&partition).cloned().flatten();
@@ -163,11 +165,11 @@ pub(super) async fn reassign(context: &Context, arguments: &ReassignArgs) -> Res
     report.print(&context.terminal)
 }
 
-/// Reads `0:1,2,3`.
+/// Parses `PARTITION:BROKERS`, such as `0:1,2,3`.
 fn parse(text: &str) -> Result<(i32, Option<Vec<i32>>), Failure> {
     let wrong = || {
         Failure::usage(text, format!("'{text}' is not PARTITION:BROKERS"))
-            .hint("0:1,2,3, or 0: to take a move back")
+            .hint("0:1,2,3, or 0: to cancel a reassignment")
     };
     let (partition, brokers) = text.split_once(':').ok_or_else(wrong)?;
     let partition = partition.trim().parse().map_err(|_| wrong())?;
@@ -255,7 +257,7 @@ pub(super) async fn features(context: &Context, arguments: &FeaturesArgs) -> Res
     for feature in known.supported_features {
         let has = known.finalized_features.iter().find(|other| other.name == feature.name);
         let level = match raise {
-            // another broker may answer before it knows of the change
+            // The broker that responded may not have applied the new level yet.
             Some((name, level)) if name == &*feature.name && !arguments.dry_run => level,
             _ => has.map_or(0, |has| has.max_version_level),
         };

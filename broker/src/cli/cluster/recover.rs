@@ -49,10 +49,10 @@ async fn elect(
     topic_partitions: Option<Vec<TopicPartitions>>,
 ) -> Result<Vec<(Str, PartitionResult)>, Failure> {
     let response = client
-        .ask_admin(&ElectLeadersRequest { election_type, topic_partitions, ..Default::default() })
+        .request_admin(&ElectLeadersRequest { election_type, topic_partitions, ..Default::default() })
         .await?;
     let why = (response.error_code == ErrorCode::InvalidRequest.number())
-        .then_some("the controller's version has no such command");
+        .then_some("the controller's version does not support this command");
     succeeded(response.error_code, "unclean election", why)?;
     let topics = response.replica_election_results.into_iter();
     Ok(topics
@@ -60,7 +60,7 @@ async fn elect(
         .collect())
 }
 
-fn in_words(topic: &str, result: &PartitionResult) -> String {
+fn describe_outcome(topic: &str, result: &PartitionResult) -> String {
     let PartitionResult { partition_id, new_leader, end_offset, .. } = result;
     let loss = match &*result.loss {
         "none" => "no record that was acknowledged with acks=all is lost".to_owned(),
@@ -85,16 +85,16 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             "the lost nodes must stay off until this is done, and until they can reach the controller: they could still serve clients",
         );
     }
-    let shown = results.iter().map(|(topic, result)| in_words(topic, result)).collect();
+    let shown = results.iter().map(|(topic, result)| describe_outcome(topic, result)).collect();
     if arguments.consent.allows("Recover", shown, "partition").await? {
         let agreed = results.chunk_by(|a, b| a.0 == b.0).map(|of_topic| TopicPartitions {
             topic: of_topic[0].0.clone(),
             partitions: of_topic.iter().map(|(_, it)| it.partition_id).collect(),
         });
         let agreed: Vec<_> = agreed.collect();
-        // a survivor may have failed while the question was open
+        // Repeat the preview: a surviving replica may have failed during the confirmation prompt.
         let words = |results: &[(Str, PartitionResult)]| {
-            results.iter().map(|(topic, it)| in_words(topic, it)).collect::<BTreeSet<_>>()
+            results.iter().map(|(topic, it)| describe_outcome(topic, it)).collect::<BTreeSet<_>>()
         };
         if words(&elect(&client, UNCLEAN_PREVIEW, Some(agreed.clone())).await?) != words(&results) {
             let message =
@@ -117,7 +117,8 @@ pub(super) async fn run(context: &Context, arguments: &RecoverArgs) -> Result<Ex
             "acknowledged records may be lost; afterwards run 'alluvium transaction abort-hanging', and check the groups' offsets",
         );
     }
-    // naming only partitions that are not offline is a mistake; with --all it means that all is well
+    // It is an error if none of the named partitions needs recovery. With `--all`, that just means the cluster is
+    // healthy.
     let is_refused = results.is_empty();
     for (topic, it) in results.into_iter().chain(others) {
         let (partition, item) = (it.partition_id, format!("{topic}-{}", it.partition_id));

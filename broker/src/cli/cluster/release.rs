@@ -1,4 +1,4 @@
-//! `alluvium cluster release`: ends explicit assignments.
+//! `alluvium cluster release`: returns explicitly assigned partitions to the balancer's control.
 
 use alluvium_client::{Client, connection::answered, failure::Exit};
 use alluvium_protocol::messages::alter_partition_reassignments::RELEASE;
@@ -30,7 +30,8 @@ pub(super) async fn run(context: &Context, arguments: &ReleaseArgs) -> Result<Ex
     ];
     let mut report = Report::new("cluster release", &columns);
     for (topic, indexes) in selected(&client.metadata(None).await?, &arguments.partitions)? {
-        // A broker that does not know the flag rejects an empty list; without a list it would cancel a reassignment.
+        // Send an empty replica list, which a broker without `RELEASE` support rejects. A null list would make that
+        // broker cancel a reassignment.
         let moves: Vec<_> = indexes.into_iter().map(|index| (index, Some(Vec::new()))).collect();
         for (partition, code, message) in client.reassign(&topic, &moves, RELEASE).await? {
             let item = format!("{topic}-{partition}");

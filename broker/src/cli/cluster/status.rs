@@ -1,4 +1,5 @@
-//! `alluvium cluster health` and `info`. They show a broker's own assessment; of Kafka and of older versions, what Metadata tells.
+//! `alluvium cluster health` and `info`. Both show the status that a broker reports. For Apache Kafka and older
+//! Alluvium versions, they derive it from a Metadata response.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,7 +15,7 @@ use alluvium_protocol::{
         metadata::{MetadataPartition, MetadataResponse},
     },
 };
-use alluvium_service::health::{CONTROLLER_CHECK, NAMED};
+use alluvium_service::health::{CONTROLLER_CHECK, MAX_LISTED};
 use clap::Args;
 use serde_json::json;
 
@@ -23,13 +24,13 @@ use super::{
         Context,
         output::{Column, Report},
     },
-    AGAIN, partitions,
+    POLL_INTERVAL, partitions,
 };
 use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct HealthArgs {
-    /// Show it again every two seconds until interrupted
+    /// Refresh every two seconds until interrupted
     #[arg(short, long)]
     watch: bool,
     /// Wait until all checks pass; with --timeout, give up after that long without a controller
@@ -43,7 +44,7 @@ pub(in crate::cli) struct HealthArgs {
 fn duration(text: &str) -> Result<Duration, &'static str> {
     parse_duration(text)
         .map(|ms| Duration::from_millis(ms.unsigned_abs()))
-        .ok_or("write a number with a unit: 90s, 10m")
+        .ok_or("expected a number with a unit: 90s, 10m")
 }
 
 pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<Exit, CommandError> {
@@ -62,20 +63,20 @@ pub(super) async fn health(context: &Context, arguments: &HealthArgs) -> Result<
         let gives_up = timeout.is_some_and(|it| had_controller.elapsed() >= it)
             || arguments.max_wait.is_some_and(|it| begun.elapsed() >= it);
         if arguments.wait && !is_healthy && !gives_up {
-            if noted.elapsed() >= 5 * AGAIN {
+            if noted.elapsed() >= 5 * POLL_INTERVAL {
                 noted = tokio::time::Instant::now();
                 crate::cli::notice::note(
                     "the cluster is not healthy yet; without --wait, this command shows why",
                 );
             }
-            tokio::time::sleep(AGAIN / 4).await;
+            tokio::time::sleep(POLL_INTERVAL / 4).await;
             continue;
         }
         let printed = report(&checked?).print(&context.terminal)?;
         if !arguments.watch {
             return Ok(if is_healthy { printed } else { Exit::Unhealthy });
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -107,7 +108,7 @@ fn checks_of_metadata(response: &MetadataResponse) -> Vec<HealthCheck> {
     let check = |(name, failures): (&'static str, Vec<String>)| HealthCheck {
         name: Str::from_static(name),
         failures: i32::try_from(failures.len()).unwrap_or(i32::MAX),
-        first: failures.into_iter().take(NAMED).map(Str::from).collect(),
+        first: failures.into_iter().take(MAX_LISTED).map(Str::from).collect(),
     };
     rows.map(check).into()
 }

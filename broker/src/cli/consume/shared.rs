@@ -1,4 +1,4 @@
-//! `alluvium consume --share-group`: takes records from a queue, prints them, and only then says what became of them.
+//! `alluvium consume --share-group`: acquires records from a share group, prints them, and only then acknowledges them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -8,7 +8,7 @@ use std::{
 
 use alluvium_client::{
     BACKOFF, Client,
-    connection::{Connection, ConnectionError, is_retriable, obey_quota, succeeded},
+    connection::{Connection, ConnectionError, is_retriable, succeeded, wait_for_throttle},
     consumer::PATIENCE,
     failure::{Exit, Failure},
     millis,
@@ -23,11 +23,11 @@ use alluvium_protocol::{
         share_group_heartbeat::ShareGroupHeartbeatRequest,
     },
 };
-use alluvium_service::{groups::settings::RESET, queues::CATCH_UP};
+use alluvium_service::{groups::settings::RESET, queues::CATCH_UP_TIMEOUT};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{ConsumeArgs, Reading};
+use super::{ConsumeArgs, ConsumeState};
 use crate::cli::{
     error::CommandError,
     group::settings_of,
@@ -36,11 +36,11 @@ use crate::cli::{
     output::OutputMode,
 };
 
-/// How long all brokers together wait for records, one after the other.
+/// Total fetch wait per poll, divided among the brokers, which are polled in turn.
 const WAIT: Duration = Duration::from_millis(300);
 const MOST_RECORDS: u64 = 500;
 
-/// A session with one broker. It ends with its connection, which frees its records.
+/// A share session with one broker. Closing the connection ends the session and releases its acquired records.
 struct Session {
     connection: Arc<Connection>,
     epoch: i32,
@@ -55,11 +55,11 @@ struct Member<'a> {
     assigned: BTreeSet<(Uuid, i32)>,
     names: HashMap<Uuid, Arc<str>>,
     sessions: Vec<Session>,
-    /// Kafka's number of what is said of each record.
-    verdict: i8,
-    has_lost_verdicts: bool,
-    /// Whether a broker may have records that it did not give in this round.
-    is_held_back: bool,
+    /// Acknowledge type sent for each record: 1 = accept, 2 = release, 3 = reject.
+    ack_type: i8,
+    has_unconfirmed_acks: bool,
+    /// Whether a broker may have records that the last poll did not return, e.g. because of throttling.
+    may_have_more: bool,
 }
 
 pub(super) async fn consume(
@@ -67,7 +67,7 @@ pub(super) async fn consume(
     group: &str,
     topics: &[Arc<str>],
     arguments: &ConsumeArgs,
-    mut reading: Reading<'_>,
+    mut reading: ConsumeState<'_>,
 ) -> Result<Exit, CommandError> {
     reading.sink.flush()?;
     if client.queues_of(group, false).await.is_ok_and(|queues| queues.is_empty())
@@ -94,23 +94,23 @@ pub(super) async fn consume(
         assigned: BTreeSet::new(),
         names: HashMap::new(),
         sessions: Vec::new(),
-        verdict: if arguments.reject {
+        ack_type: if arguments.reject {
             3
         } else if arguments.release {
             2
         } else {
             1
         },
-        has_lost_verdicts: false,
-        is_held_back: false,
+        has_unconfirmed_acks: false,
+        may_have_more: false,
     };
     let ended = tokio::select! {
         ended = member.read(&mut reading, arguments.exit) => ended,
         () = interrupted() => Ok(Exit::Interrupted),
     };
     member.heartbeat.member_epoch = -1;
-    // If this fails, its session runs out.
-    let _ = tokio::time::timeout(10 * WAIT, member.beat()).await;
+    // Leave the group. If this fails, the member's session times out instead.
+    let _ = tokio::time::timeout(10 * WAIT, member.send_heartbeat()).await;
     match ended {
         Ok(exit) => reading.finish(exit),
         Err(CommandError::Failure(failure)) => reading.fail(failure),
@@ -119,20 +119,26 @@ pub(super) async fn consume(
 }
 
 impl Member<'_> {
-    async fn read(&mut self, reading: &mut Reading<'_>, ends_when_empty: bool) -> Result<Exit, CommandError> {
-        let (mut wait, mut answered) = (Duration::ZERO, Instant::now());
+    async fn read(
+        &mut self,
+        reading: &mut ConsumeState<'_>,
+        ends_when_empty: bool,
+    ) -> Result<Exit, CommandError> {
+        let (mut wait, mut last_response) = (Duration::ZERO, Instant::now());
         while reading.left != Some(0) {
-            match self.round(reading, wait).await {
-                Ok(0) if ends_when_empty && wait == WAIT && !self.is_held_back => break,
+            match self.poll_brokers(reading, wait).await {
+                Ok(0) if ends_when_empty && wait == WAIT && !self.may_have_more => break,
                 Ok(count) => {
-                    (wait, answered) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
+                    (wait, last_response) = (if count == 0 { WAIT } else { Duration::ZERO }, Instant::now())
                 }
-                Err(CommandError::Failure(failure)) if passes(&failure) && answered.elapsed() < PATIENCE => {
-                    if self.has_lost_verdicts && reading.left == Some(0) {
+                Err(CommandError::Failure(failure))
+                    if is_recoverable(&failure) && last_response.elapsed() < PATIENCE =>
+                {
+                    if self.has_unconfirmed_acks && reading.left == Some(0) {
                         return Err(failure.into());
                     }
-                    if std::mem::take(&mut self.has_lost_verdicts) {
-                        warn(format!("{}; the last records may come again", failure.message));
+                    if std::mem::take(&mut self.has_unconfirmed_acks) {
+                        warn(format!("{}; the last records may be redelivered", failure.message));
                     }
                     tokio::time::sleep(BACKOFF).await;
                 }
@@ -142,10 +148,14 @@ impl Member<'_> {
         Ok(Exit::Success)
     }
 
-    /// Asks each broker once. Returns the number of records. An error ends all sessions.
-    async fn round(&mut self, reading: &mut Reading<'_>, wait: Duration) -> Result<usize, CommandError> {
+    /// Fetches once from each broker and returns the number of records. An error closes all share sessions.
+    async fn poll_brokers(
+        &mut self,
+        reading: &mut ConsumeState<'_>,
+        wait: Duration,
+    ) -> Result<usize, CommandError> {
         if Instant::now() >= self.next_heartbeat || self.assigned.is_empty() {
-            self.beat().await?;
+            self.send_heartbeat().await?;
         }
         if self.assigned.is_empty() {
             tokio::time::sleep(WAIT).await;
@@ -153,7 +163,7 @@ impl Member<'_> {
         let mut sessions =
             if self.sessions.is_empty() { self.connect().await? } else { std::mem::take(&mut self.sessions) };
         let (mut count, wait) = (0, wait / sessions.len().max(1) as u32);
-        self.is_held_back = sessions.is_empty();
+        self.may_have_more = sessions.is_empty();
         for session in &mut sessions {
             count += self.take(session, reading, wait).await?;
         }
@@ -161,11 +171,11 @@ impl Member<'_> {
         Ok(count)
     }
 
-    async fn beat(&mut self) -> Result<(), Failure> {
+    async fn send_heartbeat(&mut self) -> Result<(), Failure> {
         let group = &*self.heartbeat.group_id;
         let answer = self
             .client
-            .ask_coordinator(group, &self.heartbeat, |it| {
+            .request_coordinator(group, &self.heartbeat, |it| {
                 if is_retriable(it.error_code) { it.error_code } else { 0 }
             })
             .await?;
@@ -205,7 +215,7 @@ impl Member<'_> {
                 topic_id: it.topic_id,
                 partitions: it.partitions.into_iter().map(wanted).collect(),
             };
-            let connection = self.client.open_another(self.client.node(leader).await?.address()).await?;
+            let connection = self.client.open_dedicated(self.client.node(leader).await?.address()).await?;
             sessions.push(Session {
                 connection,
                 epoch: 0,
@@ -218,7 +228,7 @@ impl Member<'_> {
     async fn take(
         &mut self,
         session: &mut Session,
-        reading: &mut Reading<'_>,
+        reading: &mut ConsumeState<'_>,
         wait: Duration,
     ) -> Result<usize, CommandError> {
         let max_records = reading.left.unwrap_or(MOST_RECORDS).min(MOST_RECORDS) as i32;
@@ -234,11 +244,14 @@ impl Member<'_> {
             topics: std::mem::take(&mut session.topics),
             ..Default::default()
         };
-        let asked = Instant::now();
-        let answer =
-            session.connection.ask_held(&request, 10 * WAIT).await.map_err(ConnectionError::into_failure)?;
-        // A broker answers so late while it passes over delayed records.
-        self.is_held_back |= answer.throttle_time_ms > 0 || asked.elapsed() >= CATCH_UP;
+        let sent_at = Instant::now();
+        let answer = session
+            .connection
+            .request_with_wait(&request, 10 * WAIT)
+            .await
+            .map_err(ConnectionError::into_failure)?;
+        // A response this slow means that the broker is still scanning past delayed records, so more may follow.
+        self.may_have_more |= answer.throttle_time_ms > 0 || sent_at.elapsed() >= CATCH_UP_TIMEOUT;
         let item = format!("group '{}'", self.heartbeat.group_id);
         succeeded(answer.error_code, &item, answer.error_message.as_deref())?;
         session.epoch += 1;
@@ -259,9 +272,9 @@ impl Member<'_> {
             topics.push(FetchTopic { topic_id: topic.topic_id, partitions });
         }
         reading.sink.flush()?;
-        obey_quota(answer.throttle_time_ms).await;
+        wait_for_throttle(answer.throttle_time_ms).await;
         if count > 0 {
-            self.has_lost_verdicts = true;
+            self.has_unconfirmed_acks = true;
             let ShareFetchRequest { group_id, member_id, .. } = request;
             let request = ShareAcknowledgeRequest {
                 group_id,
@@ -277,17 +290,17 @@ impl Member<'_> {
                 .iter()
                 .flat_map(|topic| &topic.partitions)
                 .try_for_each(|it| succeeded(it.error_code, &item, it.error_message.as_deref()))?;
-            (session.epoch, self.has_lost_verdicts) = (session.epoch + 1, false);
+            (session.epoch, self.has_unconfirmed_acks) = (session.epoch + 1, false);
         }
         Ok(fetched.map(|()| count)?)
     }
 
-    /// Prints the acquired records of a partition, and returns what is to be said of them.
+    /// Prints a partition's acquired records and returns the acknowledgements to send for them.
     fn print(
         &self,
         topic: Uuid,
         answer: PartitionData,
-        reading: &mut Reading<'_>,
+        reading: &mut ConsumeState<'_>,
     ) -> Result<FetchPartition, CommandError> {
         let PartitionData { partition_index, records, acquired_records: ranges, .. } = answer;
         let name = self.names.get(&topic).cloned().unwrap_or_default();
@@ -308,20 +321,20 @@ impl Member<'_> {
                 .record(record, matches!(reading.terminal.mode, OutputMode::Table | OutputMode::Wide))?;
         }
         reading.left = reading.left.map(|left| left.saturating_sub(records.len() as u64));
-        // 0: the offset has no record
-        let verdict =
-            |offset| records.binary_search_by_key(&offset, |it| it.offset).map_or(0, |_| self.verdict);
+        // Acknowledge type 0 marks a gap: an offset with no record.
+        let ack_type =
+            |offset| records.binary_search_by_key(&offset, |it| it.offset).map_or(0, |_| self.ack_type);
         let batches = ranges.iter().map(|it| AcknowledgementBatch {
             first_offset: it.first_offset,
             last_offset: it.last_offset,
-            acknowledge_types: (it.first_offset..=it.last_offset).map(verdict).collect(),
+            acknowledge_types: (it.first_offset..=it.last_offset).map(ack_type).collect(),
         });
         Ok(FetchPartition { partition_index, acknowledgement_batches: batches.collect() })
     }
 }
 
-/// Whether new sessions, or joining again, may end a failure.
-fn passes(failure: &Failure) -> bool {
+/// Whether opening new sessions or rejoining the group may resolve this error.
+fn is_recoverable(failure: &Failure) -> bool {
     let lost = [ErrorCode::UnknownMemberId, ErrorCode::FencedMemberEpoch, ErrorCode::InvalidRecordState]
         .map(ErrorCode::number);
     failure.exit() == Exit::Unreachable

@@ -1,9 +1,9 @@
-//! The card that the demo prints: what is running, and commands to paste. It fits 80 columns.
+//! The summary ("card") that the demo prints at startup: what is running, and commands to paste. It fits in 80 columns.
 
 use std::path::{Path, PathBuf};
 
 use super::{
-    DemoArgs, KILL, PARTITIONS, TOPIC,
+    DemoArgs, KILL_INTERVAL, PARTITIONS, TOPIC,
     queue::{DEAD_LETTER_TOPIC, GROUP, JOB_TOPIC},
 };
 use crate::{
@@ -20,7 +20,7 @@ pub(super) fn card(context: &Context, arguments: &DemoArgs, addresses: &[Address
         }
         _ => "alluvium".to_owned(),
     };
-    // A variable or a configuration file may name another broker.
+    // An environment variable or config file may point the CLI at another broker, in which case the commands need `-B`.
     let is_default = context.settings.brokers == [addresses[0].bootstrap.as_str()];
     [summary(arguments, addresses), commands(&program, is_default, &addresses[0]), footer(arguments)]
         .join("\n")
@@ -80,7 +80,7 @@ fn commands(program: &str, is_default: bool, first: &Addresses) -> String {
 }
 
 fn footer(arguments: &DemoArgs) -> String {
-    let seconds = KILL.as_secs();
+    let seconds = KILL_INTERVAL.as_secs();
     let chaos = match arguments.chaos {
         true => format!("--chaos kills a broker every {seconds} seconds; lost records are counted below."),
         false => format!("Run with --chaos to kill a broker every {seconds} seconds and count lost records."),
@@ -106,7 +106,8 @@ fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, indent: usize, c
     format!("{text}{line}\n")
 }
 
-/// This program as a shell finds it: by its name where `path` leads to it, else by its path, from `folder` where it is below.
+/// The shell command that runs this executable: `alluvium` if `path` (the PATH variable) resolves to it, otherwise its
+/// path, relative to `folder` if it is inside it.
 fn program(executable: &Path, path: &str, folder: &Path) -> String {
     let on_path =
         std::env::split_paths(path).map(|folder| folder.join("alluvium")).find(|file| file.is_file());

@@ -22,7 +22,8 @@ const ATTEMPTS: usize = 1000;
 
 /// Binds the sockets of `count` brokers. Their Kafka ports are consecutive, and so are their HTTP ports.
 ///
-/// `port` is `--port`. Only a port that it names is required; a default that is taken is replaced by a free one.
+/// `port` is the `--port` argument. An explicit port must be free; a default port that is in use is replaced by a free
+/// one.
 pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
     let kafka = match port {
         None => preferred_range(KAFKA, count)?,
@@ -44,8 +45,8 @@ pub(super) fn bind(port: Option<u16>, count: u16) -> io::Result<Vec<Sockets>> {
 
 /// Resets every connection to a broker that is down, until the future is dropped.
 ///
-/// The sockets keep listening, so without this a client would wait in the backlog. A socket that is bound but does not
-/// listen is no alternative: it does not reserve its port against `SO_REUSEADDR` on Linux.
+/// The sockets keep listening, so without this a client would wait in the backlog. Binding without listening would not
+/// work: on Linux, that does not reserve the port against `SO_REUSEADDR`.
 pub(super) async fn reject_connections(sockets: &Sockets) -> io::Result<()> {
     try_join_all(sockets.all().map(reject)).await.map(drop)
 }

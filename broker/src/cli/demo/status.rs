@@ -1,4 +1,4 @@
-//! The status line below the card.
+//! The demo's live status line.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{Counters, DemoArgs, TOPIC, fail_if_failed};
 use crate::cli::error::CommandError;
 
-/// One line that moves: rates and lag.
+/// Updates the status line with rates and lag once per second.
 pub(super) async fn show(
     client: &Client,
     counters: &Counters,
@@ -32,7 +32,7 @@ pub(super) async fn show(
         fail_if_failed(counters)?;
         seconds += 1;
         let positions = lock(&counters.positions).clone();
-        // while a broker is away, the lag is that of before
+        // Keep the previous end offsets if a broker is down.
         if let Ok(now) = client.watermarks(&partitions).await {
             ends = now;
         }
@@ -46,13 +46,13 @@ pub(super) async fn show(
             .map(|counter| counter.load(Ordering::Relaxed));
         let elapsed = at.elapsed().as_secs_f64();
         at = Instant::now();
-        #[expect(clippy::cast_precision_loss, reason = "a rate is for reading")]
+        #[expect(clippy::cast_precision_loss, reason = "for display only")]
         let rates = [0, 1, 2].map(|index| ((now[index] - before[index]) as f64 / elapsed).round());
         before = now;
         let event = lock(&counters.event).clone();
         let line = match arguments.chaos {
             true => {
-                let tally = lock(&counters.tally).words();
+                let tally = lock(&counters.tally).summary();
                 let line = format!("  {tally}   {}/s   {event}", rates[0]);
                 line.chars().take(columns().map_or(usize::MAX, |columns| columns.saturating_sub(1))).collect()
             }
@@ -62,7 +62,7 @@ pub(super) async fn show(
         match (shown, terminal) {
             (false, _) => {}
             (true, true) => write!(out, "\r\x1b[2K{line}")?,
-            // A file or pipe gets a line every ten seconds, and when a broker is killed or is back.
+            // A file or pipe gets a line every ten seconds, and when a broker is killed or restarted.
             (true, false) if seconds % 10 == 1 || event != last_event => writeln!(out, "{line}")?,
             (true, false) => {}
         }
@@ -71,7 +71,7 @@ pub(super) async fn show(
     }
 }
 
-/// The widest form of the line that fits: a longer one would move the card up with each second.
+/// Picks the widest status line that fits the terminal. A line that wraps would scroll the screen on every update.
 fn live_line(
     [acknowledged, ..]: [u64; 3],
     rates: [f64; 3],
@@ -96,7 +96,7 @@ fn live_line(
     fits.chars().take(columns.saturating_sub(1)).collect()
 }
 
-/// The width of the terminal, where standard output is one.
+/// The terminal width; `None` if standard output is not a terminal.
 fn columns() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
     Some(usize::from(size.ws_col)).filter(|columns| *columns > 0)

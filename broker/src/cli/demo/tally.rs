@@ -1,4 +1,4 @@
-//! Compares what was acknowledged with what a reader finds: the demo's word that nothing is lost or there twice.
+//! Compares acknowledged records with consumed records, to show that the demo loses and duplicates nothing.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,42 +10,43 @@ use serde_json::Value;
 
 use super::{Client, Counters, Failure, TopicPartition, lock};
 
-/// An event's place: partition and offset.
-type Place = (i32, i64);
+/// (Partition, offset) of a record.
+type Location = (i32, i64);
 
-/// What was acknowledged and what was read, by the numbers of the events.
+/// Tracks acknowledged and consumed events by their sequence numbers.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     /// Acknowledged events that were not read yet.
-    awaited: HashMap<u64, Place>,
-    /// The place of each event that was read.
-    read: HashMap<u64, Place>,
-    /// How far each partition was read.
+    awaited: HashMap<u64, Location>,
+    /// Partition and offset of each consumed event.
+    read: HashMap<u64, Location>,
+    /// Next offset to read in each partition.
     positions: HashMap<i32, i64>,
     confirmed: u64,
     lost: u64,
-    doubled: u64,
+    duplicated: u64,
 }
 
 impl Tally {
-    pub(super) fn acknowledged(&mut self, event: u64, place: Place) {
+    pub(super) fn acknowledged(&mut self, event: u64, location: Location) {
         match self.read.get(&event) {
             Some(_) => self.confirmed += 1,
-            None if self.positions.get(&place.0).is_some_and(|position| *position > place.1) => {
+            None if self.positions.get(&location.0).is_some_and(|position| *position > location.1) => {
                 self.lost += 1
             }
-            None => _ = self.awaited.insert(event, place),
+            None => _ = self.awaited.insert(event, location),
         }
     }
 
-    fn read(&mut self, event: u64, place: Place) {
-        match self.read.insert(event, place) {
-            Some(before) if before != place => self.doubled += 1,
+    fn read(&mut self, event: u64, location: Location) {
+        match self.read.insert(event, location) {
+            Some(before) if before != location => self.duplicated += 1,
             _ => self.confirmed += u64::from(self.awaited.remove(&event).is_some()),
         }
     }
 
-    /// Everything before `position` was read.
+    /// Records that `partition` has been consumed up to `position`. Acknowledged events below it that were never seen
+    /// count as lost.
     fn read_up_to(&mut self, partition: i32, position: i64) {
         self.positions.insert(partition, position);
         let before = self.awaited.len();
@@ -53,9 +54,8 @@ impl Tally {
         self.lost += (before - self.awaited.len()) as u64;
     }
 
-    /// In words.
-    pub(super) fn words(&self) -> String {
-        format!("{} lost, {} duplicated of {}", self.lost, self.doubled, self.confirmed + self.lost)
+    pub(super) fn summary(&self) -> String {
+        format!("{} lost, {} duplicated of {}", self.lost, self.duplicated, self.confirmed + self.lost)
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) async fn compare(
         let mut tally = lock(&counters.tally);
         for record in &fetched.records {
             let value = record.value.as_deref().and_then(|value| serde_json::from_slice::<Value>(value).ok());
-            // users may produce to the topic, too
+            // Ignore records without an order number: users may also produce to this topic.
             if let Some(event) = value.and_then(|value| value["order"].as_u64()) {
                 tally.read(event, (record.partition, record.offset));
             }
@@ -86,22 +86,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_lost_or_doubled_is_counted() {
+    fn lost_and_duplicated_records_are_counted() {
         let mut tally = Tally::default();
         for event in 0..4 {
             tally.acknowledged(event, (0, event as i64));
         }
         tally.read(0, (0, 0));
         tally.read(2, (0, 2));
-        assert_eq!(tally.words(), "0 lost, 0 duplicated of 2");
+        assert_eq!(tally.summary(), "0 lost, 0 duplicated of 2");
         tally.read_up_to(0, 3);
-        assert_eq!(tally.words(), "1 lost, 0 duplicated of 3");
+        assert_eq!(tally.summary(), "1 lost, 0 duplicated of 3");
         tally.read(3, (0, 3));
         tally.read(3, (0, 9));
         tally.read(8, (1, 0));
         tally.acknowledged(8, (1, 0));
-        assert_eq!(tally.words(), "1 lost, 1 duplicated of 5");
+        assert_eq!(tally.summary(), "1 lost, 1 duplicated of 5");
         tally.acknowledged(9, (0, 1));
-        assert_eq!(tally.words(), "2 lost, 1 duplicated of 6");
+        assert_eq!(tally.summary(), "2 lost, 1 duplicated of 6");
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{Counters, TOPIC};
 use crate::cli::settings::Settings;
 
-/// A believable order.
+/// Generates a random sample order.
 fn order(number: u64, now_ms: i64) -> ProducedRecord {
     const ITEMS: [(&str, u64); 6] = [
         ("espresso", 250),
@@ -62,7 +62,7 @@ pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counte
         let began = Instant::now();
         let mut number = 0_u64;
         loop {
-            #[expect(clippy::cast_precision_loss, reason = "a pace, not a count")]
+            #[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
             let due = began + Duration::from_secs_f64(number as f64 / rate as f64);
             tokio::select! {
                 () = tokio::time::sleep_until(due) => {
@@ -83,12 +83,13 @@ pub(super) async fn produce(client: Arc<Client>, clock: Clock, rate: u64, counte
     }
 }
 
-/// A member of the group that reads the newest records. It is static, so that a demo that keeps its data begins again at once.
+/// Runs a member of the `dashboard` group, which tails the topic. Static membership lets it rejoin immediately when a
+/// demo with `--keep` restarts.
 pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: Arc<Counters>) {
     let result = async {
         let client = Client::connect(&settings).await?;
         let mut member =
-            GroupMember::new(Arc::clone(&client), "dashboard", vec![TOPIC.into()]).known_as(name);
+            GroupMember::new(Arc::clone(&client), "dashboard", vec![TOPIC.into()]).with_instance_id(name);
         loop {
             let mut positions =
                 member.join().await?.into_iter().map(|partition| (partition, 0)).collect::<BTreeMap<_, _>>();
@@ -106,8 +107,8 @@ pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: 
                         lock(&counters.positions).insert(fetched.partition.clone(), fetched.next_offset);
                         positions.insert(fetched.partition, fetched.next_offset);
                     }
-                    disturbed = member.disturbed() => {
-                        disturbed?;
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
                         break;
                     }
                     () = tokio::time::sleep_until(next_commit) => {
@@ -125,12 +126,12 @@ pub(super) async fn dashboard(name: &'static str, settings: Settings, counters: 
     }
 }
 
-/// The group that reads everything from the start to the present end, commits, and begins again.
+/// Runs the `replay` group, which repeatedly reads the topic from start to end and commits.
 pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
     let result = async {
         let client = Client::connect(&settings).await?;
         let mut member =
-            GroupMember::new(Arc::clone(&client), "replay", vec![TOPIC.into()]).known_as("replay-1");
+            GroupMember::new(Arc::clone(&client), "replay", vec![TOPIC.into()]).with_instance_id("replay-1");
         loop {
             let owned = member.join().await?;
             loop {
@@ -154,8 +155,8 @@ pub(super) async fn replay(settings: Settings, counters: Arc<Counters>) {
                 member.commit(&positions).await?;
                 counters.replays.fetch_add(1, Ordering::Relaxed);
                 tokio::select! {
-                    disturbed = member.disturbed() => {
-                        disturbed?;
+                    rejoin_needed = member.rejoin_needed() => {
+                        rejoin_needed?;
                         break;
                     }
                     () = tokio::time::sleep(Duration::from_secs(5)) => {}

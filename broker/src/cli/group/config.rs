@@ -18,7 +18,7 @@ use crate::cli::{
     output::{Column, Report},
 };
 
-/// Kafka's numbers of the resource, and of the source of what is set on it.
+/// Kafka's codes for the GROUP resource type and the DYNAMIC_GROUP_CONFIG source.
 const GROUP: i8 = 32;
 const SET_ON_GROUP: i8 = 8;
 
@@ -26,13 +26,13 @@ const SET_ON_GROUP: i8 = 8;
 pub(in crate::cli) struct ConfigArgs {
     /// The group
     group: String,
-    /// What to change; NAME= gives a setting its default again
+    /// Settings to change; NAME= resets a setting to its default
     #[arg(value_name = "NAME=VALUE", value_parser = change)]
     changes: Vec<AlterableConfig>,
 }
 
 fn change(text: &str) -> Result<AlterableConfig, &'static str> {
-    let (name, value) = text.split_once('=').ok_or("it is not NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok(AlterableConfig {
         name: name.into(),
         config_operation: value.is_empty().into(),
@@ -62,7 +62,7 @@ pub(super) async fn run(
     let client = Client::connect(&context.settings).await?;
     let mut settings = settings_of(&client, &group).await?;
     if !changes.is_empty() {
-        // Brokers pass over the removal of a setting that does not exist.
+        // Brokers silently ignore the deletion of an unknown setting, so check for it here.
         if let Some(unknown) = changes
             .iter()
             .find(|change| change.config_operation != 0 && settings.iter().all(|it| it.name != change.name))
@@ -77,7 +77,7 @@ pub(super) async fn run(
             configs: changes.clone(),
         }];
         for result in client
-            .ask_admin(&IncrementalAlterConfigsRequest { resources, validate_only: false })
+            .request_admin(&IncrementalAlterConfigsRequest { resources, validate_only: false })
             .await?
             .responses
         {

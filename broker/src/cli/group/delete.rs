@@ -1,4 +1,4 @@
-//! `alluvium group delete`: shows what goes, asks, deletes.
+//! `alluvium group delete`: deletes groups after confirmation.
 
 use alluvium_client::{Client, connection::answered, failure::Exit};
 use alluvium_protocol::{Str, messages::delete_groups::DeleteGroupsRequest};
@@ -20,7 +20,7 @@ pub(in crate::cli) struct DeleteArgs {
     /// Groups
     #[arg(required = true, value_name = "GROUP")]
     groups: Vec<String>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Show what would be deleted and delete nothing
@@ -38,37 +38,37 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Column::left("RESULT", "result"),
         ],
     );
-    let mut doomed = Vec::new();
+    let mut to_delete = Vec::new();
     for group in &arguments.groups {
         match known(&client, group).await {
-            // the coordinator would refuse it, too
+            // Fail early with NON_EMPTY_GROUP, as the coordinator would.
             Ok(known) if !known.described.members.is_empty() => {
                 report.fail(answered(68, group, &format!("group '{group}' was not deleted"), None));
             }
-            Ok(known) => doomed.push((group, known.committed.len())),
+            Ok(known) => to_delete.push((group, known.committed.len())),
             Err(failure) if failure.code == Some(69) && client.share_group(group).await?.is_some() => {
-                doomed.push((group, client.queues_of(group, false).await?.len()));
+                to_delete.push((group, client.queues_of(group, false).await?.len()));
             }
             Err(failure) if failure.code.is_some() => report.fail(failure),
             Err(failure) => return Err(failure.into()),
         }
     }
-    if !doomed.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = doomed.iter().map(|(group, partitions)| {
+    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+        let list = to_delete.iter().map(|(group, partitions)| {
             format!("{group}: committed offsets of {}", count_of(*partitions, "partition"))
         });
         let question = format!(
             "Delete {} with the committed offsets of {}?",
-            count_of(doomed.len(), "group"),
-            count_of(doomed.iter().map(|(_, partitions)| partitions).sum(), "partition")
+            count_of(to_delete.len(), "group"),
+            count_of(to_delete.iter().map(|(_, partitions)| partitions).sum(), "partition")
         );
         ask(list.collect(), question, "groups").await?;
     }
-    for (group, partitions) in doomed {
+    for (group, partitions) in to_delete {
         if !arguments.dry_run {
             let request = DeleteGroupsRequest { groups_names: vec![Str::from(group.as_str())] };
             let deleted = client
-                .ask_coordinator(group, &request, |response| {
+                .request_coordinator(group, &request, |response| {
                     response.results.first().map_or(0, |result| result.error_code)
                 })
                 .await;

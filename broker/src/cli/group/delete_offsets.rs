@@ -1,4 +1,4 @@
-//! `alluvium group delete-offsets`: forgets what a group has committed for topics.
+//! `alluvium group delete-offsets`: deletes a group's committed offsets for the given topics.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use super::{
         Context,
         ask::ask,
         output::{Column, Report, count_of},
-        topic::means,
+        topic::matches_pattern,
     },
     known,
 };
@@ -34,7 +34,7 @@ pub(in crate::cli) struct DeleteOffsetsArgs {
     /// Topics that the group does not read any more, or patterns such as 'orders.*'
     #[arg(long, required = true, value_name = "TOPIC", value_delimiter = ',')]
     topics: Vec<String>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Show what would be deleted and delete nothing
@@ -56,7 +56,7 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
         ],
     );
     for text in &arguments.topics {
-        if !known.committed.keys().any(|partition| means(text, &partition.topic)) {
+        if !known.committed.keys().any(|partition| matches_pattern(text, &partition.topic)) {
             let message = format!("group '{group}' has committed nothing for '{text}'");
             report.fail(
                 Failure::local(Exit::NotFound, "NOTHING_COMMITTED", text, message)
@@ -64,29 +64,30 @@ pub(super) async fn run(context: &Context, arguments: &DeleteOffsetsArgs) -> Res
             );
         }
     }
-    let mut doomed = known.committed;
-    doomed.retain(|partition, _| arguments.topics.iter().any(|text| means(text, &partition.topic)));
-    // the coordinator would refuse these, too
+    let mut to_delete = known.committed;
+    to_delete
+        .retain(|partition, _| arguments.topics.iter().any(|text| matches_pattern(text, &partition.topic)));
+    // Fail early with GROUP_SUBSCRIBED_TO_TOPIC for topics that a member subscribes to, as the coordinator would.
     let members = known.described.members.iter();
     let read: Vec<_> = members.flat_map(|member| decode_subscription(&member.member_metadata)).collect();
-    doomed.retain(|partition, _| {
+    to_delete.retain(|partition, _| {
         let is_read = read.contains(&partition.topic);
         if is_read {
             report.fail(refused(86, group, partition));
         }
         !is_read
     });
-    if !doomed.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = doomed.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
-        let offsets = count_of(doomed.len(), "committed offset");
+    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+        let list = to_delete.iter().map(|(partition, offset)| format!("{partition}: {offset}"));
+        let offsets = count_of(to_delete.len(), "committed offset");
         let question = format!("Delete {offsets} of group '{group}'?");
         ask(list.collect(), question, "offsets").await?;
     }
-    let codes = match doomed.is_empty() || arguments.dry_run {
+    let codes = match to_delete.is_empty() || arguments.dry_run {
         true => BTreeMap::new(),
-        false => delete(&client, group, &doomed).await?,
+        false => delete(&client, group, &to_delete).await?,
     };
-    for (partition, offset) in doomed {
+    for (partition, offset) in to_delete {
         if let Some(code) = codes.get(&partition).copied().filter(|code| *code != 0) {
             report.fail(refused(code, group, &partition));
             continue;
@@ -111,7 +112,7 @@ fn refused(code: i16, group: &str, partition: &TopicPartition) -> Failure {
     }
 }
 
-/// Deletes committed offsets; answers with the code of each.
+/// Sends OffsetDelete and returns each partition's error code.
 async fn delete(
     client: &Client,
     group: &str,
@@ -126,7 +127,7 @@ async fn delete(
         .into_iter()
         .map(|(name, partitions)| OffsetDeleteRequestTopic { name: Str::from(name), partitions });
     let request = OffsetDeleteRequest { group_id: Str::from(group), topics: topics.collect() };
-    let response = client.ask_coordinator(group, &request, |response| response.error_code).await?;
+    let response = client.request_coordinator(group, &request, |response| response.error_code).await?;
     let mut codes = BTreeMap::new();
     for topic in response.topics {
         for partition in topic.partitions {

@@ -1,4 +1,4 @@
-//! `alluvium group export`: what a group has committed, in the form that `group seek --to-file` reads.
+//! `alluvium group export`: prints a group's committed offsets in the format that `group seek --to-file` reads.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,4 @@
-//! `alluvium group lag`: how far groups are behind, once or again and again.
+//! `alluvium group lag`: shows consumer lag, once or continuously.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,19 +17,19 @@ use super::{
         Context, interrupted, interruptible,
         output::{Column, OutputMode, Report, RowStream},
     },
-    Known, known,
+    GroupDetails, known,
 };
 use crate::cli::error::CommandError;
 
 #[derive(Args)]
 pub(in crate::cli) struct LagArgs {
-    /// Groups, to show each of their partitions [default: all, a line each]
+    /// Groups to show per partition [default: one summary line for every group]
     #[arg(value_name = "GROUP")]
     groups: Vec<String>,
-    /// Print again every second until interrupted
+    /// Refresh every second until interrupted
     #[arg(short, long)]
     watch: bool,
-    /// End with exit code 6 where a group is more than N records behind
+    /// Exit with status 6 if a group's lag exceeds N records
     #[arg(long, value_name = "N")]
     max: Option<i64>,
 }
@@ -37,12 +37,12 @@ pub(in crate::cli) struct LagArgs {
 impl LagArgs {
     fn columns(&self) -> &'static [Column] {
         match self.groups.is_empty() {
-            true => &OF_GROUPS,
-            false => &OF_PARTITIONS,
+            true => &GROUP_COLUMNS,
+            false => &PARTITION_COLUMNS,
         }
     }
 
-    /// A failure if a group is further behind than it may be.
+    /// Returns a failure if `lag` exceeds `--max`.
     fn check(&self, group: &str, lag: i64) -> Option<Failure> {
         let max = self.max.filter(|max| lag > *max)?;
         let message = format!("group '{group}' is {lag} records behind, more than {max}");
@@ -50,7 +50,7 @@ impl LagArgs {
     }
 }
 
-const OF_PARTITIONS: [Column; 6] = [
+const PARTITION_COLUMNS: [Column; 6] = [
     Column::left("GROUP", "group"),
     Column::left("TOPIC", "topic"),
     Column::right("PARTITION", "partition"),
@@ -59,31 +59,32 @@ const OF_PARTITIONS: [Column; 6] = [
     Column::right("LAG", "lag"),
 ];
 
-const OF_GROUPS: [Column; 4] = [
+const GROUP_COLUMNS: [Column; 4] = [
     Column::left("GROUP", "group"),
     Column::left("STATE", "state"),
     Column::right("PARTITIONS", "partitions"),
     Column::right("LAG", "lag"),
 ];
 
-/// Where a group is in one partition.
+/// A group's committed offset and lag in one partition.
 pub(super) struct Lag {
     pub(super) committed: Option<i64>,
-    /// `None` if the partition does not answer.
+    /// `None` if the partition is unavailable.
     pub(super) log_end: Option<i64>,
-    /// Records that it has not read; never negative, because the end is asked for after the commit.
+    /// Number of unconsumed records. Never negative, because the end offset is fetched after the committed offset.
     pub(super) lag: Option<i64>,
 }
 
 impl Lag {
     fn new(committed: Option<i64>, watermarks: Option<(i64, i64)>) -> Self {
-        // records below the log's start were deleted: no group can read them any more
+        // Records below the log start offset are deleted, so they do not count as lag.
         let behind = |(start, end): (i64, i64)| (end - committed.unwrap_or(start).max(start)).max(0);
         Self { committed, log_end: watermarks.map(|(_, end)| end), lag: watermarks.map(behind) }
     }
 }
 
-/// Start and end of partitions. One that does not answer is a failed item, unless its topic was deleted.
+/// Fetches start and end offsets. An unavailable partition is added to `report` as a failure, unless its topic was
+/// deleted.
 async fn watermarks(
     client: &Client,
     partitions: BTreeSet<TopicPartition>,
@@ -101,10 +102,10 @@ async fn watermarks(
     Ok(found)
 }
 
-/// Where a group is in each of its partitions.
+/// Computes a group's lag in each of its partitions.
 pub(super) async fn lags(
     client: &Client,
-    group: &Known,
+    group: &GroupDetails,
     report: &mut Report,
 ) -> Result<BTreeMap<TopicPartition, Lag>, Failure> {
     let partitions = group.partitions();
@@ -128,7 +129,8 @@ pub(super) async fn run(context: &Context, arguments: &LagArgs) -> Result<Exit, 
     interruptible(once).await
 }
 
-/// Prints the lag again and again. In JSON and CSV all of it is one document, which is whole however the watch ends.
+/// Prints the lag repeatedly. JSON and CSV output is a single document, which is closed properly even after an error or
+/// interrupt.
 async fn watch(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandError> {
     let mut document = match context.terminal.mode {
         OutputMode::Json | OutputMode::Csv => {
@@ -151,7 +153,7 @@ async fn watch(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandEr
     }
 }
 
-/// Rounds, a second apart, up to one in which something failed.
+/// Prints a report every second until one contains a failure.
 async fn watch_rounds(
     context: &Context,
     arguments: &LagArgs,
@@ -183,7 +185,7 @@ async fn report(client: &Client, arguments: &LagArgs) -> Result<Report, Failure>
     Ok(report)
 }
 
-/// A row for each partition of the groups that are named.
+/// Adds one row per partition of each group named on the command line.
 async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
     for group in &arguments.groups {
         let known = match known(client, group).await {
@@ -211,7 +213,7 @@ async fn partitions(client: &Client, arguments: &LagArgs, report: &mut Report) -
     Ok(())
 }
 
-/// A row for each group, and their sum. The ends of all partitions are asked for at once.
+/// Adds one row per group, and a total. End offsets for all groups are fetched together.
 async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -> Result<(), Failure> {
     let (listed, failures) = client.groups().await?;
     failures.into_iter().for_each(|failure| report.fail(failure));
@@ -219,7 +221,7 @@ async fn all_groups(client: &Client, arguments: &LagArgs, report: &mut Report) -
     for id in listed.into_keys() {
         match known(client, &id).await {
             Ok(known) => groups.push((id, known)),
-            // it was deleted after it was listed, or has committed nothing
+            // The group was deleted after it was listed, or has no committed offsets.
             Err(failure) if failure.exit() == Exit::NotFound => {}
             Err(failure) if failure.code.is_some() => report.fail(failure),
             Err(failure) => return Err(failure),

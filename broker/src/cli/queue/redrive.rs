@@ -1,4 +1,4 @@
-//! `alluvium queue redrive`: sends dead letters back to the partitions that they came from.
+//! `alluvium queue redrive`: sends dead-letter records back to their source partitions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use alluvium_protocol::{ErrorCode, messages::offset_commit::OffsetCommitRequest}
 use alluvium_service::{
     groups::settings::DEAD_LETTERS,
     queues::{
-        dead_letters::{Return, redrive_group, way_back},
+        dead_letters::{Return, redrive_action, redrive_group},
         redrive::{Selection, Sent},
     },
 };
@@ -31,7 +31,8 @@ use super::super::{
 };
 use crate::cli::error::CommandError;
 
-/// `read`: the topics of the group's queues. Letters are committed after they were sent, so an interruption loses none.
+/// `read` is the set of topics that the group consumes. Progress is committed only after records are resent, so an
+/// interruption loses none.
 pub(super) async fn run(
     context: &Context,
     client: &Arc<Client>,
@@ -55,7 +56,7 @@ pub(super) async fn run(
         .and_then(|it| it.value)
         .filter(|it| !it.is_empty());
     let topic = topic.ok_or_else(|| {
-        Failure::usage(group, format!("group '{group}' keeps no dead letters"))
+        Failure::usage(group, format!("group '{group}' has no dead-letter topic"))
             .hint(format!("alluvium group config {group} {DEAD_LETTERS}=TOPIC"))
     })?;
     let (progress, mut sent, mut omitted, mut refused) = (redrive_group(group), 0, 0, 0);
@@ -67,7 +68,7 @@ pub(super) async fn run(
         let mut done =
             before.get(&partition).map(|(below, metadata)| Sent::of(*below, metadata)).unwrap_or_default();
         done.below = done.below.max(start);
-        // Fails before anything is sent where the user may not commit.
+        // Commit first, so that a user without commit permission fails before anything is sent.
         commit(client, &progress, &partition, &done).await?;
         let std::ops::Range { start: mut next, end } = selection.within(partition.partition, done.below..end);
         if next >= end {
@@ -82,10 +83,10 @@ pub(super) async fn run(
             next = fetched.next_offset.min(end);
             done.choose(selection, &mut fetched.records, next).map_err(|why| Failure::usage(group, why))?;
             for letter in fetched.records {
-                match way_back(group, letter, |topic| read.contains(topic)) {
+                match redrive_action(group, letter, |topic| read.contains(topic)) {
                     Return::To(topic, record) => by_topic.entry(topic).or_default().push(record),
                     Return::Omitted => omitted += 1,
-                    Return::Refused => refused += 1,
+                    Return::Rejected => refused += 1,
                     Return::Foreign => {}
                 }
             }
@@ -109,7 +110,8 @@ pub(super) async fn run(
     report.print(&context.terminal).map(|exit| if refused > 0 { Exit::Failed } else { exit })
 }
 
-/// Returns how many records the topic took. One that it will never take holds up no other.
+/// Produces `records` and returns how many were accepted. A record that is too large or invalid is skipped with a
+/// warning.
 async fn send(
     context: &Context,
     client: &Arc<Client>,
@@ -145,7 +147,7 @@ async fn commit(
     topics[0].partitions[0].committed_metadata = Some(sent.metadata().into());
     let request = OffsetCommitRequest { group_id: group.into(), topics, ..Default::default() };
     client
-        .ask_coordinator(group, &request, |it| {
+        .request_coordinator(group, &request, |it| {
             it.topics.iter().flat_map(|it| &it.partitions).next().map_or(0, |it| it.error_code)
         })
         .await

@@ -11,20 +11,20 @@ use super::{
         Context,
         output::{Column, Report},
     },
-    named::topics_named,
+    named::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
-/// A topic keeps its partitions for good, and with another number of them most clients send a key to another one.
+/// Partitions cannot be removed, and changing their number changes the key-to-partition mapping in most clients.
 #[derive(Args)]
 pub(in crate::cli) struct AddPartitionsArgs {
     /// Topics, or patterns such as 'orders.*'
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// How many partitions a topic has then, or +N more than now
+    /// New total number of partitions, or +N to add N
     #[arg(short, long, value_name = "N")]
     partitions: Count,
-    /// Check everything and add nothing
+    /// Validate the request without adding partitions
     #[arg(long)]
     dry_run: bool,
 }
@@ -40,7 +40,7 @@ impl FromStr for Count {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = text.strip_prefix('+').unwrap_or(text).parse().ok().filter(|number| *number > 0);
-        let number = number.ok_or("neither a number of partitions nor +N")?;
+        let number = number.ok_or("expected a positive partition count or +N")?;
         Ok(if text.starts_with('+') { Self::More(number) } else { Self::Total(number) })
     }
 }
@@ -56,13 +56,13 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
             Column::left("RESULT", "result"),
         ],
     );
-    let (topics, missing) = topics_named(&client, &arguments.topics).await?;
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     let (mut now, mut wanted) = (Vec::new(), Vec::new());
     for topic in client.metadata(Some(&topics)).await?.topics {
         let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
         if topic.error_code != 0 {
-            let what = format!("topic '{name}' got no partitions");
+            let what = format!("no partitions were added to topic '{name}'");
             report.fail(answered(topic.error_code, &name, &what, None));
             continue;
         }
@@ -80,7 +80,7 @@ pub(super) async fn run(context: &Context, arguments: &AddPartitionsArgs) -> Res
     for ((name, then), now) in wanted.into_iter().zip(now) {
         let answer = answers.iter().find(|answer| *answer.name == *name);
         if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
-            let what = format!("topic '{name}' got no partitions");
+            let what = format!("no partitions were added to topic '{name}'");
             report.fail(answered(answer.error_code, &name, &what, answer.error_message.as_deref()));
             continue;
         }

@@ -1,4 +1,4 @@
-//! `alluvium topic config`: the settings of topics, shown and changed.
+//! `alluvium topic config`: shows and changes topic configs.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ use super::{
         output::{Column, Report},
     },
     DescribeArgs,
-    named::topics_named,
+    named::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum ConfigCommand {
-    /// Show settings, all or some
+    /// Show topic settings
     Get(GetArgs),
-    /// Give topics values of their own
+    /// Set topic-level overrides
     Set(SetArgs),
-    /// Take values away, so that those of the broker hold again
+    /// Remove topic-level overrides, reverting to the broker defaults
     Unset(UnsetArgs),
 }
 
@@ -50,7 +50,7 @@ pub(in crate::cli) struct SetArgs {
     /// Settings, such as retention.ms=86400000
     #[arg(required = true, value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Check everything and change nothing
+    /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
 }
@@ -63,13 +63,12 @@ pub(in crate::cli) struct UnsetArgs {
     /// Settings, such as retention.ms
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Check everything and change nothing
+    /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
 }
 
 impl ConfigCommand {
-    /// The command's name in output.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Get(_) => "topic config get",
@@ -96,7 +95,7 @@ pub(super) async fn run(context: &Context, command: &ConfigCommand) -> Result<Ex
     }
 }
 
-/// Reads arguments of the form KEY=VALUE. An error shows the `example`.
+/// Parses `KEY=VALUE` arguments. `example` is used as the hint in errors.
 pub(in crate::cli) fn parse_changes<'a>(
     pairs: &'a [String],
     example: &str,
@@ -150,13 +149,13 @@ async fn show(
     report.print(&context.terminal)
 }
 
-/// The settings of each topic that is named, by their names.
+/// Fetches the configs of the matching topics, sorted by config name. Per-topic errors are added to `report`.
 async fn settings_of(
     client: &Client,
     topics: &[String],
     report: &mut Report,
 ) -> Result<Vec<(Arc<str>, Vec<DescribeConfigsResourceResult>)>, Failure> {
-    let (topics, missing) = topics_named(client, topics).await?;
+    let (topics, missing) = resolve_topics(client, topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     let mut found = Vec::new();
     for DescribeConfigsResult { error_code, error_message, resource_name: topic, mut configs, .. } in
@@ -175,7 +174,7 @@ async fn settings_of(
 
 fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -> Failure {
     let failure = Failure::usage(key, format!("topic '{topic}' has no setting '{key}'"));
-    // a broker's name for a setting leads to the topic's name for it, not to one with a similar spelling
+    // If `key` is a broker config, suggest its topic-level equivalent instead of the closest spelling.
     if let Err(of_broker @ SettingError::OfBroker { .. }) = TopicSetting::find(key) {
         return failure.hint(of_broker.to_string());
     }
@@ -185,29 +184,31 @@ fn unknown(topic: &str, key: &str, settings: &[DescribeConfigsResourceResult]) -
     }
 }
 
-/// Where a setting's value comes from.
+/// The display name of a Kafka config source code.
 fn source(number: i8) -> &'static str {
     match number {
-        TOPIC_ITSELF => "topic",
-        // of one broker, of all brokers, of its file
+        DYNAMIC_TOPIC_CONFIG => "topic",
+        // DYNAMIC_BROKER_CONFIG, DYNAMIC_DEFAULT_BROKER_CONFIG, STATIC_BROKER_CONFIG
         2..=4 => "broker",
         5 => "default",
         _ => "unknown",
     }
 }
 
-const TOPIC_ITSELF: i8 = 1;
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
 
-/// The value that applies if a topic has none of its own, as far as the broker says: it does not if the default is in another unit, such as
-/// `log.retention.hours` behind `retention.ms`.
+/// The value that applies without a topic-level override. `None` if the broker does not report it, which happens when
+/// the default uses another unit (`log.retention.hours` for `retention.ms`).
 fn inherited(setting: &DescribeConfigsResourceResult) -> Option<&str> {
     match setting.config_source {
-        TOPIC_ITSELF => setting.synonyms.iter().find(|other| other.source != TOPIC_ITSELF)?.value.as_deref(),
+        DYNAMIC_TOPIC_CONFIG => {
+            setting.synonyms.iter().find(|other| other.source != DYNAMIC_TOPIC_CONFIG)?.value.as_deref()
+        }
         _ => setting.value.as_deref(),
     }
 }
 
-/// Gives each setting of `changes` its value, or removes the topic's own value if there is none.
+/// Applies `changes` to the matching topics. A `None` value removes the topic-level override.
 async fn change(
     context: &Context,
     command: &'static str,
@@ -227,7 +228,7 @@ async fn change(
         ],
     );
     let mut before = settings_of(&client, std::slice::from_ref(topic), &mut report).await?;
-    // A broker may accept a setting that it does not know. For the user it is a typing mistake, so refuse it here.
+    // Reject unknown settings here: they are probably typos, and a broker may accept them silently.
     before.retain(|(topic, settings)| {
         let wrong = changes.iter().find(|(key, _)| !settings.iter().any(|setting| *setting.name == **key));
         wrong.into_iter().for_each(|(key, _)| report.fail(unknown(topic, key, settings)));

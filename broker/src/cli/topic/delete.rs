@@ -1,4 +1,4 @@
-//! `alluvium topic delete`: shows what goes, asks, deletes.
+//! `alluvium topic delete`: deletes topics after confirmation.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::{
         ask::ask,
         output::{Column, Report, count_of},
     },
-    named::topics_named,
+    named::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
@@ -26,7 +26,7 @@ pub(in crate::cli) struct DeleteArgs {
     /// Topics, or patterns such as 'orders.*'
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Show what would be deleted and delete nothing
@@ -34,15 +34,14 @@ pub(in crate::cli) struct DeleteArgs {
     dry_run: bool,
 }
 
-/// A topic that is to be deleted.
-struct Doomed {
+struct TopicToDelete {
     name: Arc<str>,
     partitions: usize,
-    /// `None` if a partition does not answer, which is no reason to keep the topic.
+    /// `None` if a partition is unavailable; the topic can still be deleted.
     records: Option<i64>,
 }
 
-impl Doomed {
+impl TopicToDelete {
     async fn new(client: &Client, topic: &MetadataTopic) -> Result<Self, Failure> {
         let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
         let partitions: Vec<TopicPartition> = topic
@@ -59,7 +58,7 @@ impl Doomed {
     }
 }
 
-/// A number of records in words.
+/// Formats a record count for a confirmation prompt.
 pub(super) fn records_of(records: Option<i64>) -> String {
     records.map_or("an unknown number of records".to_owned(), |records| match records {
         1 => "1 record".to_owned(),
@@ -78,35 +77,35 @@ pub(super) async fn run(context: &Context, arguments: &DeleteArgs) -> Result<Exi
             Column::left("RESULT", "result"),
         ],
     );
-    let (topics, missing) = topics_named(&client, &arguments.topics).await?;
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
-    let mut doomed = Vec::new();
+    let mut to_delete = Vec::new();
     for topic in client.metadata(Some(&topics)).await?.topics {
         if topic.error_code == 0 {
-            doomed.push(Doomed::new(&client, &topic).await?);
+            to_delete.push(TopicToDelete::new(&client, &topic).await?);
             continue;
         }
         let name = topic.name.as_deref().unwrap_or_default();
         report.fail(answered(topic.error_code, name, &format!("topic '{name}' was not deleted"), None));
     }
-    if !doomed.is_empty() && !client.may_delete_topics().await? {
+    if !to_delete.is_empty() && !client.may_delete_topics().await? {
         let message = "no topic was deleted: delete.topic.enable is false";
         return Err(Failure::kafka(73, "TOPIC_DELETION_DISABLED", "delete.topic.enable", message).into());
     }
-    if !doomed.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = doomed.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));
+    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+        let list = to_delete.iter().map(|topic| format!("{}: {}", topic.name, records_of(topic.records)));
         let question = format!(
             "Delete {} with {}? They cannot be restored.",
-            count_of(doomed.len(), "topic"),
-            records_of(doomed.iter().map(|topic| topic.records).sum()),
+            count_of(to_delete.len(), "topic"),
+            records_of(to_delete.iter().map(|topic| topic.records).sum()),
         );
         ask(list.collect(), question, "topics").await?;
     }
     let mut answers = Vec::new();
-    if !arguments.dry_run && !doomed.is_empty() {
-        answers = client.delete_topics(doomed.iter().map(|topic| &*topic.name)).await?;
+    if !arguments.dry_run && !to_delete.is_empty() {
+        answers = client.delete_topics(to_delete.iter().map(|topic| &*topic.name)).await?;
     }
-    for Doomed { name, partitions, records } in doomed {
+    for TopicToDelete { name, partitions, records } in to_delete {
         let answer = answers.iter().find(|answer| answer.name.as_deref() == Some(&name));
         if let Some(answer) = answer.filter(|answer| answer.error_code != 0) {
             let what = format!("topic '{name}' was not deleted");

@@ -1,6 +1,6 @@
-//! Topics as the command line names them: a name stands for itself, and `*` in a pattern for any characters.
+//! Matches topic arguments, which are exact names or patterns in which `*` matches any characters.
 //!
-//! No topic's name has a `*`, so a name is never taken for a pattern.
+//! Topic names cannot contain `*`, so a name is never mistaken for a pattern.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use alluvium_client::{
 };
 use alluvium_protocol::messages::metadata::MetadataTopic;
 
-/// Whether `text`, a name or a pattern, means the topic `name`.
-pub(in super::super) fn means(text: &str, name: &str) -> bool {
+/// Whether the name or pattern `text` matches `name`.
+pub(in super::super) fn matches_pattern(text: &str, name: &str) -> bool {
     let mut pieces = text.split('*');
     let Some(mut left) = name.strip_prefix(pieces.next().unwrap_or_default()) else { return false };
     let Some(last) = pieces.next_back() else { return left.is_empty() };
@@ -24,15 +24,15 @@ pub(in super::super) fn means(text: &str, name: &str) -> bool {
     left.ends_with(last)
 }
 
-/// Whether `text` means this topic. The cluster's own topics, such as `__consumer_offsets`, have to be named, or meant by a
-/// pattern that begins with `__`: `topic delete '*'` is about the user's topics.
-pub(super) fn means_topic(text: &str, topic: &MetadataTopic) -> bool {
-    means(text, topic.name.as_deref().unwrap_or_default())
+/// Whether `text` matches this topic. Internal topics such as `__consumer_offsets` match only their exact name or a
+/// pattern starting with `__`, so that `topic delete '*'` affects only user topics.
+pub(super) fn matches_topic(text: &str, topic: &MetadataTopic) -> bool {
+    matches_pattern(text, topic.name.as_deref().unwrap_or_default())
         && (!topic.is_internal || !text.contains('*') || text.starts_with("__"))
 }
 
-/// The failure if `text` means no topic.
-pub(super) fn nothing_named(text: &str) -> Failure {
+/// The error for a name or pattern that matches no topic.
+pub(super) fn no_matching_topic(text: &str) -> Failure {
     let message = match text.contains('*') {
         true => format!("no topic matches '{text}'"),
         false => format!("topic '{text}': no such topic"),
@@ -40,12 +40,11 @@ pub(super) fn nothing_named(text: &str) -> Failure {
     Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", text, message).hint("alluvium topic list")
 }
 
-/// The names of the topics that are meant, each once: names as they are given, whether there is such a topic or not, and
-/// the topics of each pattern; the failures are of patterns that match none.
+/// Expands patterns to topic names and removes duplicates. Exact names are kept without checking that they exist. Also
+/// returns a failure for each pattern that matches nothing.
 ///
-/// # Errors
-/// No broker answers; none is asked where there is no pattern.
-pub(in super::super) async fn topics_named(
+/// Contacts a broker only if there is a pattern.
+pub(in super::super) async fn resolve_topics(
     client: &Client,
     given: &[String],
 ) -> Result<(Vec<Arc<str>>, Vec<Failure>), Failure> {
@@ -55,19 +54,19 @@ pub(in super::super) async fn topics_named(
     };
     let (mut names, mut failures): (Vec<Arc<str>>, _) = (Vec::new(), Vec::new());
     for text in given {
-        let mut meant: Vec<Arc<str>> = match text.contains('*') {
+        let mut matched: Vec<Arc<str>> = match text.contains('*') {
             true => all
                 .iter()
-                .filter(|topic| means_topic(text, topic))
+                .filter(|topic| matches_topic(text, topic))
                 .filter_map(|topic| topic.name.as_deref().map(Arc::from))
                 .collect(),
             false => vec![text.as_str().into()],
         };
-        if meant.is_empty() {
-            failures.push(nothing_named(text));
+        if matched.is_empty() {
+            failures.push(no_matching_topic(text));
         }
-        meant.sort();
-        names.extend(meant);
+        matched.sort();
+        names.extend(matched);
     }
     let mut seen = std::collections::HashSet::new();
     names.retain(|name| seen.insert(Arc::clone(name)));
@@ -79,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_means_itself_and_a_star_any_characters() {
-        for (text, means_it, means_not) in [
+    fn names_match_exactly_and_star_matches_anything() {
+        for (text, matching, not_matching) in [
             ("orders", &["orders"][..], &["orders.eu", "order", "", "Orders"][..]),
             ("orders.*", &["orders.", "orders.eu", "orders.eu.1"], &["orders", "orders-eu", "my.orders.eu"]),
             ("*", &["a", "a.b", ""], &[]),
@@ -88,15 +87,15 @@ mod tests {
             ("a*b*c", &["abc", "a1b2c", "abbcc", "acbc"], &["acb", "ab", "abcd"]),
             ("a*a", &["aa", "aba"], &["a"]),
             ("a**b", &["ab", "axb"], &["a"]),
-            // other characters of regular expressions and shells mean nothing
+            // Other regex and glob metacharacters are literal.
             ("a.c", &["a.c"], &["abc"]),
             ("a?", &[], &["ab"]),
         ] {
-            for name in means_it {
-                assert!(means(text, name), "{text} means {name}");
+            for name in matching {
+                assert!(matches_pattern(text, name), "{text} means {name}");
             }
-            for name in means_not {
-                assert!(!means(text, name), "{text} does not mean {name}");
+            for name in not_matching {
+                assert!(!matches_pattern(text, name), "{text} does not mean {name}");
             }
         }
     }

@@ -26,7 +26,7 @@ use super::{
         notice::note,
         output::{Column, Report, count_of},
     },
-    named::topics_named,
+    named::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
@@ -58,7 +58,8 @@ struct Change {
     is_running: bool,
 }
 
-/// Raft needs both of two replicas, whatever `min.insync.replicas` says. Users of Kafka do not expect that.
+/// Warns about replication factor 2: a Raft majority needs both replicas, regardless of `min.insync.replicas`, which
+/// surprises Kafka users.
 pub(super) fn warn_of_two(context: &Context, topic: &str, factor: i16) {
     if factor == 2 {
         context.terminal.warn(&format!(
@@ -78,7 +79,7 @@ async fn eligible(client: &Client, metadata: &MetadataResponse) -> Result<BTreeS
     Ok(eligible)
 }
 
-/// The replicas that the running reassignments lead to.
+/// The target replicas of each reassignment in progress.
 async fn targets(client: &Client) -> Result<BTreeMap<TopicPartition, Vec<i32>>, Failure> {
     let mut targets = BTreeMap::new();
     for topic in client.moving().await? {
@@ -92,14 +93,15 @@ async fn targets(client: &Client) -> Result<BTreeMap<TopicPartition, Vec<i32>>, 
     Ok(targets)
 }
 
-/// Plans each topic as a whole, or reports why it cannot change.
+/// Plans the new replicas of every partition. If any partition of a topic cannot change, the whole topic is skipped and
+/// reported.
 async fn plan(
     client: &Client,
     topics: &[Arc<str>],
     factor: usize,
     report: &mut Report,
 ) -> Result<Vec<Change>, Failure> {
-    // in this order, so that a reassignment that completes in between is still seen as running
+    // Fetch reassignments before metadata, so that one that completes in between is still treated as running.
     let (targets, metadata) = (targets(client).await?, client.metadata(None).await?);
     let mut planner = Planner::new(&metadata, eligible(client, &metadata).await?);
     let by_name: BTreeMap<_, _> =
@@ -150,7 +152,8 @@ impl Change {
     }
 }
 
-/// Asks for the reassignments, also those that change no replica: a topic would otherwise grow back after a recovery. Those that are rejected go into the report, and are returned.
+/// Submits the reassignments, including those that change no replica; otherwise a topic that shrank in a recovery would
+/// grow back to its old replication factor. Returns the rejected partitions and adds them to `report`.
 async fn submit(
     client: &Client,
     changes: &[Change],
@@ -186,7 +189,8 @@ async fn wait_for(client: &Client, changes: &[Change], factor: usize) -> Result<
     let topics = Vec::from_iter(BTreeSet::from_iter(wanted.iter().map(|it| Arc::clone(&it.topic))));
     let mut reported = Instant::now();
     loop {
-        // in this order, because a partition has its new replicas from the start of its reassignment
+        // Fetch metadata before reassignments: metadata lists new replicas as soon as a reassignment starts, so it does
+        // not prove completion.
         let (metadata, running) = (client.metadata(Some(&topics)).await?, targets(client).await?);
         let mut left = 0;
         for topic in &metadata.topics {
@@ -221,7 +225,7 @@ pub(super) async fn run(context: &Context, arguments: &ReplicationArgs) -> Resul
         Column::left("RESULT", "result"),
     ];
     let mut report = Report::new("topic set-replication", &columns);
-    let (topics, missing) = topics_named(&client, &arguments.topics).await?;
+    let (topics, missing) = resolve_topics(&client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     let factor = usize::from(arguments.replication_factor.unsigned_abs());
     let mut changes = plan(&client, &topics, factor, &mut report).await?;

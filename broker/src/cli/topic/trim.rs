@@ -1,4 +1,4 @@
-//! `alluvium topic trim`: deletes the oldest records of partitions, after it has shown how many and asked.
+//! `alluvium topic trim`: deletes the oldest records of partitions after confirmation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +19,8 @@ use super::{
     },
     check_reached,
     delete::records_of,
-    named::topics_named,
-    place,
+    log_position,
+    named::resolve_topics,
 };
 use crate::cli::error::CommandError;
 
@@ -35,7 +35,7 @@ pub(in crate::cli) struct TrimArgs {
     /// Only these partitions [default: all]
     #[arg(short, long, value_name = "N,..", value_delimiter = ',')]
     partitions: Vec<i32>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Show what would be deleted and delete nothing
@@ -45,7 +45,7 @@ pub(in crate::cli) struct TrimArgs {
 
 impl TrimArgs {
     fn bound(&self, now_ms: i64) -> Result<Bound, Failure> {
-        place("--before", &self.before, now_ms)
+        log_position("--before", &self.before, now_ms)
             .map_err(|failure| failure.hint("1000, @2026-02-14, @-7d, -1000 or end"))
     }
 }
@@ -75,25 +75,25 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
     let lost = |partition: &TopicPartition, then: i64| {
         then - starts.get(partition).map_or(then, |(start, _)| *start)
     };
-    let doomed: BTreeMap<TopicPartition, i64> = then
+    let to_delete: BTreeMap<TopicPartition, i64> = then
         .iter()
         .filter(|(partition, then)| lost(partition, **then) > 0)
         .map(|(partition, then)| (partition.clone(), *then))
         .collect();
-    if !doomed.is_empty() && !arguments.yes && !arguments.dry_run {
-        let list = doomed
+    if !to_delete.is_empty() && !arguments.yes && !arguments.dry_run {
+        let list = to_delete
             .iter()
             .map(|(partition, then)| format!("{partition}: {}", records_of(Some(lost(partition, *then)))));
         let question = format!(
             "Delete {} from the start of {}? They cannot be restored.",
-            records_of(Some(doomed.iter().map(|(partition, then)| lost(partition, *then)).sum())),
-            count_of(doomed.len(), "partition"),
+            records_of(Some(to_delete.iter().map(|(partition, then)| lost(partition, *then)).sum())),
+            count_of(to_delete.len(), "partition"),
         );
         ask(list.collect(), question, "records").await?;
     }
     let mut answers = BTreeMap::new();
-    if !doomed.is_empty() && !arguments.dry_run {
-        answers = client.delete_records(&doomed).await?;
+    if !to_delete.is_empty() && !arguments.dry_run {
+        answers = client.delete_records(&to_delete).await?;
     }
     for (partition, then) in then {
         let then = match answers.remove(&partition) {
@@ -121,14 +121,14 @@ pub(super) async fn run(context: &Context, arguments: &TrimArgs) -> Result<Exit,
     report.print(&context.terminal)
 }
 
-/// Start and end of the partitions that are meant. Topics whose records a broker never deletes already fail here, so that a dry run
-/// reports them, too.
+/// Fetches the start and end offsets of the selected partitions. Compact-only and internal topics, which the broker
+/// would reject, fail here so that `--dry-run` reports them too.
 async fn partitions(
     client: &Client,
     arguments: &TrimArgs,
     report: &mut Report,
 ) -> Result<BTreeMap<TopicPartition, (i64, i64)>, Failure> {
-    let (mut topics, missing) = topics_named(client, &arguments.topics).await?;
+    let (mut topics, missing) = resolve_topics(client, &arguments.topics).await?;
     missing.into_iter().for_each(|failure| report.fail(failure));
     let mut partitions = Vec::new();
     let mut refused = BTreeSet::new();
@@ -150,7 +150,7 @@ async fn partitions(
         if topic.error_code != 0 {
             report.fail(answered(topic.error_code, name, &what, None));
         } else if topic.is_internal {
-            report.fail(answered(17, name, &what, Some("it is the cluster's own")));
+            report.fail(answered(17, name, &what, Some("it is an internal topic")));
         } else {
             let has = |partition: i32| topic.partitions.iter().any(|has| has.partition_index == partition);
             for partition in arguments.partitions.iter().filter(|partition| !has(**partition)) {

@@ -1,5 +1,5 @@
-//! Hanging transactions: open in a partition, and over or unknown for their coordinator. A recovery that loses a marker leaves one, and it
-//! holds back consumers with `read_committed` for ever.
+//! Finds and aborts hanging transactions: those still open in a partition but completed or unknown at the coordinator.
+//! One can result from a recovery that loses a transaction marker, and it blocks `read_committed` consumers forever.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,11 +41,11 @@ struct Open {
     start_offset: i64,
 }
 
-/// How long a partition without a leader is waited for. Just after a recovery, a broker may not know the new leaders yet.
+/// How long to wait for leaderless partitions. Just after a recovery, a broker may not know the new leaders yet.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// The open transactions, and the names of the partitions that have no leader to ask.
-async fn look_once(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
+/// Lists the open transactions in all partitions, and the names of leaderless partitions, which cannot be checked.
+async fn list_open_transactions(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
     let mut by_leader: BTreeMap<i32, BTreeMap<Str, Vec<i32>>> = BTreeMap::new();
     let mut offline = Vec::new();
     for topic in client.metadata(None).await?.topics {
@@ -102,11 +102,11 @@ async fn look_once(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Fai
     Ok((open, offline))
 }
 
-/// [`look_once`], repeated while leaders change.
+/// Like `list_open_transactions`, but retries while leaders are changing.
 async fn open_in_partitions(client: &Client) -> Result<(BTreeSet<Open>, Vec<String>), Failure> {
     let begun = Instant::now();
     loop {
-        let found = look_once(client).await;
+        let found = list_open_transactions(client).await;
         let wait = match &found {
             Ok((_, offline)) if offline.is_empty() => Duration::ZERO,
             Ok(_) => LEADER_WAIT.min(client.timeout()),
@@ -119,14 +119,15 @@ async fn open_in_partitions(client: &Client) -> Result<(BTreeSet<Open>, Vec<Stri
     }
 }
 
-/// A coordinator knows of a partition from before the first record until after the marker. So a transaction hangs if it is open both
-/// before and after the coordinators have said that they do not know it.
-/// Also returns the partitions that could not be checked.
+/// Finds hanging transactions, and also returns the partitions that could not be checked. A coordinator tracks a
+/// partition from before the transaction's first record until after its marker. So a transaction is hanging if the
+/// coordinators do not list it and it is open in the partition both before and after that query.
 async fn hanging(client: &Client) -> Result<(BTreeSet<Open>, BTreeSet<String>), Failure> {
     let (mut open, offline) = open_in_partitions(client).await?;
     let request =
         ListTransactionsRequest { state_filters: OPEN.map(Str::from_static).into(), ..Default::default() };
-    let (responses, failures) = client.ask_each(&request, "transactions", |it| it.error_code).await?;
+    let (responses, failures) =
+        client.request_all_brokers(&request, "transactions", |it| it.error_code).await?;
     if let Some(failure) = failures.into_iter().next() {
         return Err(failure);
     }
@@ -186,7 +187,7 @@ pub(super) async fn abort(
     });
     let is_real = consent.allows("Abort", shown.collect(), "transaction").await?;
     if is_real && !found.is_empty() {
-        // one may have ended while the user was asked
+        // Check again: a transaction may have ended during the confirmation prompt.
         let (still_hanging, offline) = hanging(client).await?;
         found = &found & &still_hanging;
         unchecked.extend(offline);

@@ -1,15 +1,15 @@
-//! Incremental fetch sessions (KIP-227): a client names all its partitions once, then only what changed.
+//! Incremental fetch sessions (KIP-227): a client lists all its partitions once, then sends only changes.
 //!
 //! ```text
-//! request (id, epoch)      means                          answered by
-//! (0, 0)                   full, make a session           all partitions, the new id (0 where there is no slot)
-//! (0, -1)                  full, no session               all partitions, id 0
-//! (id, 0), (id, -1)        full, the session ends         as (0, 0), (0, -1)
-//! (id, n), n = next        what changed of the session    partitions with something new; 70 unknown id, 71 other epoch
+//! request (id, epoch)   meaning                      response
+//! (0, 0)                full fetch, new session      all partitions, the new ID (0 if the cache is full)
+//! (0, -1)               full fetch, no session       all partitions, ID 0
+//! (id, 0), (id, -1)     full fetch, close session    as for (0, 0), (0, -1)
+//! (id, next epoch)      incremental fetch            only partitions that changed
 //! ```
-//! A session's partitions are served in order, and one that had records goes to the end, so that none starves. When all
-//! slots are taken, a new session evicts one that was idle for two minutes, or else a smaller one. A session that would keep
-//! many partitions that do not exist is not made, or ends: the client is then served without a session.
+//! A session's partitions are read in order. A partition that returned records moves to the end, so that none
+//! starves. When the cache is full, a new session evicts one that has been idle for two minutes, or else a smaller
+//! one. A session with many unknown partitions is not cached, and the client falls back to full fetches.
 
 use std::{
     collections::{BTreeMap, HashMap, hash_map::Entry},
@@ -23,36 +23,36 @@ use alluvium_protocol::{
 use alluvium_service::{clock::entropy, topics::MAX_NAME};
 use uuid::Uuid;
 
-/// A session that was not used for so many milliseconds makes room for any other.
+/// A session idle for this long can be evicted by a new session of any size.
 const IDLE_MS: i64 = 120_000;
-/// Most partitions that do not exist in a session. A name that no topic can have is not kept at all. So the size of a session is bounded
-/// by what the cluster has.
+/// Maximum number of unknown partitions in a session. Overlong topic names are never cached either, so a session's size
+/// is bounded by the partitions that exist in the cluster.
 const MAX_UNKNOWN: usize = 64;
 
-/// A topic as clients name it: by name up to version 12, by id from 13 on.
+/// Identifies a topic in a Fetch request: by name up to version 12, by ID from version 13.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Named {
-    /// The topic's name; empty where it is named by id.
+pub struct TopicKey {
+    /// Empty if the topic is identified by ID.
     pub name: Str,
-    /// The topic's id; nil where it is named by name.
+    /// Nil if the topic is identified by name.
     pub topic_id: Uuid,
 }
 
-/// What a client wants of one partition.
+/// One partition to fetch.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Of which topic: one for all its partitions, as a name may be long and partitions many.
-    pub topic: Arc<Named>,
-    /// Which partition, from where, how much, and which epochs the client knows.
+    /// Shared by all partitions of the topic, to avoid copying a long name many times.
+    pub topic: Arc<TopicKey>,
+    /// The partition index, fetch offset, byte limit and epochs sent by the client.
     pub wanted: FetchPartition,
-    /// Its position in the order of its session.
-    place: u64,
+    /// The partition's position in the session's read order.
+    position: u64,
 }
 
-/// A request's partitions, joined with those of its session.
+/// A request's partitions, merged with those cached in its session.
 #[derive(Debug)]
-pub struct Begun {
-    /// In the order in which they are served.
+pub struct FetchContext {
+    /// The partitions in read order.
     pub targets: Vec<Target>,
     kind: Kind,
 }
@@ -64,7 +64,7 @@ enum Kind {
     Incremental { id: i32 },
 }
 
-/// All sessions.
+/// The fetch session cache.
 #[derive(Debug)]
 pub struct Sessions {
     slots: usize,
@@ -76,20 +76,20 @@ struct Session {
     by_id: bool,
     next_epoch: i32,
     used_ms: i64,
-    partitions: BTreeMap<u64, Member>,
-    places: HashMap<Arc<Named>, HashMap<i32, u64>>,
-    next_place: u64,
+    partitions: BTreeMap<u64, CachedPartition>,
+    positions: HashMap<Arc<TopicKey>, HashMap<i32, u64>>,
+    next_position: u64,
 }
 
 #[derive(Debug)]
-struct Member {
+struct CachedPartition {
     target: Target,
     /// High watermark and log start that were last sent to the client.
-    told: (i64, i64),
+    last_sent: (i64, i64),
 }
 
-impl Begun {
-    /// The session for an answer that names no partition, and so makes and changes none.
+impl FetchContext {
+    /// The session ID for an empty (throttled) response, which neither creates nor updates a session.
     pub fn session_id(&self) -> i32 {
         if let Kind::Incremental { id } = self.kind { id } else { 0 }
     }
@@ -102,79 +102,80 @@ impl Session {
             next_epoch: 1,
             used_ms: now_ms,
             partitions: BTreeMap::new(),
-            places: HashMap::new(),
-            next_place: 0,
+            positions: HashMap::new(),
+            next_position: 0,
         }
     }
 
-    /// The session's own copy of a topic's name and id.
-    fn named(&self, name: &Str, topic_id: Uuid) -> Arc<Named> {
-        let named = Named { name: name.clone(), topic_id };
-        match self.places.get_key_value(&named) {
+    /// Returns the session's shared key for a topic, or a new key if the topic is not in the session.
+    fn topic_key(&self, name: &Str, topic_id: Uuid) -> Arc<TopicKey> {
+        let topic_key = TopicKey { name: name.clone(), topic_id };
+        match self.positions.get_key_value(&topic_key) {
             Some((known, _)) => Arc::clone(known),
-            // A copy: a slice would keep the whole buffer that the request came in.
-            None => Arc::new(Named { name: Str::from(&**name), ..named }),
+            // Copy the name, because a slice would keep the whole request buffer alive.
+            None => Arc::new(TopicKey { name: Str::from(&**name), ..topic_key }),
         }
     }
 
-    /// Adds a partition behind all others.
-    fn put(&mut self, topic: Arc<Named>, wanted: FetchPartition, told: (i64, i64)) {
-        let place = self.next_place;
-        self.next_place += 1;
-        self.places.entry(Arc::clone(&topic)).or_default().insert(wanted.partition, place);
-        self.partitions.insert(place, Member { target: Target { topic, wanted, place }, told });
+    /// Appends a partition to the end of the read order.
+    fn put(&mut self, topic: Arc<TopicKey>, wanted: FetchPartition, last_sent: (i64, i64)) {
+        let position = self.next_position;
+        self.next_position += 1;
+        self.positions.entry(Arc::clone(&topic)).or_default().insert(wanted.partition, position);
+        self.partitions
+            .insert(position, CachedPartition { target: Target { topic, wanted, position }, last_sent });
     }
 
     /// Applies the changes of an incremental request.
     fn update(&mut self, request: &FetchRequest) {
         for topic in &request.forgotten_topics {
-            let named = Named { name: topic.name.clone(), topic_id: topic.topic_id };
-            let Some(places) = self.places.get_mut(&named) else { continue };
+            let topic_key = TopicKey { name: topic.name.clone(), topic_id: topic.topic_id };
+            let Some(positions) = self.positions.get_mut(&topic_key) else { continue };
             for partition in &topic.partitions {
-                if let Some(place) = places.remove(partition) {
-                    self.partitions.remove(&place);
+                if let Some(position) = positions.remove(partition) {
+                    self.partitions.remove(&position);
                 }
             }
-            if places.is_empty() {
-                self.places.remove(&named);
+            if positions.is_empty() {
+                self.positions.remove(&topic_key);
             }
         }
         for topic in &request.topics {
-            // Look the topic up once for all its partitions: that costs more the longer its name is.
-            let named = self.named(&topic.name, topic.topic_id);
-            let mut places = self.places.remove(&named).unwrap_or_default();
+            // Look up the topic once rather than per partition, because hashing a long name is expensive.
+            let topic_key = self.topic_key(&topic.name, topic.topic_id);
+            let mut positions = self.positions.remove(&topic_key).unwrap_or_default();
             for wanted in &topic.partitions {
-                let known = places.get(&wanted.partition).and_then(|place| self.partitions.get_mut(place));
+                let known =
+                    positions.get(&wanted.partition).and_then(|position| self.partitions.get_mut(position));
                 match known {
-                    Some(member) => member.target.wanted = wanted.clone(),
+                    Some(cached) => cached.target.wanted = wanted.clone(),
                     None => {
-                        let place = self.next_place;
-                        self.next_place += 1;
-                        places.insert(wanted.partition, place);
-                        let target = Target { topic: Arc::clone(&named), wanted: wanted.clone(), place };
-                        self.partitions.insert(place, Member { target, told: (-1, -1) });
+                        let position = self.next_position;
+                        self.next_position += 1;
+                        positions.insert(wanted.partition, position);
+                        let target =
+                            Target { topic: Arc::clone(&topic_key), wanted: wanted.clone(), position };
+                        self.partitions.insert(position, CachedPartition { target, last_sent: (-1, -1) });
                     }
                 }
             }
-            if !places.is_empty() {
-                self.places.insert(named, places);
+            if !positions.is_empty() {
+                self.positions.insert(topic_key, positions);
             }
         }
     }
 }
 
 impl Sessions {
-    /// Room for `slots` sessions.
+    /// Creates a cache for at most `slots` sessions.
     pub fn new(slots: usize) -> Self {
         Self { slots, sessions: Mutex::default() }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.lock().len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -183,16 +184,18 @@ impl Sessions {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Finds (or ends) the session that a request names, and joins its partitions with the request's.
+    /// Starts a fetch. An incremental request is merged into its session; a full request closes the session it refers
+    /// to.
     ///
     /// # Errors
-    /// 70 and 71 as in the table above; 106 if only one of session and request names topics by id.
-    pub fn begin(&self, request: &FetchRequest, by_id: bool, now_ms: i64) -> Result<Begun, ErrorCode> {
+    /// FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH, or FETCH_SESSION_TOPIC_ID_ERROR if the session and the
+    /// request disagree on whether to use topic IDs.
+    pub fn begin(&self, request: &FetchRequest, by_id: bool, now_ms: i64) -> Result<FetchContext, ErrorCode> {
         let mut sessions = self.lock();
         if request.session_epoch == 0 || request.session_epoch == -1 {
             sessions.remove(&request.session_id);
             let kind = if request.session_epoch == 0 { Kind::New { by_id } } else { Kind::Sessionless };
-            return Ok(Begun { targets: targets(request), kind });
+            return Ok(FetchContext { targets: targets(request), kind });
         }
         let session = sessions.get_mut(&request.session_id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != request.session_epoch {
@@ -204,29 +207,36 @@ impl Sessions {
         session.update(request);
         if session.partitions.is_empty() {
             sessions.remove(&request.session_id);
-            return Ok(Begun { targets: Vec::new(), kind: Kind::Sessionless });
+            return Ok(FetchContext { targets: Vec::new(), kind: Kind::Sessionless });
         }
         session.next_epoch = if session.next_epoch == i32::MAX { 1 } else { session.next_epoch + 1 };
         session.used_ms = now_ms;
-        let targets = session.partitions.values().map(|member| member.target.clone()).collect();
-        Ok(Begun { targets, kind: Kind::Incremental { id: request.session_id } })
+        let targets = session.partitions.values().map(|cached| cached.target.clone()).collect();
+        Ok(FetchContext { targets, kind: Kind::Incremental { id: request.session_id } })
     }
 
-    /// Ends a request: remembers what its answers contain, and returns which of them to send, and the session's id. `answers` are those of
-    /// the targets, in order.
-    pub fn finish(&self, begun: Begun, answers: &[PartitionRecords], now_ms: i64) -> (Vec<bool>, i32) {
-        match begun.kind {
+    /// Completes a fetch by recording its results in the session. Returns which partitions to include in the response,
+    /// and the session ID. `answers` has one entry per target, in the same order.
+    pub fn finish(
+        &self,
+        fetch_context: FetchContext,
+        answers: &[PartitionRecords],
+        now_ms: i64,
+    ) -> (Vec<bool>, i32) {
+        match fetch_context.kind {
             Kind::Sessionless => (vec![true; answers.len()], 0),
             Kind::New { by_id } => {
-                (vec![true; answers.len()], self.create(&begun.targets, by_id, answers, now_ms))
+                (vec![true; answers.len()], self.create(&fetch_context.targets, by_id, answers, now_ms))
             }
             Kind::Incremental { id } => {
                 let mut sessions = self.lock();
-                // The session ended or was evicted meanwhile. The client learns that from its next request.
+                // The session was closed or evicted during the fetch. The client finds out on its next request.
                 let Some(session) = sessions.get_mut(&id) else { return (vec![true; answers.len()], id) };
-                let targets = begun.targets.iter().zip(answers);
-                let send = targets.map(|(target, answer)| session.tell(target.place, answer)).collect();
-                if is_unknown(&begun.targets, answers) {
+                let targets = fetch_context.targets.iter().zip(answers);
+                let send = targets
+                    .map(|(target, answer)| session.record_response(target.position, answer))
+                    .collect();
+                if has_too_many_unknown(&fetch_context.targets, answers) {
                     sessions.remove(&id);
                 }
                 (send, id)
@@ -235,7 +245,7 @@ impl Sessions {
     }
 
     fn create(&self, targets: &[Target], by_id: bool, answers: &[PartitionRecords], now_ms: i64) -> i32 {
-        if targets.is_empty() || is_unknown(targets, answers) {
+        if targets.is_empty() || has_too_many_unknown(targets, answers) {
             return 0;
         }
         let mut sessions = self.lock();
@@ -250,12 +260,14 @@ impl Sessions {
         };
         let mut session = Session::new(by_id, now_ms);
         for (target, answer) in targets.iter().zip(answers) {
-            let named = session.named(&target.topic.name, target.topic.topic_id);
-            // A partition that is named twice is in the session once, as it was named last.
-            if let Some(place) = session.places.get(&named).and_then(|it| it.get(&target.wanted.partition)) {
-                session.partitions.remove(place);
+            let topic_key = session.topic_key(&target.topic.name, target.topic.topic_id);
+            // If a partition is listed twice, the last entry wins.
+            if let Some(position) =
+                session.positions.get(&topic_key).and_then(|it| it.get(&target.wanted.partition))
+            {
+                session.partitions.remove(position);
             }
-            session.put(named, target.wanted.clone(), (answer.high_watermark, answer.log_start_offset));
+            session.put(topic_key, target.wanted.clone(), (answer.high_watermark, answer.log_start_offset));
         }
         sessions.insert(id, session);
         id
@@ -263,20 +275,20 @@ impl Sessions {
 }
 
 impl Session {
-    /// Whether an answer has something that the client does not know yet; if so, remembers it as sent.
-    fn tell(&mut self, place: u64, answer: &PartitionRecords) -> bool {
-        let Some(member) = self.partitions.get_mut(&place) else { return true };
+    /// Records the offsets in a partition's response. Returns whether it has anything new and so must be sent.
+    fn record_response(&mut self, position: u64, answer: &PartitionRecords) -> bool {
+        let Some(cached) = self.partitions.get_mut(&position) else { return true };
         let now = (answer.high_watermark, answer.log_start_offset);
-        let changed = member.told != now;
-        member.told = now;
+        let changed = cached.last_sent != now;
+        cached.last_sent = now;
         if answer.error_code != 0 {
-            // As in Kafka, an error resets this, so that the next answer is sent in any case.
-            member.told = (-1, -1);
+            // As in Kafka, an error resets the cached offsets, so that the next response always includes the partition.
+            cached.last_sent = (-1, -1);
             return true;
         }
         if !answer.records.is_empty() {
-            if let Some(Member { target, told }) = self.partitions.remove(&place) {
-                self.put(target.topic, target.wanted, told);
+            if let Some(CachedPartition { target, last_sent }) = self.partitions.remove(&position) {
+                self.put(target.topic, target.wanted, last_sent);
             }
             return true;
         }
@@ -284,20 +296,21 @@ impl Session {
     }
 }
 
-/// Of a partition that is named more than once, keeps the last entry, at the place of the first, as Kafka does.
+/// Lists the partitions of a full fetch. As in Kafka, a duplicated partition takes the values of its last entry and the
+/// position of its first.
 fn targets(request: &FetchRequest) -> Vec<Target> {
-    let mut places: HashMap<_, HashMap<i32, usize>> = HashMap::new();
+    let mut positions: HashMap<_, HashMap<i32, usize>> = HashMap::new();
     let mut targets = Vec::new();
     for topic in &request.topics {
-        let named = Arc::new(Named { name: topic.name.clone(), topic_id: topic.topic_id });
+        let topic_key = Arc::new(TopicKey { name: topic.name.clone(), topic_id: topic.topic_id });
         // A name may be long, so it is hashed once for all its partitions.
-        let places = places.entry(Arc::clone(&named)).or_default();
+        let positions = positions.entry(Arc::clone(&topic_key)).or_default();
         for wanted in &topic.partitions {
-            let target = Target { topic: Arc::clone(&named), wanted: wanted.clone(), place: 0 };
-            match places.entry(wanted.partition) {
-                Entry::Occupied(place) => targets[*place.get()] = target,
-                Entry::Vacant(place) => {
-                    place.insert(targets.len());
+            let target = Target { topic: Arc::clone(&topic_key), wanted: wanted.clone(), position: 0 };
+            match positions.entry(wanted.partition) {
+                Entry::Occupied(position) => targets[*position.get()] = target,
+                Entry::Vacant(position) => {
+                    position.insert(targets.len());
                     targets.push(target);
                 }
             }
@@ -306,8 +319,8 @@ fn targets(request: &FetchRequest) -> Vec<Target> {
     targets
 }
 
-/// Whether so many of the partitions do not exist that their session is not kept.
-fn is_unknown(targets: &[Target], answers: &[PartitionRecords]) -> bool {
+/// Whether a session must not be cached because it has too many unknown partitions or an overlong topic name.
+fn has_too_many_unknown(targets: &[Target], answers: &[PartitionRecords]) -> bool {
     let codes =
         [ErrorCode::UnknownTopicOrPartition, ErrorCode::UnknownTopicId, ErrorCode::TopicAuthorizationFailed]
             .map(ErrorCode::number);
@@ -315,7 +328,8 @@ fn is_unknown(targets: &[Target], answers: &[PartitionRecords]) -> bool {
     unknown > MAX_UNKNOWN || targets.iter().any(|target| target.topic.name.len() > MAX_NAME)
 }
 
-/// Whether there is room for a session of this many partitions, if need be by evicting another.
+/// Ensures a free slot for a session with this many partitions, evicting another if needed. Returns false if none can
+/// be evicted.
 fn make_room(sessions: &mut HashMap<i32, Session>, slots: usize, partitions: usize, now_ms: i64) -> bool {
     if sessions.len() < slots {
         return true;
@@ -364,56 +378,59 @@ mod tests {
         PartitionRecords { high_watermark, log_start_offset: 0, ..PartitionRecords::default() }
     }
 
-    fn served(begun: &Begun) -> Vec<i32> {
-        begun.targets.iter().map(|target| target.wanted.partition).collect()
+    fn served(fetch_context: &FetchContext) -> Vec<i32> {
+        fetch_context.targets.iter().map(|target| target.wanted.partition).collect()
     }
 
     fn create(sessions: &Sessions, partitions: &[i32], now_ms: i64) -> i32 {
-        let begun = sessions.begin(&request(0, 0, partitions), false, now_ms).unwrap();
+        let fetch_context = sessions.begin(&request(0, 0, partitions), false, now_ms).unwrap();
         let answers = vec![answer(0); partitions.len()];
-        sessions.finish(begun, &answers, now_ms).1
+        sessions.finish(fetch_context, &answers, now_ms).1
     }
 
     /// Proves: F15.
     #[test]
-    fn an_incremental_answer_holds_what_changed_and_partitions_with_records_rotate() {
+    fn incremental_response_has_only_changes_and_partitions_with_records_rotate() {
         let sessions = Sessions::new(10);
         let id = create(&sessions, &[0, 1, 2], 0);
         assert!(id > 0);
-        let begun = sessions.begin(&request(id, 1, &[]), false, 0).unwrap();
-        assert_eq!(served(&begun), [0, 1, 2]);
+        let fetch_context = sessions.begin(&request(id, 1, &[]), false, 0).unwrap();
+        assert_eq!(served(&fetch_context), [0, 1, 2]);
         let mut with_records = answer(5);
         with_records.records.0.push(log_store::LogSlice::Bytes("x".into()));
-        let (send, same) = sessions.finish(begun, &[with_records, answer(0), answer(1)], 0);
+        let (send, same) = sessions.finish(fetch_context, &[with_records, answer(0), answer(1)], 0);
         assert_eq!((send, same), (vec![true, false, true], id));
-        let begun = sessions.begin(&request(id, 2, &[]), false, 0).unwrap();
-        assert_eq!(served(&begun), [1, 2, 0]);
-        assert_eq!(sessions.finish(begun, &[answer(0), answer(1), answer(5)], 0).0, [false; 3]);
+        let fetch_context = sessions.begin(&request(id, 2, &[]), false, 0).unwrap();
+        assert_eq!(served(&fetch_context), [1, 2, 0]);
+        assert_eq!(sessions.finish(fetch_context, &[answer(0), answer(1), answer(5)], 0).0, [false; 3]);
         let mut forget = request(id, 3, &[7]);
         forget.forgotten_topics =
             vec![ForgottenTopic { name: "t".into(), partitions: vec![1, 9], ..ForgottenTopic::default() }];
-        let begun = sessions.begin(&forget, false, 0).unwrap();
-        assert_eq!(served(&begun), [2, 0, 7]);
+        let fetch_context = sessions.begin(&forget, false, 0).unwrap();
+        assert_eq!(served(&fetch_context), [2, 0, 7]);
         let failed = PartitionRecords { error_code: 3, ..answer(-1) };
         assert_eq!(
-            sessions.finish(begun, &[answer(1), answer(5), failed.clone()], 0).0,
+            sessions.finish(fetch_context, &[answer(1), answer(5), failed.clone()], 0).0,
             [false, false, true]
         );
-        let begun = sessions.begin(&request(id, 4, &[]), false, 0).unwrap();
-        assert_eq!(sessions.finish(begun, &[answer(1), answer(5), failed], 0).0, [false, false, true]);
+        let fetch_context = sessions.begin(&request(id, 4, &[]), false, 0).unwrap();
+        assert_eq!(
+            sessions.finish(fetch_context, &[answer(1), answer(5), failed], 0).0,
+            [false, false, true]
+        );
     }
 
     /// Proves: F14.
     #[test]
-    fn unknown_ids_other_epochs_and_mixed_names_have_their_codes() {
+    fn unknown_session_wrong_epoch_and_topic_id_mismatch_return_errors() {
         let sessions = Sessions::new(10);
         let id = create(&sessions, &[0], 0);
         let code = |request: &FetchRequest, by_id| sessions.begin(request, by_id, 0).unwrap_err();
         assert_eq!(code(&request(id ^ 1, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
         assert_eq!(code(&request(id, 2, &[]), false), ErrorCode::InvalidFetchSessionEpoch);
         assert_eq!(code(&request(id, 1, &[]), true), ErrorCode::FetchSessionTopicIdError);
-        let begun = sessions.begin(&request(id, -1, &[0]), false, 0).unwrap();
-        assert_eq!(sessions.finish(begun, &[answer(0)], 0).1, 0);
+        let fetch_context = sessions.begin(&request(id, -1, &[0]), false, 0).unwrap();
+        assert_eq!(sessions.finish(fetch_context, &[answer(0)], 0).1, 0);
         assert_eq!(code(&request(id, 1, &[]), false), ErrorCode::FetchSessionIdNotFound);
     }
 
@@ -427,36 +444,43 @@ mod tests {
         assert!(sessions.begin(&request(id, 1, &[]), false, 0).is_ok());
     }
 
-    /// A session keeps a few partitions that do not exist, because they may be created; with many it is not worth its memory.
+    /// A session tolerates a few unknown partitions, which may be created later. A session with many is not cached, to
+    /// save memory.
     ///
     /// Proves: F14, F16.
     #[test]
-    fn what_does_not_exist_takes_no_room_in_sessions() {
+    fn sessions_with_many_unknown_partitions_are_not_cached() {
         let sessions = Sessions::new(10);
         let failed = PartitionRecords { error_code: 3, ..answer(-1) };
         let many: Vec<i32> = (0..=MAX_UNKNOWN as i32).collect();
-        let begun = sessions.begin(&request(0, 0, &many), false, 0).unwrap();
-        assert_eq!(sessions.finish(begun, &vec![failed.clone(); many.len()], 0).1, 0);
+        let fetch_context = sessions.begin(&request(0, 0, &many), false, 0).unwrap();
+        assert_eq!(sessions.finish(fetch_context, &vec![failed.clone(); many.len()], 0).1, 0);
         let few = &many[1..];
-        let begun = sessions.begin(&request(0, 0, few), false, 0).unwrap();
-        let id = sessions.finish(begun, &vec![failed.clone(); few.len()], 0).1;
+        let fetch_context = sessions.begin(&request(0, 0, few), false, 0).unwrap();
+        let id = sessions.finish(fetch_context, &vec![failed.clone(); few.len()], 0).1;
         assert!(id > 0);
-        let begun = sessions.begin(&request(id, 1, &many[..1]), false, 0).unwrap();
-        assert_eq!(begun.targets.len(), many.len());
-        assert_eq!(sessions.finish(begun, &vec![failed; many.len()], 0), (vec![true; many.len()], id));
+        let fetch_context = sessions.begin(&request(id, 1, &many[..1]), false, 0).unwrap();
+        assert_eq!(fetch_context.targets.len(), many.len());
+        assert_eq!(
+            sessions.finish(fetch_context, &vec![failed; many.len()], 0),
+            (vec![true; many.len()], id)
+        );
         assert_eq!(
             sessions.begin(&request(id, 2, &[]), false, 0).unwrap_err(),
             ErrorCode::FetchSessionIdNotFound
         );
         let mut long = request(0, 0, &[0]);
         long.topics[0].name = "x".repeat(MAX_NAME + 1).as_str().into();
-        let begun = sessions.begin(&long, false, 0).unwrap();
-        assert_eq!(sessions.finish(begun, &[PartitionRecords { error_code: 3, ..answer(-1) }], 0).1, 0);
+        let fetch_context = sessions.begin(&long, false, 0).unwrap();
+        assert_eq!(
+            sessions.finish(fetch_context, &[PartitionRecords { error_code: 3, ..answer(-1) }], 0).1,
+            0
+        );
     }
 
     /// Proves: F16.
     #[test]
-    fn a_full_cache_evicts_the_idle_and_the_smaller() {
+    fn full_cache_evicts_idle_or_smaller_sessions() {
         let sessions = Sessions::new(2);
         let (a, b) = (create(&sessions, &[0], 0), create(&sessions, &[0, 1], 1));
         assert_eq!(create(&sessions, &[0], 2), 0, "neither idle nor smaller: no session");

@@ -1,37 +1,38 @@
-//! Keeps encoded answers about all topics for as long as they are true.
+//! Cache of encoded all-topics Metadata responses.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use replication::metadata::MetadataImage;
 
-/// Most answers that are kept, one for each listener and version that clients use: with ten thousand partitions each takes half a megabyte.
-const MOST: usize = 4;
+/// Maximum number of cached responses. There is one per listener and API version in use, and each takes about 0.5 MB
+/// for ten thousand partitions.
+const MAX_ENTRIES: usize = 4;
 
-/// The kept answers. The request that makes one locks them meanwhile, so that others that ask the same wait for it.
+/// The lock is held while a response is built, so that concurrent requests wait for it instead of building their own.
 #[derive(Debug, Default)]
-pub(crate) struct ReadyMetadata(pub(super) tokio::sync::Mutex<ReadyAnswers>);
+pub(crate) struct MetadataResponseCache(pub(super) tokio::sync::Mutex<CachedResponses>);
 
-/// See [`ReadyMetadata`].
+/// The cache entries, newest first.
 #[derive(Debug, Default)]
-pub(super) struct ReadyAnswers(Vec<ReadyAnswer>);
+pub(super) struct CachedResponses(Vec<CachedResponse>);
 
-/// An encoded answer, and the state that it describes.
+/// An encoded response and the cluster state it was built from.
 #[derive(Debug)]
-pub(super) struct ReadyAnswer {
+pub(super) struct CachedResponse {
     pub(super) version: i16,
     pub(super) listener: usize,
     pub(super) image: Arc<MetadataImage>,
-    /// Of the leaders in the answer.
+    /// The node's `leaders_version` when the response was built.
     pub(super) leaders: u64,
-    /// How many brokers it names.
+    /// The number of live brokers when the response was built.
     pub(super) brokers: usize,
     pub(super) frame: Bytes,
 }
 
-impl ReadyAnswers {
-    /// The answer for clients of this version and listener, if there is one that describes `image` and, by version and number, the
-    /// leaders and brokers of now.
+impl CachedResponses {
+    /// Drops stale entries, then returns the cached response for this API version and listener. `now` is the current
+    /// `leaders_version` and live broker count.
     pub(super) fn find(
         &mut self,
         version: i16,
@@ -39,14 +40,14 @@ impl ReadyAnswers {
         image: &Arc<MetadataImage>,
         now: (u64, usize),
     ) -> Option<Bytes> {
-        let is_asked = |answer: &ReadyAnswer| (answer.version, answer.listener) == (version, listener);
+        let is_asked = |answer: &CachedResponse| (answer.version, answer.listener) == (version, listener);
         self.0.retain(|answer| Arc::ptr_eq(&answer.image, image) && (answer.leaders, answer.brokers) == now);
         self.0.iter().find(|answer| is_asked(answer)).map(|answer| answer.frame.clone())
     }
 
-    /// Keeps an answer in the place of the oldest.
-    pub(super) fn keep(&mut self, answer: ReadyAnswer) {
-        self.0.truncate(MOST - 1);
+    /// Inserts a response, evicting the oldest if the cache is full.
+    pub(super) fn keep(&mut self, answer: CachedResponse) {
+        self.0.truncate(MAX_ENTRIES - 1);
         self.0.insert(0, answer);
     }
 }

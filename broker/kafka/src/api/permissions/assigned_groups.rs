@@ -1,4 +1,4 @@
-//! The rules of requests about consumer groups of KIP-848 and share groups.
+//! Authorization rules for KIP-848 consumer groups and share groups.
 
 use std::collections::HashSet;
 
@@ -28,22 +28,22 @@ use alluvium_protocol::{
         share_group_heartbeat::ShareGroupHeartbeatRequest,
     },
 };
-use alluvium_service::access::Asker;
+use alluvium_service::access::AccessCheck;
 use replication::access::acl::{
     Operation::{Delete, Describe, Read},
     ResourceType::{Group, Topic},
 };
 use uuid::Uuid;
 
-use super::{Guarded, Screened, as_it_is, screen_items};
+use super::{Guarded, Screened, response_unchanged, screen_items};
 
 macro_rules! heartbeats {
     ($($request:ident),*) => {$(
         impl Guarded for $request {
-            fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-                asker.joins(&self.group_id)?;
-                self.subscribed_topic_names.iter().flatten().try_for_each(|name| asker.describes(name))?;
-                as_it_is::<Self>()
+            fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+                access.joins(&self.group_id)?;
+                self.subscribed_topic_names.iter().flatten().try_for_each(|name| access.describes(name))?;
+                response_unchanged::<Self>()
             }
 
             fn refusal(&self, error_code: i16) -> Self::Response {
@@ -57,9 +57,9 @@ heartbeats!(ConsumerGroupHeartbeatRequest, ShareGroupHeartbeatRequest);
 macro_rules! fetches {
     ($($request:ident => $response:ident),*) => {$(
         impl Guarded for $request {
-            fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-                asker.joins(self.group_id.as_deref().unwrap_or_default())?;
-                as_it_is::<Self>()
+            fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+                access.joins(self.group_id.as_deref().unwrap_or_default())?;
+                response_unchanged::<Self>()
             }
 
             fn refusal(&self, error_code: i16) -> Self::Response {
@@ -70,19 +70,20 @@ macro_rules! fetches {
 }
 fetches!(ShareFetchRequest => ShareFetchResponse, ShareAcknowledgeRequest => ShareAcknowledgeResponse);
 
-/// A group is described only to a client that may describe all topics of these assignments.
+/// Implements `Guarded` for a group describe API. The client needs DESCRIBE on the group and on every topic in the
+/// listed assignment fields.
 macro_rules! description {
     ($request:ident, $response:ident, $group:ident, $($assignment:ident),*) => {
         impl Guarded for $request {
-            fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+            fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
                 let add_errors = screen_items(self, (|it| &mut it.group_ids, |it| &mut it.groups), |it| {
-                    asker.needs(Describe, (Group, it))
+                    access.needs(Describe, (Group, it))
                 })?;
                 Ok(Box::new(|response| {
                     for group in &mut response.groups {
-                        asker.narrow(&mut group.authorized_operations, (Group, &group.group_id));
+                        access.narrow(&mut group.authorized_operations, (Group, &group.group_id));
                         let assignments = group.members.iter().flat_map(|it| [$(&it.$assignment),*]);
-                        if !assignments.flat_map(|it| &it.topic_partitions).all(|it| asker.sees(&it.topic_name)) {
+                        if !assignments.flat_map(|it| &it.topic_partitions).all(|it| access.sees(&it.topic_name)) {
                             let error_code = ErrorCode::TopicAuthorizationFailed.number();
                             *group = answer!($group { group_id: group.group_id.clone(), error_code });
                         }
@@ -107,9 +108,9 @@ description!(
 description!(ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroup, assignment);
 
 impl Guarded for DescribeShareGroupOffsetsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let add_errors = screen_items(self, (|it| &mut it.groups, |it| &mut it.groups), |it| {
-            asker.needs(Describe, (Group, &it.group_id))
+            access.needs(Describe, (Group, &it.group_id))
         })?;
         let whole: HashSet<_> =
             self.groups.iter().filter(|it| it.topics.is_none()).map(|it| it.group_id.clone()).collect();
@@ -117,9 +118,9 @@ impl Guarded for DescribeShareGroupOffsetsRequest {
             for group in &mut response.groups {
                 group
                     .topics
-                    .retain(|topic| !whole.contains(&group.group_id) || asker.sees(&topic.topic_name));
+                    .retain(|topic| !whole.contains(&group.group_id) || access.sees(&topic.topic_name));
                 for topic in &mut group.topics {
-                    let Err(code) = asker.describes(&topic.topic_name) else { continue };
+                    let Err(code) = access.describes(&topic.topic_name) else { continue };
                     topic.topic_id = Uuid::nil();
                     topic.partitions = each!(it in topic.partitions => ResponsePartition {
                         partition_index: it.partition_index, start_offset: -1, error_code: code.number()
@@ -137,10 +138,10 @@ impl Guarded for DescribeShareGroupOffsetsRequest {
 }
 
 impl Guarded for AlterShareGroupOffsetsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.joins(&self.group_id)?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.joins(&self.group_id)?;
         screen_items(self, (|it| &mut it.topics, |it| &mut it.responses), |it| {
-            asker.needs(Read, (Topic, &it.topic_name))
+            access.needs(Read, (Topic, &it.topic_name))
         })
     }
 
@@ -154,10 +155,10 @@ impl Guarded for AlterShareGroupOffsetsRequest {
 }
 
 impl Guarded for DeleteShareGroupOffsetsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Delete, (Group, &self.group_id))?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Delete, (Group, &self.group_id))?;
         screen_items(self, (|it| &mut it.topics, |it| &mut it.responses), |it| {
-            asker.needs(Read, (Topic, &it.topic_name))
+            access.needs(Read, (Topic, &it.topic_name))
         })
     }
 

@@ -1,4 +1,4 @@
-//! The rules of requests about the cluster, settings, users, ACLs and quotas.
+//! Authorization rules for the cluster, config, user, ACL and quota APIs.
 
 use alluvium_protocol::messages::{
     alter_client_quotas::{AlterClientQuotasRequest, AlterClientQuotasResponse, QuotaAlterationResult},
@@ -34,7 +34,7 @@ use alluvium_protocol::messages::{
     update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse},
 };
 use alluvium_service::{
-    access::{Asker, audit},
+    access::{AccessCheck, audit},
     groups::settings::COPIES_RECORDS,
 };
 use replication::access::acl::{
@@ -42,16 +42,16 @@ use replication::access::acl::{
     ResourceType::{Group, Topic},
 };
 
-use super::{CLUSTER, Guarded, Resource, Screened, as_it_is, screen_items};
+use super::{CLUSTER, Guarded, Resource, Screened, response_unchanged, screen_items};
 use crate::api::acls;
 
-/// Implements [`Guarded`] for requests that need one operation on the cluster, or none, and have one error code.
-macro_rules! as_a_whole {
+/// Implements `Guarded` for requests that have a top-level error code and require at most one operation on the cluster.
+macro_rules! guard_cluster_requests {
     ($($request:ident, $response:ident: $operation:expr;)*) => {$(
         impl Guarded for $request {
-            fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-                $operation.map_or(Ok(()), |operation| asker.needs(operation, CLUSTER))?;
-                as_it_is::<Self>()
+            fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+                $operation.map_or(Ok(()), |operation| access.needs(operation, CLUSTER))?;
+                response_unchanged::<Self>()
             }
 
             fn refusal(&self, error_code: i16) -> Self::Response {
@@ -61,7 +61,7 @@ macro_rules! as_a_whole {
     )*};
 }
 
-as_a_whole! {
+guard_cluster_requests! {
     ApiVersionsRequest, ApiVersionsResponse: None;
     SaslHandshakeRequest, SaslHandshakeResponse: None;
     SaslAuthenticateRequest, SaslAuthenticateResponse: None;
@@ -77,8 +77,8 @@ as_a_whole! {
 }
 
 impl Guarded for DescribeClusterRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        Ok(Box::new(|response| asker.narrow_cluster(&mut response.cluster_authorized_operations)))
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        Ok(Box::new(|response| access.narrow_cluster(&mut response.cluster_authorized_operations)))
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -87,9 +87,9 @@ impl Guarded for DescribeClusterRequest {
 }
 
 impl Guarded for ElectLeadersRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Alter, CLUSTER)?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Alter, CLUSTER)?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -104,9 +104,9 @@ impl Guarded for ElectLeadersRequest {
 }
 
 impl Guarded for DescribeConfigsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.results), |it| {
-            asker.needs(DescribeConfigs, configured(it.resource_type, &it.resource_name))
+            access.needs(DescribeConfigs, configured(it.resource_type, &it.resource_name))
         })
     }
 
@@ -119,13 +119,13 @@ impl Guarded for DescribeConfigsRequest {
 }
 
 impl Guarded for AlterConfigsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
             let changes = it.configs.iter().map(|it| (&*it.name, it.value.as_deref()));
-            // what is left out returns to its default
+            // AlterConfigs resets omitted settings to their defaults, so an omission must be authorized as a change.
             let omitted =
                 it.configs.iter().all(|it| &*it.name != COPIES_RECORDS).then_some((COPIES_RECORDS, None));
-            asker.alters(configured(it.resource_type, &it.resource_name), changes.chain(omitted))
+            access.alters(configured(it.resource_type, &it.resource_name), changes.chain(omitted))
         })
     }
 
@@ -138,14 +138,14 @@ impl Guarded for AlterConfigsRequest {
 }
 
 impl Guarded for IncrementalAlterConfigsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.resources, |it| &mut it.responses), |it| {
-            // DELETE ignores its value
+            // The DELETE operation (1) ignores the value.
             let changes = it
                 .configs
                 .iter()
                 .map(|it| (&*it.name, it.value.as_deref().filter(|_| it.config_operation != 1)));
-            asker.alters(configured(it.resource_type, &it.resource_name), changes)
+            access.alters(configured(it.resource_type, &it.resource_name), changes)
         })
     }
 
@@ -158,9 +158,9 @@ impl Guarded for IncrementalAlterConfigsRequest {
 }
 
 impl Guarded for DescribeAclsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.manages_acls(Describe)?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.manages_acls(Describe)?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -169,12 +169,12 @@ impl Guarded for DescribeAclsRequest {
 }
 
 impl Guarded for CreateAclsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.manages_acls(Alter)?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.manages_acls(Alter)?;
         for acl in self.creations.iter().flat_map(acls::from_wire) {
-            audit::asked(asker.context, "create an ACL", acl);
+            audit::asked(access.context, "create an ACL", acl);
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -184,15 +184,18 @@ impl Guarded for CreateAclsRequest {
 }
 
 impl Guarded for DeleteAclsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.manages_acls(Alter)?;
-        let image = asker.broker.node.metadata();
-        for acl in
-            image.access.acls.iter().filter(|acl| self.filters.iter().any(|filter| acls::finds(filter, acl)))
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.manages_acls(Alter)?;
+        let image = access.broker.node.metadata();
+        for acl in image
+            .access
+            .acls
+            .iter()
+            .filter(|acl| self.filters.iter().any(|filter| acls::filter_matches(filter, acl)))
         {
-            audit::asked(asker.context, "delete an ACL", acl);
+            audit::asked(access.context, "delete an ACL", acl);
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -202,11 +205,11 @@ impl Guarded for DeleteAclsRequest {
 }
 
 impl Guarded for AlterUserScramCredentialsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Alter, CLUSTER)?;
-        self.deletions.iter().for_each(|it| audit::asked(asker.context, "delete a password", &it.name));
-        self.upsertions.iter().for_each(|it| audit::asked(asker.context, "set a password", &it.name));
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Alter, CLUSTER)?;
+        self.deletions.iter().for_each(|it| audit::asked(access.context, "delete a password", &it.name));
+        self.upsertions.iter().for_each(|it| audit::asked(access.context, "set a password", &it.name));
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -220,8 +223,8 @@ impl Guarded for AlterUserScramCredentialsRequest {
 }
 
 impl Guarded for AlterClientQuotasRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(AlterConfigs, CLUSTER)?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(AlterConfigs, CLUSTER)?;
         for entry in self.entries.iter().filter(|_| !self.validate_only) {
             let parts = entry
                 .entity
@@ -230,9 +233,9 @@ impl Guarded for AlterClientQuotasRequest {
             let values = entry.ops.iter().map(|it| {
                 if it.remove { format!("{}=", it.key) } else { format!("{}={}", it.key, it.value) }
             });
-            audit::asked(asker.context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
+            audit::asked(access.context, "change quotas", parts.chain(values).collect::<Vec<_>>().join(" "));
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -243,7 +246,7 @@ impl Guarded for AlterClientQuotasRequest {
     }
 }
 
-/// The resource whose settings a request names by Kafka's number.
+/// Maps a config resource type and name to the ACL resource that protects it.
 fn configured(resource_type: i8, name: &str) -> Resource<'_> {
     match resource_type {
         2 => (Topic, name),

@@ -1,4 +1,4 @@
-//! The rules of requests about consumer groups and their offsets.
+//! Authorization rules for the consumer group and offset APIs.
 
 use std::collections::HashSet;
 
@@ -27,28 +27,28 @@ use alluvium_protocol::{
         sync_group::{SyncGroupRequest, SyncGroupResponse},
     },
 };
-use alluvium_service::{access::Asker, error::HasErrorCode};
+use alluvium_service::{access::AccessCheck, error::HasErrorCode};
 use replication::access::acl::{
     Operation::{Delete, Describe, Read},
     ResourceType::{Group, Topic, TransactionalId},
 };
 
-use super::{CLUSTER, Guarded, Screened, as_it_is, screen_items};
+use super::{CLUSTER, Guarded, Screened, response_unchanged, screen_items};
 use crate::api::find_coordinator::{GROUP, TRANSACTION};
 
 impl Guarded for FindCoordinatorRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let kind = match self.key_type {
             GROUP => Group,
             TRANSACTION => TransactionalId,
-            // The handler refuses it.
-            _ => return as_it_is::<Self>(),
+            // The handler rejects unknown key types.
+            _ => return response_unchanged::<Self>(),
         };
-        if asker.context.version < 4 {
-            asker.needs(Describe, (kind, &self.key))?;
+        if access.context.version < 4 {
+            access.needs(Describe, (kind, &self.key))?;
         }
         screen_items(self, (|it| &mut it.coordinator_keys, |it| &mut it.coordinators), |it| {
-            asker.needs(Describe, (kind, it))
+            access.needs(Describe, (kind, it))
         })
     }
 
@@ -61,9 +61,9 @@ impl Guarded for FindCoordinatorRequest {
 }
 
 impl Guarded for JoinGroupRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Read, (Group, &self.group_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Read, (Group, &self.group_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -72,9 +72,9 @@ impl Guarded for JoinGroupRequest {
 }
 
 impl Guarded for SyncGroupRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Read, (Group, &self.group_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Read, (Group, &self.group_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -83,9 +83,9 @@ impl Guarded for SyncGroupRequest {
 }
 
 impl Guarded for HeartbeatRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Read, (Group, &self.group_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Read, (Group, &self.group_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -94,9 +94,9 @@ impl Guarded for HeartbeatRequest {
 }
 
 impl Guarded for LeaveGroupRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Read, (Group, &self.group_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Read, (Group, &self.group_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -105,10 +105,10 @@ impl Guarded for LeaveGroupRequest {
 }
 
 impl Guarded for OffsetCommitRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Read, (Group, &self.group_id))?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Read, (Group, &self.group_id))?;
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Read, (Topic, &it.name))
+            access.needs(Read, (Topic, &it.name))
         })
     }
 
@@ -124,10 +124,10 @@ impl Guarded for OffsetCommitRequest {
 }
 
 impl Guarded for OffsetDeleteRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Delete, (Group, &self.group_id))?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Delete, (Group, &self.group_id))?;
         let add_errors = screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Read, (Topic, &it.name))
+            access.needs(Read, (Topic, &it.name))
         })?;
         Ok(Box::new(|response| {
             if response.error_code == 0 {
@@ -148,29 +148,29 @@ impl Guarded for OffsetDeleteRequest {
 }
 
 impl Guarded for OffsetFetchRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        if asker.context.version < 8 {
-            asker.needs(Describe, (Group, &self.group_id))?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        if access.context.version < 8 {
+            access.needs(Describe, (Group, &self.group_id))?;
         }
         let add_errors = screen_items(self, (|it| &mut it.groups, |it| &mut it.groups), |it| {
-            asker.needs(Describe, (Group, &it.group_id))
+            access.needs(Describe, (Group, &it.group_id))
         })?;
-        // A denied topic gets an error where the client names it, and is left out where the client asks for all.
+        // An unauthorized topic gets an error if it was requested by name, and is omitted if all topics were requested.
         let wants_all = self.topics.is_none();
         let want_all: HashSet<Str> =
             self.groups.iter().filter(|it| it.topics.is_none()).map(|it| it.group_id.clone()).collect();
         let (error_code, committed_offset) = (Topic.code().number(), -1);
         Ok(Box::new(move |response| {
-            response.topics.retain(|topic| !wants_all || asker.sees(&topic.name));
-            for topic in response.topics.iter_mut().filter(|topic| asker.describes(&topic.name).is_err()) {
+            response.topics.retain(|topic| !wants_all || access.sees(&topic.name));
+            for topic in response.topics.iter_mut().filter(|topic| access.describes(&topic.name).is_err()) {
                 topic.partitions = each!(it in topic.partitions => OffsetFetchResponsePartition {
                     partition_index: it.partition_index, error_code, committed_offset,
                     metadata: Some(Str::default())
                 });
             }
             for group in &mut response.groups {
-                group.topics.retain(|topic| !want_all.contains(&group.group_id) || asker.sees(&topic.name));
-                for topic in group.topics.iter_mut().filter(|topic| asker.describes(&topic.name).is_err()) {
+                group.topics.retain(|topic| !want_all.contains(&group.group_id) || access.sees(&topic.name));
+                for topic in group.topics.iter_mut().filter(|topic| access.describes(&topic.name).is_err()) {
                     topic.partitions = each!(it in topic.partitions => OffsetFetchResponsePartitions {
                         partition_index: it.partition_index, error_code, committed_offset,
                         metadata: Some(Str::default())
@@ -196,13 +196,13 @@ impl Guarded for OffsetFetchRequest {
 }
 
 impl Guarded for DescribeGroupsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let add_errors = screen_items(self, (|it| &mut it.groups, |it| &mut it.groups), |it| {
-            asker.needs(Describe, (Group, it))
+            access.needs(Describe, (Group, it))
         })?;
         Ok(Box::new(|response| {
             for group in &mut response.groups {
-                asker.narrow(&mut group.authorized_operations, (Group, &group.group_id));
+                access.narrow(&mut group.authorized_operations, (Group, &group.group_id));
             }
             add_errors(response);
         }))
@@ -217,10 +217,10 @@ impl Guarded for DescribeGroupsRequest {
 }
 
 impl Guarded for ListGroupsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        let sees_all = asker.may(Describe, CLUSTER);
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        let sees_all = access.may(Describe, CLUSTER);
         Ok(Box::new(move |response| {
-            response.groups.retain(|it| sees_all || asker.may(Describe, (Group, &it.group_id)));
+            response.groups.retain(|it| sees_all || access.may(Describe, (Group, &it.group_id)));
         }))
     }
 
@@ -230,9 +230,9 @@ impl Guarded for ListGroupsRequest {
 }
 
 impl Guarded for DeleteGroupsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.groups_names, |it| &mut it.results), |it| {
-            asker.needs(Delete, (Group, it))
+            access.needs(Delete, (Group, it))
         })
     }
 

@@ -1,4 +1,4 @@
-//! The rules of requests about topics and their records. Those that create or delete partitions also count against
+//! Authorization rules for the topic and record APIs. Requests that create or delete partitions also count against
 //! `controller_mutation_rate`.
 
 use alluvium_protocol::{
@@ -31,21 +31,21 @@ use alluvium_protocol::{
         produce::{PartitionResponse, ProduceRequest, ProduceResponse, TopicResponse},
     },
 };
-use alluvium_service::{access::Asker, error::HasErrorCode};
+use alluvium_service::{access::AccessCheck, error::HasErrorCode};
 use replication::access::acl::{
     Operation::{Alter, ClusterAction, Delete, Describe, DescribeConfigs, Read, Write},
     ResourceType::{Topic, TransactionalId},
 };
 
-use super::{Guarded, Screened, as_it_is, screen_items};
-use crate::api::create_topics::asked_partitions;
+use super::{Guarded, Screened, response_unchanged, screen_items};
+use crate::api::create_topics::requested_partitions;
 
 impl Guarded for ProduceRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         if let Some(id) = &self.transactional_id {
-            asker.needs(Write, (TransactionalId, id))?;
+            access.needs(Write, (TransactionalId, id))?;
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -60,8 +60,8 @@ impl Guarded for ProduceRequest {
 }
 
 impl Guarded for FetchRequest {
-    fn screen<'a>(&mut self, _: &'a Asker<'_>) -> Screened<'a, Self> {
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, _: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -76,11 +76,11 @@ impl Guarded for FetchRequest {
 }
 
 impl Guarded for MetadataRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         Ok(Box::new(|response| {
-            asker.narrow_cluster(&mut response.cluster_authorized_operations);
+            access.narrow_cluster(&mut response.cluster_authorized_operations);
             for topic in &mut response.topics {
-                asker.narrow(
+                access.narrow(
                     &mut topic.topic_authorized_operations,
                     (Topic, topic.name.as_deref().unwrap_or_default()),
                 );
@@ -97,10 +97,10 @@ impl Guarded for MetadataRequest {
 }
 
 impl Guarded for DescribeTopicPartitionsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         Ok(Box::new(|response| {
             for topic in &mut response.topics {
-                asker.narrow(
+                access.narrow(
                     &mut topic.topic_authorized_operations,
                     (Topic, topic.name.as_deref().unwrap_or_default()),
                 );
@@ -117,9 +117,9 @@ impl Guarded for DescribeTopicPartitionsRequest {
 }
 
 impl Guarded for ListOffsetsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Describe, (Topic, &it.name))
+            access.needs(Describe, (Topic, &it.name))
         })
     }
 
@@ -135,9 +135,9 @@ impl Guarded for ListOffsetsRequest {
 }
 
 impl Guarded for OffsetForLeaderEpochRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs_or(Describe, (Topic, &it.topic), ClusterAction)
+            access.needs_or(Describe, (Topic, &it.topic), ClusterAction)
         })
     }
 
@@ -153,9 +153,9 @@ impl Guarded for OffsetForLeaderEpochRequest {
 }
 
 impl Guarded for DeleteRecordsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Delete, (Topic, &it.name))
+            access.needs(Delete, (Topic, &it.name))
         })
     }
 
@@ -171,9 +171,9 @@ impl Guarded for DeleteRecordsRequest {
 }
 
 impl Guarded for DescribeProducersRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Read, (Topic, &it.name))
+            access.needs(Read, (Topic, &it.name))
         })
     }
 
@@ -189,23 +189,23 @@ impl Guarded for DescribeProducersRequest {
 }
 
 impl Guarded for CreateTopicsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let is_real = !self.validate_only;
         let add_errors = screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.creates(&it.name)?;
-            let is_new = is_real && asker.partitions_of(&it.name).is_none();
-            asker.mutates(is_new.then(|| asked_partitions(asker.broker, it)), 6)
+            access.creates(&it.name)?;
+            let is_new = is_real && access.partitions_of(&it.name).is_none();
+            access.charge_mutations(is_new.then(|| requested_partitions(access.broker, it)), 6)
         })?;
         Ok(Box::new(|response| {
             for topic in &mut response.topics {
-                if topic.error_code == 0 && !asker.may(DescribeConfigs, (Topic, &topic.name)) {
+                if topic.error_code == 0 && !access.may(DescribeConfigs, (Topic, &topic.name)) {
                     topic.topic_config_error_code = Topic.code().number();
                     (topic.configs, topic.num_partitions, topic.replication_factor) =
                         (Some(Vec::new()), -1, -1);
                 }
             }
             add_errors(response);
-            response.throttle_time_ms = asker.mutation_debt();
+            response.throttle_time_ms = access.mutation_throttle_ms();
         }))
     }
 
@@ -218,16 +218,16 @@ impl Guarded for CreateTopicsRequest {
 }
 
 impl Guarded for CreatePartitionsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let is_real = !self.validate_only;
         let add_errors = screen_items(self, (|it| &mut it.topics, |it| &mut it.results), |it| {
-            asker.needs(Alter, (Topic, &it.name))?;
-            let now = asker.partitions_of(&it.name).filter(|_| is_real);
-            asker.mutates(now.map(|now| i64::from(it.count) - now), 3)
+            access.needs(Alter, (Topic, &it.name))?;
+            let now = access.partitions_of(&it.name).filter(|_| is_real);
+            access.charge_mutations(now.map(|now| i64::from(it.count) - now), 3)
         })?;
         Ok(Box::new(|response| {
             add_errors(response);
-            response.throttle_time_ms = asker.mutation_debt();
+            response.throttle_time_ms = access.mutation_throttle_ms();
         }))
     }
 
@@ -240,16 +240,16 @@ impl Guarded for CreatePartitionsRequest {
 }
 
 impl Guarded for DeleteTopicsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        let add_errors = match asker.context.version {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        let add_errors = match access.context.version {
             ..=5 => screen_items(self, (|it| &mut it.topic_names, |it| &mut it.responses), |it| {
-                asker.deletes(&by_name(it))
+                access.deletes(&by_name(it))
             }),
-            _ => screen_items(self, (|it| &mut it.topics, |it| &mut it.responses), |it| asker.deletes(it)),
+            _ => screen_items(self, (|it| &mut it.topics, |it| &mut it.responses), |it| access.deletes(it)),
         }?;
         Ok(Box::new(|response| {
             add_errors(response);
-            response.throttle_time_ms = asker.mutation_debt();
+            response.throttle_time_ms = access.mutation_throttle_ms();
         }))
     }
 

@@ -1,4 +1,4 @@
-//! The rules of requests about producers and their transactions.
+//! Authorization rules for the producer ID and transaction APIs.
 
 use alluvium_protocol::messages::{
     add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse},
@@ -21,22 +21,22 @@ use alluvium_protocol::messages::{
         WriteTxnMarkersRequest, WriteTxnMarkersResponse,
     },
 };
-use alluvium_service::access::Asker;
+use alluvium_service::access::AccessCheck;
 use replication::access::acl::{
     Operation::{Alter, ClusterAction, Describe, IdempotentWrite, Read, Write},
     ResourceType::{Group, Topic, TransactionalId},
 };
 
-use super::{CLUSTER, Guarded, Screened, as_it_is, screen_items};
+use super::{CLUSTER, Guarded, Screened, response_unchanged, screen_items};
 
 impl Guarded for InitProducerIdRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         match &self.transactional_id {
-            Some(id) => asker.needs(Write, (TransactionalId, id))?,
-            None if asker.may_write_somewhere() => {}
-            None => asker.needs(IdempotentWrite, CLUSTER)?,
+            Some(id) => access.needs(Write, (TransactionalId, id))?,
+            None if access.may_write_somewhere() => {}
+            None => access.needs(IdempotentWrite, CLUSTER)?,
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -45,13 +45,13 @@ impl Guarded for InitProducerIdRequest {
 }
 
 impl Guarded for AddPartitionsToTxnRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        match asker.context.version {
-            4.. => asker.needs(ClusterAction, CLUSTER)?,
-            // The handler adds all partitions or none, so it asks `Asker::writes` itself.
-            _ => asker.needs(Write, (TransactionalId, &self.v3_and_below_transactional_id))?,
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        match access.context.version {
+            4.. => access.needs(ClusterAction, CLUSTER)?,
+            // The handler authorizes the topics itself, because it must add all partitions or none.
+            _ => access.needs(Write, (TransactionalId, &self.v3_and_below_transactional_id))?,
         }
-        as_it_is::<Self>()
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -66,10 +66,10 @@ impl Guarded for AddPartitionsToTxnRequest {
 }
 
 impl Guarded for AddOffsetsToTxnRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Write, (TransactionalId, &self.transactional_id))?;
-        asker.needs(Read, (Group, &self.group_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Write, (TransactionalId, &self.transactional_id))?;
+        access.needs(Read, (Group, &self.group_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -78,9 +78,9 @@ impl Guarded for AddOffsetsToTxnRequest {
 }
 
 impl Guarded for EndTxnRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Write, (TransactionalId, &self.transactional_id))?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Write, (TransactionalId, &self.transactional_id))?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -89,11 +89,11 @@ impl Guarded for EndTxnRequest {
 }
 
 impl Guarded for TxnOffsetCommitRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs(Write, (TransactionalId, &self.transactional_id))?;
-        asker.needs(Read, (Group, &self.group_id))?;
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs(Write, (TransactionalId, &self.transactional_id))?;
+        access.needs(Read, (Group, &self.group_id))?;
         screen_items(self, (|it| &mut it.topics, |it| &mut it.topics), |it| {
-            asker.needs(Read, (Topic, &it.name))
+            access.needs(Read, (Topic, &it.name))
         })
     }
 
@@ -109,9 +109,9 @@ impl Guarded for TxnOffsetCommitRequest {
 }
 
 impl Guarded for WriteTxnMarkersRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
-        asker.needs_or(Alter, CLUSTER, ClusterAction)?;
-        as_it_is::<Self>()
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
+        access.needs_or(Alter, CLUSTER, ClusterAction)?;
+        response_unchanged::<Self>()
     }
 
     fn refusal(&self, error_code: i16) -> Self::Response {
@@ -129,14 +129,14 @@ impl Guarded for WriteTxnMarkersRequest {
 }
 
 impl Guarded for DescribeTransactionsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         let add_errors =
             screen_items(self, (|it| &mut it.transactional_ids, |it| &mut it.transaction_states), |it| {
-                asker.needs(Describe, (TransactionalId, it))
+                access.needs(Describe, (TransactionalId, it))
             })?;
         Ok(Box::new(|response| {
             for state in &mut response.transaction_states {
-                state.topics.retain(|it| asker.sees(&it.topic));
+                state.topics.retain(|it| access.sees(&it.topic));
             }
             add_errors(response);
         }))
@@ -151,11 +151,11 @@ impl Guarded for DescribeTransactionsRequest {
 }
 
 impl Guarded for ListTransactionsRequest {
-    fn screen<'a>(&mut self, asker: &'a Asker<'_>) -> Screened<'a, Self> {
+    fn screen<'a>(&mut self, access: &'a AccessCheck<'_>) -> Screened<'a, Self> {
         Ok(Box::new(|response| {
             response
                 .transaction_states
-                .retain(|it| asker.may(Describe, (TransactionalId, &it.transactional_id)));
+                .retain(|it| access.may(Describe, (TransactionalId, &it.transactional_id)));
         }))
     }
 

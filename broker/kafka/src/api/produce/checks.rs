@@ -1,8 +1,9 @@
-//! Batches that cannot be appended at once. Those of a transaction may have to wait for its coordinator (`transactions.rs`).
+//! Asynchronous checks that must pass before a batch is appended. A transactional batch may need verification by its
+//! coordinator.
 //!
-//! Others have so many records that checking them would block the thread that serves clients for too long: another thread checks them, one
-//! batch at a time, in bounded memory and processor time. The connection starts no request behind such a produce until its batches are
-//! appended or refused, so that the order stays that of arrival.
+//! Validating a very large batch would block the network thread for too long, so such batches are validated on a
+//! blocking thread, one at a time, with bounded memory and CPU time. To preserve ordering, the connection starts no
+//! later request until the batches have been appended or rejected.
 
 use std::{pin::Pin, sync::Arc, task, time::Duration};
 
@@ -15,88 +16,86 @@ use replication::{Acks, Completion, Partition, Question};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Semaphore, oneshot};
 
-/// Processor time that a batch may take: many times what two gigabytes of records need.
-const PROCESSOR_LIMIT: Duration = Duration::from_secs(30);
-/// Lets one check run at a time.
-static TURN: Semaphore = Semaphore::const_new(1);
+/// CPU time limit for validating one batch. It is many times what 2 GB of records need.
+const CPU_TIME_LIMIT: Duration = Duration::from_secs(30);
+/// Allows only one large batch to be validated at a time.
+static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 
-/// A batch that may be appended.
+/// A batch that passed its checks and can be appended.
 #[derive(Debug)]
 pub(in crate::api) struct Checked {
     pub(super) batch: RecordBatch,
-    /// See [`Partition::question`].
+    /// Set if the batch needed transaction verification; see `Partition::question`.
     pub(super) asked: Option<Question>,
 }
 
-/// Why a batch is refused.
+/// The reason a batch was rejected.
 #[derive(Debug)]
 pub(in crate::api) enum Refusal {
-    /// It is malformed, or the topic does not accept it.
+    /// The batch is malformed or violates the topic's config.
     Batch(BatchError),
-    /// The transaction does not take the batch with this header.
+    /// Transaction verification failed for the batch with this header.
     Transaction(ErrorCode, BatchHeader),
 }
 
-/// A batch that is being checked, and what to do with it afterwards.
+/// A batch check in progress, with the arguments for the append that follows.
 #[derive(Debug)]
 pub(in crate::api) struct Check {
-    /// Its place in the produce.
-    pub(super) place: usize,
-    /// The partition that it is for.
+    /// Index into `PendingProduce::slots`.
+    pub(super) slot: usize,
     pub(super) partition: Arc<Partition>,
-    /// When its append counts as done.
     pub(super) acks: Acks,
-    /// Where the result of its append goes.
+    /// Receives the result of the append.
     pub(super) completion: Completion,
-    pub(super) verdict: oneshot::Receiver<Result<Checked, Refusal>>,
+    pub(super) check_result: oneshot::Receiver<Result<Checked, Refusal>>,
 }
 
 impl Check {
-    /// Starts to check `batch`. Dropping the returned [`Check`] ends that work.
+    /// Starts validating `batch` in the background. Dropping the returned `Check` cancels the validation.
     pub(super) fn start(
         batch: LongBatch,
-        place: usize,
+        slot: usize,
         partition: Arc<Partition>,
         acks: Acks,
         completion: Completion,
     ) -> Self {
-        let (sender, verdict) = oneshot::channel();
+        let (sender, check_result) = oneshot::channel();
         tokio::spawn(check_long(batch, None, sender));
-        Self { place, partition, acks, completion, verdict }
+        Self { slot, partition, acks, completion, check_result }
     }
 
-    /// The batch to append, or why it is refused, once that is known; `None` inside if the check itself failed.
+    /// Polls for the validated batch or its rejection. `Ready(None)` means that the check ended without a result, for
+    /// example by a panic.
     pub(super) fn poll(
         &mut self,
         context: &mut task::Context<'_>,
     ) -> task::Poll<Option<Result<Checked, Refusal>>> {
-        Pin::new(&mut self.verdict).poll(context).map(Result::ok)
+        Pin::new(&mut self.check_result).poll(context).map(Result::ok)
     }
 }
 
-/// Checks a batch with many records, unless nobody waits for the verdict any more.
+/// Validates a large batch on a blocking thread. Stops early if the result's receiver is dropped.
 pub(super) async fn check_long(
     batch: LongBatch,
     asked: Option<Question>,
-    mut verdict: oneshot::Sender<Result<Checked, Refusal>>,
+    mut check_result: oneshot::Sender<Result<Checked, Refusal>>,
 ) {
-    let turn = tokio::select! {
-        turn = TURN.acquire() => turn,
-        () = verdict.closed() => return,
+    let permit = tokio::select! {
+        permit = VALIDATION_PERMIT.acquire() => permit,
+        () = check_result.closed() => return,
     };
     let work = tokio::task::spawn_blocking(move || {
-        let limit = processor_time() + PROCESSOR_LIMIT;
-        let result = batch.validate(&mut || !verdict.is_closed() && processor_time() < limit);
-        // The client may have left.
-        let _ = verdict.send(result.map(|batch| Checked { batch, asked }).map_err(Refusal::Batch));
+        let limit = thread_cpu_time() + CPU_TIME_LIMIT;
+        let result = batch.validate(&mut || !check_result.is_closed() && thread_cpu_time() < limit);
+        // The client may have disconnected.
+        let _ = check_result.send(result.map(|batch| Checked { batch, asked }).map_err(Refusal::Batch));
     });
     // A panic drops the sender, which the receiver notices.
     let _ = work.await;
-    drop(turn);
+    drop(permit);
 }
 
-/// Processor time that this thread has used.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }

@@ -1,7 +1,8 @@
-//! Produces that wait for the watermark that their acks ask for. (Fetches wait inside their own handler.)
+//! Produce requests that are waiting for their batches to reach the requested acks level. (Fetch requests wait inside
+//! their handler.)
 //!
-//! A produce is submitted as a whole, partition by partition, and keeps a place for each result. Results come through
-//! the connection's completion queue under a token that names the produce and the place.
+//! All batches of a request are submitted up front, and each gets a slot for its result. Results arrive on the
+//! connection's completion queue, with a token that identifies the request and the slot.
 
 use std::{
     sync::Arc,
@@ -25,73 +26,72 @@ use tokio::time::Instant;
 
 use super::{
     checks::{Check, Checked, Refusal},
-    lacks_replicas, name_leaders, refuse_batch,
+    min_isr_error, refuse_batch, set_current_leaders,
     transactions::Joining,
 };
 use crate::{connection::Close, output::Answer};
 
-/// When a produce that waits is first looked at: the replicas that could confirm it may be gone. It takes a part of the node's memory as
-/// long as it waits.
-const LOOK: Duration = Duration::from_secs(2);
-/// How often it is looked at after that, so that its client soon learns of a new leader.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
-/// Bits of a token that name the place; the others name the produce.
-const PLACE_BITS: u32 = 24;
+/// Delay before first checking whether a pending request can still succeed. Its replicas may have gone offline, and it
+/// holds part of the memory budget while it waits.
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
+/// Interval between later checks of a pending request. It is short so that the client learns of a leader change
+/// quickly.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of low bits in a completion token that hold the slot index. The remaining bits hold the request number.
+const SLOT_BITS: u32 = 24;
 
-/// A produce that was submitted and is not answered.
+/// A submitted Produce request that is waiting for its results.
 #[derive(Debug)]
 pub struct PendingProduce {
     /// Position in [`alluvium_protocol::apis::APIS`].
     pub api: usize,
-    /// When it was submitted.
+    /// When the request was submitted.
     pub started: Instant,
-    /// When it is looked at next.
+    /// When to next check the request for a timeout or lost replicas.
     pub deadline: Instant,
     /// `timeout_ms` of the request.
     pub timeout: Duration,
-    /// The frame's share of the byte budget.
+    /// The request frame's share of the memory budget.
     pub share: Option<Share>,
-    /// Version of the request.
     pub version: i16,
-    /// Position in [`Broker::endpoints`] of the listener that it came in on.
+    /// Index into `Broker::endpoints` of the listener that received the request.
     pub listener: usize,
-    /// To be repeated in the answer.
     pub correlation_id: i32,
-    /// Whether the client wants an answer at all.
-    pub answered: bool,
-    /// The answer, complete except for the results of `places`.
+    /// Whether the client expects a response. False for acks=0.
+    pub expects_response: bool,
+    /// The response, complete except for the results of pending batches.
     pub response: ProduceResponse,
-    /// Batches that were submitted.
-    pub places: Vec<Place>,
-    /// How many of them are not finished.
+    /// One slot per submitted batch.
+    pub slots: Vec<BatchSlot>,
+    /// Number of submitted batches that have no result yet.
     pub unfinished: usize,
-    /// The checks of batches that are not appended yet.
+    /// Batches that are waiting for validation or transaction verification before they are appended.
     pub(in crate::api) checks: Vec<Check>,
-    /// Those among them whose transactions' coordinators were not asked yet.
+    /// The batches in `checks` for which the transaction coordinator has not been contacted yet.
     pub(in crate::api) joining: Vec<Joining>,
 }
 
-/// The place of a submitted batch in the answer.
+/// Tracks a submitted batch and its position in the response.
 #[derive(Debug)]
-pub struct Place {
-    /// Index of the topic in the answer.
+pub struct BatchSlot {
+    /// Index of the topic in the response.
     pub topic: usize,
-    /// Index of the partition in the topic.
+    /// Index into that topic's partition list in the response.
     pub partition: usize,
-    /// Whether its result has come.
+    /// Whether the batch's result has been recorded.
     pub finished: bool,
-    /// The topic that counts its records.
+    /// The batch's topic, whose metrics are updated with the result.
     pub counted: Arc<Topic>,
-    /// The partition, if a majority of its replicas has to confirm the batch.
-    pub confirmed_by: Option<Arc<Partition>>,
-    /// Bytes of the batch.
+    /// The batch's partition. Set only for acks=all, where a majority of replicas must acknowledge the batch.
+    pub quorum_partition: Option<Arc<Partition>>,
+    /// Batch size.
     pub bytes: u64,
-    /// Records of the batch.
+    /// Number of records in the batch.
     pub records: u64,
 }
 
-impl Place {
-    /// Notes what to count once the batch is committed.
+impl BatchSlot {
+    /// Saves the batch's size and record count, which are added to the topic metrics if the append succeeds.
     pub(super) fn count(&mut self, batch: &RecordBatch) {
         self.bytes = batch.size() as u64;
         self.records = u64::from(batch.record_count().unsigned_abs());
@@ -99,39 +99,40 @@ impl Place {
 }
 
 impl PendingProduce {
-    /// The token of a place.
+    /// Packs a request number and a slot index into a completion token.
     ///
     /// # Panics
-    /// A frame of 100 MiB cannot hold 16 million batches.
-    pub fn token(number: u64, place: usize) -> u64 {
-        assert!(place < 1 << PLACE_BITS, "more batches than a frame can hold");
-        number << PLACE_BITS | place as u64
+    /// If the slot index needs more than 24 bits. This cannot happen: a 100 MiB frame holds fewer than 16 million
+    /// batches.
+    pub fn token(number: u64, slot: usize) -> u64 {
+        assert!(slot < 1 << SLOT_BITS, "more batches than a frame can hold");
+        number << SLOT_BITS | slot as u64
     }
 
-    /// The produce's number and the place of a token; numbers repeat after 2^40.
+    /// Unpacks a completion token into the request number and the slot index. Request numbers wrap at 2^40.
     pub fn split(token: u64) -> (u64, usize) {
-        (token >> PLACE_BITS, (token & ((1 << PLACE_BITS) - 1)) as usize)
+        (token >> SLOT_BITS, (token & ((1 << SLOT_BITS) - 1)) as usize)
     }
 
-    /// Whether all results have come.
+    /// Whether every batch has a result.
     pub fn is_finished(&self) -> bool {
         self.unfinished == 0
     }
 
-    /// Stores the result of a batch. A result that comes after the time-out changes nothing.
-    pub fn finish(&mut self, place: usize, result: AppendResult) {
-        let Some(place) = self.places.get_mut(place).filter(|place| !place.finished) else { return };
-        place.finished = true;
+    /// Stores the result of a batch. A result that arrives after the timeout is ignored.
+    pub fn finish(&mut self, slot: usize, result: AppendResult) {
+        let Some(slot) = self.slots.get_mut(slot).filter(|slot| !slot.finished) else { return };
+        slot.finished = true;
         self.unfinished -= 1;
-        let answer = &mut self.response.responses[place.topic].partitions[place.partition];
-        let counters = &place.counted.counters;
+        let answer = &mut self.response.responses[slot.topic].partitions[slot.partition];
+        let counters = &slot.counted.counters;
         match result {
             Ok(appended) => {
                 answer.base_offset = appended.base_offset;
                 answer.log_append_time_ms = appended.log_append_time;
                 answer.log_start_offset = appended.log_start;
-                TopicCounters::add(&counters.messages_in, place.records);
-                TopicCounters::add(&counters.bytes_in, place.bytes);
+                TopicCounters::add(&counters.messages_in, slot.records);
+                TopicCounters::add(&counters.bytes_in, slot.bytes);
             }
             Err(error) => {
                 TopicCounters::add(&counters.failed_produce_requests, 1);
@@ -140,37 +141,38 @@ impl PendingProduce {
         }
     }
 
-    /// Whether batches are still being checked: nothing may be submitted behind them.
+    /// Whether any batch is still being checked. If so, later requests must wait, to preserve ordering.
     pub fn is_checking(&self) -> bool {
         !self.checks.is_empty()
     }
 
-    /// Appends the batches whose check is over. True: one was refused, and the produce may be finished by that.
+    /// Appends the batches that have passed their checks. Returns true if any was rejected, which may have completed
+    /// the request.
     pub fn poll_checks(&mut self, context: &mut Context<'_>) -> bool {
         let mut refused = false;
         for mut check in std::mem::take(&mut self.checks) {
-            let Poll::Ready(verdict) = check.poll(context) else {
+            let Poll::Ready(check_result) = check.poll(context) else {
                 self.checks.push(check);
                 continue;
             };
-            let place = &mut self.places[check.place];
-            if let Some(Ok(Checked { batch, asked })) = verdict {
-                place.count(&batch);
+            let slot = &mut self.slots[check.slot];
+            if let Some(Ok(Checked { batch, asked })) = check_result {
+                slot.count(&batch);
                 check.partition.append_in_transaction(batch, check.acks, check.completion, asked);
                 continue;
             }
-            place.finished = true;
+            slot.finished = true;
             self.unfinished -= 1;
             refused = true;
-            TopicCounters::add(&place.counted.counters.failed_produce_requests, 1);
-            let answer = &mut self.response.responses[place.topic].partitions[place.partition];
-            match verdict {
+            TopicCounters::add(&slot.counted.counters.failed_produce_requests, 1);
+            let answer = &mut self.response.responses[slot.topic].partitions[slot.partition];
+            match check_result {
                 Some(Err(Refusal::Batch(error))) => refuse_batch(answer, &error),
                 Some(Err(Refusal::Transaction(code, header))) => {
                     if matches!(code, ErrorCode::NotEnoughReplicas | ErrorCode::ConcurrentTransactions) {
                         check.partition.note_refusal(&header);
                     }
-                    let message = Str::from_static("the partition has no part in the producer's transaction");
+                    let message = Str::from_static("the partition is not part of the producer's transaction");
                     refuse(answer, code, message);
                 }
                 _ => {
@@ -182,44 +184,46 @@ impl PendingProduce {
         refused
     }
 
-    /// Sets when it is looked at next.
-    pub fn wait_on(&mut self, now: Instant) {
-        self.deadline = (now + LOOK_AGAIN).max(self.started + LOOK).min(self.started + self.timeout);
+    /// Sets `deadline` to the time of the next check.
+    pub fn schedule_next_check(&mut self, now: Instant) {
+        self.deadline =
+            (now + RECHECK_INTERVAL).max(self.started + FIRST_CHECK_DELAY).min(self.started + self.timeout);
     }
 
-    /// Ends the wait where it is over or of no use: batches that were not committed in time get error 7, and those whose partitions have
-    /// lost too many replicas error 20. They may still be committed later, except those that are still being checked.
-    pub fn look(&mut self, now: Instant) {
+    /// Fails the batches that should not wait any longer: with REQUEST_TIMED_OUT after the timeout, or
+    /// NOT_ENOUGH_REPLICAS_AFTER_APPEND if the ISR has become too small. Batches that were already appended may still
+    /// be committed later.
+    pub fn fail_expired(&mut self, now: Instant) {
         let is_over = now >= self.started + self.timeout;
         if is_over {
             self.checks.clear();
         } else if self.is_checking() {
-            return self.wait_on(now);
+            return self.schedule_next_check(now);
         }
-        for place in self.places.iter_mut().filter(|place| !place.finished) {
-            let lost = place.confirmed_by.as_ref().and_then(|it| lacks_replicas(&place.counted, it));
+        for slot in self.slots.iter_mut().filter(|slot| !slot.finished) {
+            let lost = slot.quorum_partition.as_ref().and_then(|it| min_isr_error(&slot.counted, it));
             let (code, message) = match lost {
                 _ if is_over => {
                     (ErrorCode::RequestTimedOut, Str::from_static("the batch was not committed in time"))
                 }
-                // a deposed leader whose disk is stalled never learns what became of the batch
-                _ if place.confirmed_by.as_ref().is_some_and(|it| it.is_led_elsewhere()) => (
+                // A former leader with a stalled disk would never receive the result of the append.
+                _ if slot.quorum_partition.as_ref().is_some_and(|it| it.is_led_elsewhere()) => (
                     ErrorCode::NotLeaderOrFollower,
                     Str::from_static("this broker no longer leads the partition"),
                 ),
                 Some(message) => (ErrorCode::NotEnoughReplicasAfterAppend, Str::from(message)),
                 None => continue,
             };
-            place.finished = true;
+            slot.finished = true;
             self.unfinished -= 1;
-            let answer = &mut self.response.responses[place.topic].partitions[place.partition];
-            TopicCounters::add(&place.counted.counters.failed_produce_requests, 1);
+            let answer = &mut self.response.responses[slot.topic].partitions[slot.partition];
+            TopicCounters::add(&slot.counted.counters.failed_produce_requests, 1);
             refuse(answer, code, message);
         }
-        self.wait_on(now);
+        self.schedule_next_check(now);
     }
 
-    /// Waits for the results of a produce that has its completion queue to itself.
+    /// Waits for all results. No other request may share `completions`.
     pub(in crate::api) async fn complete(&mut self, completions: &replication::CompletionQueue) {
         std::future::poll_fn(|context| {
             self.poll_checks(context);
@@ -230,18 +234,18 @@ impl PendingProduce {
         while !self.is_finished() {
             match tokio::time::timeout_at(self.deadline, completions.finished()).await {
                 Ok(()) => completions.drain(&mut finished),
-                Err(_) => self.look(Instant::now()),
+                Err(_) => self.fail_expired(Instant::now()),
             }
             finished.drain(..).for_each(|(token, result)| self.finish(Self::split(token).1, result));
         }
     }
 
-    /// The encoded answer, if there is to be one.
+    /// Encodes the response. Returns `None` for acks=0.
     ///
     /// # Errors
-    /// A batch failed, and the client wants no answer.
+    /// A batch failed with acks=0, so the connection must be closed.
     pub fn into_answer(mut self, broker: &Broker) -> Result<Option<Answer>, Close> {
-        if !self.answered {
+        if !self.expects_response {
             let failed = self.response.responses.iter().flat_map(|topic| &topic.partitions);
             return match failed.into_iter().find(|partition| partition.error_code != 0) {
                 Some(partition) => {
@@ -250,13 +254,13 @@ impl PendingProduce {
                 None => Ok(None),
             };
         }
-        name_leaders(broker, self.version, self.listener, &mut self.response);
+        set_current_leaders(broker, self.version, self.listener, &mut self.response);
         let pieces = encode_response::<ProduceRequest>(&self.response, self.version, self.correlation_id);
         Ok(Some(pieces.into()))
     }
 }
 
-/// Turns an answer into that of a failure.
+/// Marks a partition response as failed.
 pub(super) fn refuse(answer: &mut PartitionResponse, code: ErrorCode, message: Str) {
     answer.error_code = code.number();
     answer.error_message = Some(message);

@@ -1,5 +1,6 @@
-//! Batches of transactions whose partition has no part in them yet, as far as its leader knows: the transaction's coordinator is asked first,
-//! once for all such batches of a request (KIP-890).
+//! Transaction verification (KIP-890). If the leader does not know that a partition belongs to the producer's
+//! transaction, it contacts the transaction coordinator before appending. One call covers all such batches of a
+//! request.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -15,12 +16,13 @@ use tokio::sync::oneshot;
 
 use super::checks::{Checked, Refusal, check_long};
 
-/// From this version on the leader adds the partition; before that the producer has done so.
-const JOINS_BY_ITSELF: i16 = 12;
-/// From this version on producers know that they only have to abort the transaction.
-const KNOWS_ABORTABLE: i16 = 11;
+/// From this Produce version, the leader adds the partition to the transaction. Older producers send AddPartitionsToTxn
+/// themselves.
+const IMPLICIT_ADD_VERSION: i16 = 12;
+/// The first Produce version that supports TRANSACTION_ABORTABLE.
+const ABORTABLE_VERSION: i16 = 11;
 
-/// A batch that waits for the coordinator's answer.
+/// A batch that is waiting for the transaction coordinator's response.
 #[derive(Debug)]
 pub(in crate::api) struct Joining {
     pub(super) topic: Arc<str>,
@@ -28,10 +30,11 @@ pub(in crate::api) struct Joining {
     pub(super) producer: Producer,
     pub(super) batch: Validated,
     pub(super) asked: Question,
-    pub(super) verdict: oneshot::Sender<Result<Checked, Refusal>>,
+    pub(super) check_result: oneshot::Sender<Result<Checked, Refusal>>,
 }
 
-/// Asks the coordinator about all batches, and passes its answer on to each.
+/// Adds or verifies the batches' partitions at the transaction coordinator, and sends the result to each batch's
+/// `Check`.
 pub(super) fn join_all(broker: &Arc<Broker>, id: Str, version: i16, joining: Vec<Joining>) {
     let broker = Arc::clone(broker);
     broker.runtime.clone().spawn(async move {
@@ -42,21 +45,22 @@ pub(super) fn join_all(broker: &Arc<Broker>, id: Str, version: i16, joining: Vec
             for one in &joining {
                 partitions.entry(Arc::clone(&one.topic)).or_default().insert(one.partition);
             }
-            let joins = if version >= JOINS_BY_ITSELF { Joins::Now } else { Joins::Added };
+            let joins = if version >= IMPLICIT_ADD_VERSION { Joins::Now } else { Joins::Added };
             let joined = join(&broker, &id, producer, &partitions, joins).await;
             for one in joining {
-                let asked = if version >= JOINS_BY_ITSELF { one.asked.for_new_producer() } else { one.asked };
+                let asked =
+                    if version >= IMPLICIT_ADD_VERSION { one.asked.for_new_producer() } else { one.asked };
                 match (joined, one.batch) {
                     (Ok(()), Validated::Long(batch)) => {
-                        tokio::spawn(check_long(batch, Some(asked), one.verdict));
+                        tokio::spawn(check_long(batch, Some(asked), one.check_result));
                     }
-                    // the client may have left
+                    // Ignore send errors: the client may have disconnected.
                     (Ok(()), Validated::Whole(batch)) => {
-                        let _ = one.verdict.send(Ok(Checked { batch, asked: Some(asked) }));
+                        let _ = one.check_result.send(Ok(Checked { batch, asked: Some(asked) }));
                     }
                     (Err(code), batch) => {
                         let _ = one
-                            .verdict
+                            .check_result
                             .send(Err(Refusal::Transaction(code_for(code, version), batch.header())));
                     }
                 }
@@ -65,12 +69,13 @@ pub(super) fn join_all(broker: &Arc<Broker>, id: Str, version: i16, joining: Vec
     });
 }
 
-/// The code for a producer: those of coordinators would have it look for its leader again.
+/// Maps a coordinator error to a Produce error code. Returning coordinator errors unchanged would make the producer
+/// look up the leader again.
 fn code_for(code: ErrorCode, version: i16) -> ErrorCode {
     match code {
         ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
-        ErrorCode::TransactionAbortable if version < KNOWS_ABORTABLE => ErrorCode::InvalidTxnState,
-        ErrorCode::ConcurrentTransactions if version >= JOINS_BY_ITSELF => code,
+        ErrorCode::TransactionAbortable if version < ABORTABLE_VERSION => ErrorCode::InvalidTxnState,
+        ErrorCode::ConcurrentTransactions if version >= IMPLICIT_ADD_VERSION => code,
         ErrorCode::ConcurrentTransactions
         | ErrorCode::CoordinatorLoadInProgress
         | ErrorCode::CoordinatorNotAvailable

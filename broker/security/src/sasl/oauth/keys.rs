@@ -1,36 +1,36 @@
-//! The public keys of a JWKS, as issuers write them, and the signatures of tokens.
+//! Parses JWKS public keys and verifies token signatures.
 
 use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, jwk::Jwk};
 use serde_json::Value;
 
-/// A key for signatures.
+/// A signature verification key.
 pub(super) enum Key {
     Usual(DecodingKey),
-    /// An uncompressed point, for ES512, which `jsonwebtoken` lacks.
+    /// An uncompressed P-521 point for ES512, which `jsonwebtoken` does not support.
     P521(Vec<u8>),
 }
 
-/// Reads base64 of either alphabet, with or without padding.
+/// Decodes standard or URL-safe base64, with or without padding.
 fn decode(text: &str) -> Option<Vec<u8>> {
     BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
 
-/// The header (0) or the claims (1) of a token, not verified.
+/// Decodes a token's header (part 0) or claims (part 1) without verifying it.
 pub(super) fn part_of(token: &str, part: usize) -> Option<Value> {
     serde_json::from_slice(&decode(token.split('.').nth(part)?)?).ok()
 }
 
 impl Key {
-    /// Reads a JWK. Java writes numbers with a sign byte, or without their leading zeros.
+    /// Parses a JWK. Accepts integers with an extra sign byte or without leading zeros, as Java writes them.
     pub(super) fn read(jwk: &Value) -> Result<Self, String> {
         let width = match (jwk["kty"].as_str(), jwk["crv"].as_str()) {
             (Some("RSA"), _) => 0,
             (Some("EC"), Some("P-256")) | (Some("OKP"), Some("Ed25519")) => 32,
             (Some("EC"), Some("P-384")) => 48,
             (Some("EC"), Some("P-521")) => 66,
-            _ => return Err("it is none of RSA, P-256, P-384, P-521 and Ed25519".to_owned()),
+            _ => return Err("the key type must be RSA, P-256, P-384, P-521 or Ed25519".to_owned()),
         };
         let number = |name: &str| {
             let bytes =
@@ -42,7 +42,9 @@ impl Key {
             return Ok(Self::P521([vec![4], number("x")?, number("y")?].concat()));
         }
         if width == 0 && number("n")?.len() < 256 {
-            return Err("an RSA key needs at least 2048 bits: openssl genrsa 2048 makes one".to_owned());
+            return Err(
+                "an RSA key needs at least 2048 bits: generate one with openssl genrsa 2048".to_owned()
+            );
         }
         let mut normal = serde_json::json!({ "kty": jwk["kty"] });
         if width > 0 {
@@ -57,7 +59,7 @@ impl Key {
             .ok_or("it is incomplete".to_owned())
     }
 
-    /// The claims of a token that this key has signed. They are not checked.
+    /// Verifies the token's signature and returns its claims. The claims themselves are not validated.
     pub(super) fn claims_of(&self, token: &str) -> Option<Value> {
         match self {
             Self::Usual(key) => {
@@ -106,7 +108,7 @@ mod tests {
             rsa.sign(&signature::RSA_PKCS1_SHA256, &random, message, &mut signature).unwrap();
             signature
         });
-        // in DER, the modulus is the 256 bytes after a head of 9
+        // In DER, the modulus is the 256 bytes after a 9-byte header.
         let modulus = &rsa.public_key().as_ref()[9..][..256];
         let mut cases = vec![(json!({"kty": "RSA", "n": signed(modulus), "e": "AQAB"}), by_rsa)];
         for (algorithm, curve, signing) in [

@@ -10,9 +10,9 @@ use alluvium_protocol::{
 pub(super) struct Planner {
     /// The brokers that may get new replicas.
     eligible: BTreeSet<i32>,
-    /// Of each broker that is up.
+    /// The rack of each live broker.
     racks: BTreeMap<i32, Option<Str>>,
-    /// How many replicas each broker has of the present topic, and of all that are not internal.
+    /// Replica counts per broker: (in the current topic, in all non-internal topics).
     load: BTreeMap<i32, (i64, i64)>,
 }
 
@@ -38,7 +38,8 @@ impl Planner {
         (*of_topic, *of_all) = (*of_topic + by, *of_all + by);
     }
 
-    /// Lower is better: the other replicas in the broker's rack, then its load.
+    /// Placement score of `node`, lower is better: the number of the partition's other replicas in the same rack, then
+    /// the node's load.
     fn crowding(&self, node: i32, replicas: &[i32]) -> (usize, (i64, i64)) {
         let rack = |node: &i32| self.racks.get(node)?.as_ref();
         let beside =
@@ -70,7 +71,7 @@ impl Planner {
 mod tests {
     use super::*;
 
-    /// Brokers from 1 on, in these racks.
+    /// A planner with one broker per entry of `racks`, numbered from 1.
     fn planner(racks: &[&str]) -> Planner {
         let racks: BTreeMap<_, _> = (1..).zip(racks.iter().map(|rack| Some(Str::from(*rack)))).collect();
         Planner { eligible: racks.keys().copied().collect(), racks, load: BTreeMap::new() }
