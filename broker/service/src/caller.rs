@@ -4,16 +4,9 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use alluvium_protocol::{
-    ErrorCode, Request, encode_request,
-    messages::{
-        list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
-        produce::{PartitionData, ProduceRequest, TopicData},
-    },
-};
+use alluvium_protocol::{ErrorCode, Request, encode_request};
 use bytes::Bytes;
 use consumer_groups::partition_for;
-use log_store::RecordBatch;
 use replication::metadata::TopicInfo;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -121,6 +114,61 @@ impl Caller {
         self.broker.budget.of(&self.context)
     }
 
+    /// Runs an operation on this node's handler runtime. Dropping the future cancels it.
+    pub(crate) async fn run<T, F>(&self, operation: impl FnOnce(Self) -> F) -> Result<T, ServiceError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, ServiceError>> + Send + 'static,
+    {
+        if self.context.is_deleted(&self.broker) {
+            return Err(ErrorCode::ClusterAuthorizationFailed.into());
+        }
+        let mut task = JoinSet::new();
+        task.spawn_on(operation(self.clone()), &self.broker.runtime);
+        task.join_next().await.and_then(Result::ok).ok_or(replication::ReplicationError::NotLeader)?
+    }
+
+    /// This caller as the target node sees it: its quotas are charged already, and it is not forwarded again.
+    pub(crate) fn forwarded(&self) -> Self {
+        let mut caller = self.clone();
+        caller.context.is_forwarded = true;
+        caller
+    }
+
+    pub(crate) fn is_local(&self, node: i32) -> bool {
+        node == self.broker.config.node_id
+    }
+
+    /// Sends a request to another node, once. That node authorizes it with this caller's identity.
+    pub(crate) async fn send<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        version: i16,
+    ) -> Result<R::Response, ServiceError> {
+        let frame = encode_request(request, version, 0, &client_id_for(&self.context)?).slice(4..);
+        Ok(decode::<R>(self.broker.node.ask_node(node, frame, REQUEST_TIMEOUT).await?, version)?)
+    }
+
+    /// Calls `attempt` with the target's node ID, and again after each retriable error.
+    pub(crate) async fn route<T, F: Future<Output = Result<T, ServiceError>>>(
+        &self,
+        target: RouteTarget<'_>,
+        attempt: impl Fn(i32) -> F,
+    ) -> Result<T, ServiceError> {
+        let retries = RetryBackoff::new();
+        loop {
+            let error = match target.node(&self.broker).await {
+                Ok(node) => match attempt(node).await {
+                    Ok(result) => return Ok(result),
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            retries.back_off(error).await?;
+        }
+    }
+
     /// Sends a request to `node` without retrying. If `node` is `None`, the local handler runs and may forward the
     /// request.
     pub async fn ask<R: Request>(
@@ -165,68 +213,6 @@ impl Caller {
                 };
             patience.back_off(refused).await?;
         }
-    }
-
-    /// Appends a batch with `acks=all` and returns its base offset. Retries may duplicate the batch.
-    pub async fn produce(
-        &self,
-        topic: &TopicInfo,
-        index: i32,
-        batch: &RecordBatch,
-    ) -> Result<i64, ServiceError> {
-        let partitions = vec![PartitionData { index, records: Some(batch.to_bytes()) }];
-        let topics = vec![TopicData { topic_id: topic.id, partitions, ..Default::default() }];
-        let request = ProduceRequest {
-            acks: -1,
-            timeout_ms: REQUEST_TIMEOUT.as_millis() as i32,
-            topics,
-            transactional_id: None,
-        };
-        self.send_with_retries(RouteTarget::Leader(topic, index), &request, 13, |answer| {
-            let answer = only(only(answer.responses)?.partitions)?;
-            ServiceError::check(answer.error_code, answer.error_message.as_deref())
-                .map(|()| answer.base_offset)
-        })
-        .await
-    }
-
-    /// Looks up each partition's offset for `timestamp`, which may also be `START` or `END`. Partitions whose lookup
-    /// fails are omitted.
-    pub async fn offsets(
-        &self,
-        topic: &TopicInfo,
-        partitions: Vec<i32>,
-        timestamp: i64,
-        reads_committed: bool,
-    ) -> BTreeMap<i32, i64> {
-        let mut offsets = BTreeMap::new();
-        for (node, indexes) in by_leader(&self.broker, topic, partitions).await {
-            let wanted = |partition_index| ListOffsetsPartition {
-                partition_index,
-                timestamp,
-                current_leader_epoch: -1,
-            };
-            let topics = vec![ListOffsetsTopic {
-                name: (*topic.name).into(),
-                partitions: indexes.into_iter().map(wanted).collect(),
-            }];
-            let answer = self
-                .ask(
-                    node,
-                    &ListOffsetsRequest {
-                        topics,
-                        isolation_level: reads_committed.into(),
-                        ..Default::default()
-                    },
-                    7,
-                )
-                .await
-                .unwrap_or_default();
-            let found =
-                answer.topics.into_iter().flat_map(|topic| topic.partitions).filter(|it| it.error_code == 0);
-            offsets.extend(found.map(|it| (it.partition_index, it.offset)));
-        }
-        offsets
     }
 }
 

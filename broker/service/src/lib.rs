@@ -14,6 +14,7 @@ pub mod health;
 pub mod lag;
 pub mod limits;
 pub mod metrics;
+pub mod operations;
 pub mod partitions;
 pub mod producer_memory;
 pub mod queues;

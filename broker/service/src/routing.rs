@@ -82,3 +82,27 @@ pub fn decode<R: Request>(answer: bytes::Bytes, version: i16) -> Result<R::Respo
     let decoded = decode_response::<R>(body, version).map_err(|_| ReplicationError::NotLeader)?;
     Ok(decoded.1)
 }
+
+/// How long a broker keeps trying to forward a request to the controller.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs a metadata operation on the controller: as `local` on this node, or else as `request` in `version`, whose
+/// response `read` converts. If no controller is reached, `local` runs and fails with a retriable error.
+pub(crate) async fn on_controller<R: Request, T>(
+    broker: &Broker,
+    context: &Context,
+    version: i16,
+    request: impl FnOnce() -> R,
+    read: impl FnOnce(R::Response) -> T,
+    local: impl Future<Output = T>,
+) -> T {
+    // The handler of a forwarded request holds the controller's guard already.
+    let guard = if context.is_forwarded { None } else { broker.node.deciding().await };
+    if !context.is_forwarded && guard.is_none() {
+        let context = Context { version, ..context.clone() };
+        if let Ok(response) = pass_on(broker, &context, &request(), CONTROLLER_TIMEOUT).await {
+            return read(response);
+        }
+    }
+    local.await
+}
