@@ -7,8 +7,7 @@ use std::{hint::black_box, path::Path, sync::Arc, time::Instant};
 
 use log_store::{
     Entry, GroupState, Log, LogId, LogSlice, RecordBatch, ReplicaId, SegmentPool, Waiting,
-    batch::BatchBuilder,
-    compression::Codec,
+    batch::{BatchBuilder, compression::Codec},
     config::LogConfig,
     disk::{Disk, RealDisk},
     log::write_to_segments,

@@ -20,6 +20,9 @@
 //! of the header that [`RecordBatch`] owns; the records remain a slice of the frame in which they arrived. Only
 //! [`validate`] may change more: a wrong largest timestamp, the LogAppendTime, and the codec if the topic sets one.
 
+pub mod compression;
+pub mod marker;
+pub mod record;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -27,11 +30,10 @@ mod validate;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::{
-    compression::{self, Codec, CompressionError, Inflater, MAX_INFLATED},
-    record::{self, Header, MalformedRecord, Records},
+use self::{
+    compression::{Codec, CompressionError, Inflater, MAX_INFLATED},
+    record::{Header, MalformedRecord, Records},
 };
-
 pub use stream::{RecordPlace, RecordStream};
 pub use validate::{LongBatch, ProduceRules, Validated, validate, validate_short};
 

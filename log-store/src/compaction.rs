@@ -27,9 +27,11 @@ use bytes::Bytes;
 
 use crate::{
     BatchHeader, Marker, RecordBatch,
-    batch::{BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD},
-    compression::{self, Codec},
-    record::{Header, Record, put_record},
+    batch::{
+        BatchError, CODEC_MASK, DELETE_HORIZON_BIT, HEADER_BYTES, LENGTH_OVERHEAD,
+        compression::{self, Codec},
+        record::{Header, Record, put_record},
+    },
 };
 
 /// The last offset of each key, by hashes of 128 bits. Their seeds are random, so that nobody can choose two keys with the same hash.

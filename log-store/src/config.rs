@@ -12,7 +12,7 @@ mod suggestions;
 use std::collections::BTreeMap;
 
 pub use self::suggestions::{closest, did_you_mean};
-use crate::compression::Codec;
+use crate::batch::compression::Codec;
 
 /// `cleanup.policy`: what happens to old records. Both policies may be set, or (from Kafka 4 on) neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

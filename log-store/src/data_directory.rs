@@ -27,12 +27,14 @@ use uuid::Uuid;
 pub use crate::partition_files::{SAVED_PRODUCERS, kafka_uuid};
 use crate::{
     LogStoreError,
-    checkpoint::{CHECKPOINT, CHECKPOINT_COPY},
     disk::{Access, DirEntry, Disk, DiskFile, write_file_atomically},
     error::doctor,
-    last_round::LAST_ROUND,
     partition_files::remove_file,
-    wal,
+    wal::{
+        self,
+        checkpoint::{CHECKPOINT, CHECKPOINT_COPY},
+        last_round::LAST_ROUND,
+    },
 };
 
 /// The format that is written; this one and older ones are read.

@@ -22,42 +22,31 @@
 //! Reading order: [`batch`], [`segment`], [`log`], [`group`], [`wal`], [`checkpoint`], [`recovery`].
 
 pub mod batch;
-pub mod checkpoint;
 pub mod compaction;
-pub mod compression;
 pub mod config;
 pub mod data_directory;
 pub mod disk;
-pub mod doctor;
 pub mod error;
 pub mod group;
-pub mod inspect;
-pub mod last_round;
 pub mod leader_epochs;
 pub mod log;
-pub mod marker;
 mod mutation;
-pub mod offset_index;
 mod partition_files;
 pub mod producer_state;
 mod raft;
-pub mod raft_file;
-pub mod record;
 pub mod recovery;
-mod rescued;
+pub mod repair;
 pub mod retention;
-pub mod salvage;
 pub mod segment;
 pub mod sys;
-pub mod time_index;
 pub mod unclaimed;
 pub mod wal;
 
+pub use batch::marker::Marker;
 pub use batch::{BatchHeader, RecordBatch};
 pub use error::LogStoreError;
 pub use group::{GroupState, GroupStates};
 pub use log::{Entry, EntryHead, Log, LogRead, LogSlice, QueuedWrite, Waiting};
-pub use marker::Marker;
 pub use partition_files::sync_directory;
 pub use raft::{ControlEntry, LogEnd, LogId, ReplicaId, TermStart, Vote};
 pub use segment::{Segment, SegmentPool, SegmentSummary};

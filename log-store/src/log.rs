@@ -37,21 +37,22 @@ use std::{
 
 use bytes::Bytes;
 
+pub(crate) use self::clean::CLEANED;
+pub use self::clean::{Cleaned, Cleaning, Compacted, Dirt};
+pub use crate::disk::Waiting;
 use crate::{
     BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, RecordBatch, TermStart,
     config::LogConfig,
     disk::{DiskFile, write_cache_file},
     leader_epochs,
-    offset_index::OFFSET_ENTRY_BYTES,
     partition_files::{remove_file, write_partition_metadata},
-    raft_file::{SegmentOwner, SegmentStats},
-    segment::{Segment, SegmentIndex, SegmentPool, SegmentSummary},
-    time_index::TIME_ENTRY_BYTES,
+    segment::{
+        Segment, SegmentIndex, SegmentPool, SegmentSummary,
+        offset_index::OFFSET_ENTRY_BYTES,
+        raft_file::{SegmentOwner, SegmentStats},
+        time_index::TIME_ENTRY_BYTES,
+    },
 };
-
-pub(crate) use self::clean::CLEANED;
-pub use self::clean::{Cleaned, Cleaning, Compacted, Dirt};
-pub use crate::disk::Waiting;
 
 /// An entry of the Raft log.
 #[derive(Clone, Debug)]

@@ -474,10 +474,7 @@ fn piece<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        batch::{BatchBuilder, TRANSACTIONAL_BIT},
-        compression::Codec,
-    };
+    use crate::batch::{BatchBuilder, TRANSACTIONAL_BIT, compression::Codec};
 
     const NOW: i64 = 1_700_000_000_000;
 

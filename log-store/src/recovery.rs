@@ -32,7 +32,7 @@
 //! - bytes beyond a log's end were never acknowledged and are cut;
 //! - the very last round may be torn: it was not acknowledged (or it rotted, which recovery cannot distinguish);
 //! - a missing round *before* others is damage, and so is the loss of a round that the node noted as durable
-//!   ([`last_round`](crate::last_round)): recovery refuses to start, with an explanation, before it changes anything;
+//!   ([`last_round`](crate::wal::last_round)): recovery refuses to start, with an explanation, before it changes anything;
 //! - a damaged promised batch concerns only its own log: nothing of that log is cut or removed, its group stays offline and
 //!   keeps its promised end in the new checkpoint, and all other groups are served.
 //!
@@ -51,6 +51,7 @@
 mod history;
 mod redo;
 mod ring;
+pub(crate) mod spill;
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -60,21 +61,23 @@ use std::{
 };
 
 use self::{history::History, redo::Redo, ring::Ring};
+pub use crate::error::doctor;
 use crate::{
     GroupState, GroupStates, Log, LogStoreError, ReplicaId, Segment, SegmentPool,
-    checkpoint::{CHECKPOINT, Checkpoint, DamagedGroup},
     config::LogConfig,
     data_directory::DataDirectory,
     disk::{Access, Disk},
-    last_round::{LAST_ROUND, LastRound, NotedRound},
-    wal::{self, WalOptions, WalPosition, WalReader, WalWriter},
+    wal::{
+        self, WalOptions, WalPosition, WalReader, WalWriter,
+        checkpoint::{CHECKPOINT, Checkpoint, DamagedGroup},
+        last_round::{LAST_ROUND, LastRound, NotedRound},
+    },
 };
 
-pub use crate::error::doctor;
+pub use self::spill::forget as forget_rescued;
 #[doc(hidden)]
 pub use crate::mutation::Mutation;
 pub use crate::partition_files::remove_partition_directory;
-pub use crate::rescued::forget as forget_rescued;
 pub use crate::unclaimed::{UNCLAIMED, unclaimed};
 
 /// The progress of recovery.

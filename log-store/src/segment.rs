@@ -9,6 +9,10 @@
 //! ```
 //! A segment is created in memory; its files are created when its first batch is written.
 
+pub mod offset_index;
+pub mod raft_file;
+pub mod time_index;
+
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     fmt,
@@ -23,17 +27,19 @@ use std::{
 
 use bytes::Bytes;
 
+use self::{
+    offset_index::{OFFSET_ENTRY_BYTES, ORDINAL_BYTES, OffsetIndex, OffsetIndexEntry},
+    raft_file::{
+        IndexSums, RAFT_ORDINALS_AT, RaftFileError, RaftHead, RaftSummary, SegmentOwner, SegmentStats,
+    },
+    time_index::{TIME_ENTRY_BYTES, TimeIndex, TimeIndexEntry},
+};
 use crate::{
     BatchHeader, LogId, LogStoreError,
     batch::{self, HEADER_BYTES},
     disk::{Access, Advice, Disk, DiskFile, Waiting},
     mutation::Mutation,
-    offset_index::{OFFSET_ENTRY_BYTES, ORDINAL_BYTES, OffsetIndex, OffsetIndexEntry},
     partition_files::{EXTENSIONS, is_missing, remove_file},
-    raft_file::{
-        IndexSums, RAFT_ORDINALS_AT, RaftFileError, RaftHead, RaftSummary, SegmentOwner, SegmentStats,
-    },
-    time_index::{TIME_ENTRY_BYTES, TimeIndex, TimeIndexEntry},
 };
 
 /// How much a node keeps open for readers.

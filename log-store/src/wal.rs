@@ -46,6 +46,8 @@
 //! Bytes covered by a successful sync survive a power cut; a write can tear only into pieces of 512 bytes or more; bytes
 //! outside a write do not change.
 
+pub mod checkpoint;
+pub mod last_round;
 mod reader;
 mod record;
 #[cfg(test)]

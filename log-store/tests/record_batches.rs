@@ -14,10 +14,13 @@ use kafka_protocol::{
 };
 use log_store::{
     RecordBatch,
-    batch::{BatchBuilder, ProduceRules, validate},
-    compression::{Codec, Inflater},
+    batch::{
+        BatchBuilder, ProduceRules,
+        compression::{Codec, Inflater},
+        validate,
+    },
     config::LogConfig,
-    inspect::BatchReader,
+    repair::inspect::BatchReader,
 };
 use proptest::prelude::*;
 

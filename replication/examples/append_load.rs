@@ -13,7 +13,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use log_store::{batch::BatchBuilder, compression::Codec, config::LogConfig, disk::RealDisk};
+use log_store::{
+    batch::{BatchBuilder, compression::Codec},
+    config::LogConfig,
+    disk::RealDisk,
+};
 use replication::{
     Acks, Completion, CompletionQueue, Node, NodeOptions,
     metadata::{BrokerInfo, NewTopic},

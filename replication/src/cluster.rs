@@ -11,12 +11,19 @@
 //! The founders are the nodes that `--seeds` names. Each of them begins the metadata group with the same first entry, so
 //! all of them begin the same group, in whatever order they start. The group's first leader gives the cluster its id.
 
-mod hearing;
+pub(crate) mod elections;
+pub(crate) mod events;
+pub(crate) mod health;
+mod heartbeat;
 mod identity;
-mod joining;
-pub(crate) mod known_loss;
 mod liveness;
-mod rejoining;
+pub mod placement;
+pub(crate) mod progress;
+pub(crate) mod reconfiguration;
+mod registration;
+mod rejoin;
+pub(crate) mod repair;
+pub(crate) mod replica_stats;
 mod routing;
 
 use std::{
@@ -36,10 +43,10 @@ use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-pub use self::hearing::Leader;
-pub(crate) use self::joining::Founding;
+pub use self::heartbeat::Leader;
+pub(crate) use self::registration::Founding;
 use self::{
-    hearing::{GONE, Heard},
+    heartbeat::{GONE, Heard},
     liveness::{IsrChanges, Liveness},
 };
 use crate::{
@@ -49,7 +56,7 @@ use crate::{
         Failure, Question, Wire,
         net::{Net, Sealing, Tcp},
     },
-    transport::Target,
+    raft::transport::Target,
 };
 
 /// How often the leader looks at which replicas are in sync.

@@ -1,4 +1,4 @@
-//! What `log_store::doctor` needs to know about metadata and Raft groups to repair a stopped node's directory.
+//! What `log_store::repair::doctor` needs to know about metadata and Raft groups to repair a stopped node's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,13 @@ use log_store::{GroupState, Log, LogId, LogStoreError, RecordBatch, ReplicaId};
 use openraft::{EmptyNode, Membership, StoredMembership};
 
 use crate::{
-    entry::{Payload, to_raft},
     metadata::{
         METADATA_REPLICA, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, MetadataRecord, TopicInfo,
     },
-    snapshot::SnapshotContents,
+    raft::{
+        entry::{Payload, to_raft},
+        snapshot::SnapshotContents,
+    },
 };
 
 /// The replica of the metadata group, in its state at creation.
@@ -27,7 +29,7 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
     let image = MetadataImage::of(log)
         .map_err(|error| LogStoreError::Refused(format!("the cluster's metadata cannot be read: {error}")))?;
     if image.brokers.len() > 1 {
-        return Err(LogStoreError::Refused(log_store::doctor::REPLACE_NODE.to_owned()));
+        return Err(LogStoreError::Refused(log_store::repair::doctor::REPLACE_NODE.to_owned()));
     }
     let mut replicas = Vec::new();
     for topic in image.topics.values() {

@@ -27,45 +27,21 @@
 //! 3. A leader is judged by its progress, not by its node's heartbeat (`progress`).
 //! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
 
-pub mod access;
 mod cleaner;
-mod cluster;
-pub mod completion;
-mod controller;
+pub mod cluster;
 pub mod doctor;
-mod elections;
-mod entry;
 pub mod error;
-mod events;
-pub mod features;
-mod files;
-pub mod flusher;
-mod health;
-pub mod invariants;
-mod lane;
-mod members;
-mod mending;
 pub mod metadata;
 pub mod node;
 pub mod partition;
 mod peers;
-pub mod placement;
-mod producers;
-mod progress;
-mod raft_log;
+pub mod raft;
 pub mod recover;
-mod replicas;
 mod retention;
-mod runtime;
-mod snapshot;
-mod space;
-mod state_machine;
+pub mod storage;
 mod supervisor;
-mod survey;
 #[cfg(test)]
 mod tests;
-mod transport;
-mod unclean;
 
 #[doc(hidden)]
 pub use peers::fuzz::peer_frames as fuzz_peer_frames;
@@ -76,22 +52,22 @@ use std::{
 };
 
 pub use cleaner::CompactionStats;
+pub use cluster::elections::NotMoved;
+pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
+pub use cluster::events::{Event, GroupStats};
+pub use cluster::health::{Assessment, NodeFault, PartitionName};
+pub use cluster::reconfiguration::{Quorum, QuorumReplica};
 pub use cluster::{ClientHandler, ClusterOptions, Leader};
-pub use completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
-pub use elections::NotMoved;
 pub use error::ReplicationError;
-pub use events::{Event, GroupStats};
-pub use flusher::FlusherStats;
-pub use health::{Assessment, NodeFault, PartitionName};
 pub use log_store::{log::Waiting, recovery::Progress};
-pub use members::{Quorum, QuorumReplica};
 pub use node::{Node, NodeOptions};
+pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
+pub use partition::producers::Question;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
 pub use peers::net::{Sealing, Stream};
-pub use producers::Question;
-pub use space::DiskSpace;
+pub use storage::flusher::FlusherStats;
+pub use storage::space::DiskSpace;
 pub use supervisor::supervise;
-pub use unclean::{Loss, NotElected, UncleanElection};
 
 /// Locks a mutex. A panic of another thread that had the lock does not spread to this one.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -14,6 +14,9 @@
 //!
 //! Images share their unchanged parts, so a copy with one more topic costs the same with ten topics and with ten thousand.
 
+pub mod access;
+pub(crate) mod controller;
+pub mod features;
 mod record;
 
 use std::{
@@ -26,13 +29,14 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use log_store::{
     Log, LogSlice, RecordBatch, ReplicaId,
-    compression::Inflater,
+    batch::compression::Inflater,
     config::{LogConfig, TOPIC_SETTINGS},
 };
 use uuid::Uuid;
 
 pub(crate) use self::record::MetadataRecord;
-use crate::{Partition, ReplicationError, Waiting, access::Access, features::FeatureLevels};
+use self::{access::Access, features::FeatureLevels};
+use crate::{Partition, ReplicationError, Waiting};
 
 /// Name of the group's topic, and thus of its directory in the data directory.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";

@@ -29,15 +29,15 @@ pub(crate) use self::start::Unopened;
 use crate::{
     ClusterOptions, FlusherStats, Offsets, Partition, ReplicationError,
     cleaner::Compactions,
-    cluster::{Cluster, known_loss},
-    controller::Controller,
-    events::Events,
-    flusher::Flusher,
-    members::Changing,
-    metadata::{BrokerInfo, Configs, MetadataImage, TopicInfo},
-    replicas::Replicas,
+    cluster::{Cluster, events::Events, reconfiguration::Changing},
+    metadata::{BrokerInfo, Configs, MetadataImage, TopicInfo, controller::Controller},
+    partition::replicas::Replicas,
+    peers::known_loss,
     retention::Trimming,
-    space::{DiskSpace, Space},
+    storage::{
+        flusher::Flusher,
+        space::{DiskSpace, Space},
+    },
     supervise,
 };
 
@@ -72,7 +72,7 @@ pub struct NodeOptions {
     pub internal_topics: &'static [&'static str],
     /// Largest number of closed segments that are kept open for reading.
     pub open_segments: usize,
-    /// Static values of [`crate::placement::NODE_SETTINGS`].
+    /// Static values of [`crate::cluster::placement::NODE_SETTINGS`].
     pub settings: Configs,
     /// The only cluster to which the node may belong. A new cluster gets this ID, and needs all its seeds.
     pub cluster_id: Option<String>,

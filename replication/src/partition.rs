@@ -13,13 +13,16 @@
 //! all waiting appends are answered with an error before any watermark moves.
 
 mod aborted;
-mod any_role;
+pub mod completion;
 mod corruption;
+pub(crate) mod hibernation;
+pub(crate) mod producers;
 mod recover;
 mod replica;
-pub(crate) mod rest;
+pub(crate) mod replicas;
 mod restart;
 mod saved_producers;
+mod status;
 pub(crate) mod unsent;
 
 use std::{
@@ -36,10 +39,10 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use log_store::{
     GroupState, Log, LogId, LogSlice, RecordBatch, ReplicaId, Vote,
+    batch::marker::Marker,
     config::LogConfig,
     leader_epochs::end_offset_for,
     log::{Compacted, Waiting},
-    marker::Marker,
     producer_state::Producer,
     retention::retention_start,
 };
@@ -47,21 +50,25 @@ use openraft::{Raft, async_runtime::WatchReceiver};
 use tokio::sync::{Notify, mpsc, oneshot};
 use uuid::Uuid;
 
+use self::{
+    aborted::ClosedSegments,
+    completion::{Acks, AppendResult, Appended, Completion, InFlightPlace, Ticket},
+    hibernation::Rest,
+    producers::{Admission, Producers, Question},
+    restart::Restart,
+    unsent::Unsent,
+};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError,
-    completion::{Acks, AppendResult, Appended, Completion, InFlightPlace, Ticket},
-    entry::{Applied, Payload, Proposal, Responder, TypeConfig, to_raft},
-    files::Files,
-    invariants::Invariants,
-    lane::Lane,
-    lock,
-    partition::{aborted::ClosedSegments, rest::Rest, restart::Restart, unsent::Unsent},
-    producers::{Admission, Producers, Question},
-    snapshot::{Members, SnapshotContents},
-    space::Space,
-    state_machine::StateMachine,
+    ReplicationError, lock,
+    raft::{
+        entry::{Applied, Payload, Proposal, Responder, TypeConfig, to_raft},
+        invariants::Invariants,
+        snapshot::{Members, SnapshotContents},
+        state_machine::StateMachine,
+    },
+    storage::{background::Files, lane::Lane, space::Space},
 };
 
 /// Which records consumers can see.
@@ -274,8 +281,8 @@ pub struct Partition {
     in_sync: AtomicU32,
     /// On the leader: a [`Commits`].
     commits: AtomicU8,
-    candidacy: crate::elections::Candidacy,
-    takeover: crate::elections::Takeover,
+    candidacy: crate::cluster::elections::Candidacy,
+    takeover: crate::cluster::elections::Takeover,
     /// Its log contradicts the leader's, so it may have acknowledged records that no other replica has.
     has_diverged: AtomicBool,
 }

@@ -11,14 +11,15 @@
 //! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
 //! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
 
-mod book;
 mod codec;
 pub(crate) mod frame;
 pub(crate) mod fuzz;
+pub(crate) mod known_loss;
 mod link;
+pub(crate) mod lost_writes;
 pub(crate) mod net;
 pub(crate) mod probe;
-pub(crate) mod promises;
+mod registry;
 mod relay;
 mod resolver;
 
@@ -51,22 +52,23 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::book::{Book, cannot_return, id_in_use};
+pub(crate) use self::registry::{Book, cannot_return, id_in_use};
 use self::{
     codec::Pieces,
     frame::{APPEND, Hello, Messages, Outgoing, Request, answer_head, hear_hello, say_hello, say_refusal},
     link::{Dialer, Link},
+    lost_writes::Promises,
     net::{Net, Stream},
-    promises::Promises,
 };
 use crate::{
-    Node,
-    entry::TypeConfig,
-    lock,
+    Node, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
-    replicas::Replicas,
-    snapshot::SnapshotContents,
-    transport::{Answer, Target, Transport},
+    partition::replicas::Replicas,
+    raft::{
+        entry::TypeConfig,
+        snapshot::SnapshotContents,
+        transport::{Answer, Target, Transport},
+    },
 };
 
 /// How long a greeting may take.

@@ -24,10 +24,9 @@ use uuid::Uuid;
 
 use crate::{
     Node, NodeOptions, ReplicationError, Sealing,
-    cluster::known_loss,
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
-    peers::{probe::probe, promises::former_life},
+    peers::{known_loss, lost_writes::former_life, probe::probe},
 };
 
 /// How many replica IDs and producer IDs are skipped. The lost nodes may have given out some that the survivor never heard of.

@@ -9,7 +9,10 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use log_store::ReplicaId;
 
-use crate::{Node, Partition, ReplicationError, lock, partition::Expired, replicas::log_config};
+use crate::{
+    Node, Partition, ReplicationError, lock,
+    partition::{Expired, replicas::log_config},
+};
 
 /// Nothing is deleted while this node's clock differs from those of most others by more than this.
 const DOUBTED_CLOCK_MS: i64 = 3_600_000;

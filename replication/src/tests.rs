@@ -20,12 +20,10 @@ use std::{
 use bytes::Bytes;
 use log_store::{
     GroupState, Log, LogSlice, RecordBatch, ReplicaId,
-    batch::BatchBuilder,
-    checkpoint::Checkpoint,
-    compression::Codec,
+    batch::{BatchBuilder, compression::Codec},
     config::LogConfig,
     disk::{Disk, RealDisk},
-    wal::WalRecord,
+    wal::{WalRecord, checkpoint::Checkpoint},
 };
 use openraft::{
     StorageError,
@@ -39,13 +37,10 @@ use uuid::Uuid;
 use crate::{
     Acks, AppendResult, Completion, CompletionQueue, FetchWaiter, Isolation, Node, NodeOptions, Partition,
     ReplicationError, Waiting,
-    entry::TypeConfig,
-    flusher::{AfterDurable, Work},
     metadata::{BrokerInfo, MetadataError, NewTopic},
-    partition::PartitionSetup,
-    raft_log::RaftLog,
-    replicas::Fate,
-    state_machine::StateMachine,
+    partition::{PartitionSetup, replicas::Fate},
+    raft::{entry::TypeConfig, log::RaftLog, state_machine::StateMachine},
+    storage::flusher::{AfterDurable, Work},
 };
 
 /// A clock that only moves when a test moves it.
@@ -177,7 +172,7 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
     let mut bytes = pieces.collect::<Vec<_>>().concat().into();
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
         assert!(batch.crc_holds());
-        let mut inflater = log_store::compression::Inflater::default();
+        let mut inflater = log_store::batch::compression::Inflater::default();
         for record in batch.records_in(&mut inflater).unwrap() {
             let record = record.unwrap();
             if record.offset >= next {
@@ -775,7 +770,7 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     bare.vote_saved(vote);
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));
     let mut results = Vec::new();
-    let entry = |term, index| (log_store::LogId { term, index }, crate::entry::Payload::Blank);
+    let entry = |term, index| (log_store::LogId { term, index }, crate::raft::entry::Payload::Blank);
     bare.apply(&mut vec![entry(3, 0)], &mut results).unwrap();
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)), "an entry of an earlier term");
     bare.apply(&mut vec![entry(4, 1)], &mut results).unwrap();
@@ -793,14 +788,14 @@ async fn a_control_entry_has_one_content() {
     let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
     let bare = node.bare_partition();
     let log_id = |index| log_store::LogId { term: 1, index };
-    let trim = |log_start| crate::entry::Payload::Trim { log_start };
+    let trim = |log_start| crate::raft::entry::Payload::Trim { log_start };
     for index in [0, 1] {
         bare.appended_control(log_id(index), &trim(0).encode_control().unwrap()).unwrap();
     }
     let mut results = Vec::new();
     bare.apply(&mut vec![(log_id(0), trim(0))], &mut results).unwrap();
     let other = bare.apply(&mut vec![(log_id(1), trim(7))], &mut results);
-    assert!(matches!(other, Err(crate::invariants::Violation::TwoChecksums { .. })), "{other:?}");
+    assert!(matches!(other, Err(crate::raft::invariants::Violation::TwoChecksums { .. })), "{other:?}");
     node.abandon();
 }
 
@@ -967,7 +962,7 @@ async fn a_late_checkpoint_leaves_the_next_topic_alone() {
         entries.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect()
     };
     let before = files();
-    crate::files::write_indexes(&former);
+    crate::storage::background::write_indexes(&former);
     assert_eq!(files(), before);
     node.abandon();
     drop((former, again, node));

@@ -9,8 +9,8 @@
 
 use std::io::Read;
 
-use super::{BatchError, RecordBatch};
-use crate::{
+use super::{
+    BatchError, RecordBatch,
     compression::{self, Codec, CompressionError, MAX_INFLATED},
     record::{self, BodyFields, MalformedRecord, Record, RecordField, Records, varint, varlong},
 };

@@ -1,8 +1,9 @@
-use super::{validate::MAX_REFUSED, *};
-use crate::{
-    config::{LogConfig, TimestampType},
+use super::{
     record::{RecordField, Walk},
+    validate::MAX_REFUSED,
+    *,
 };
+use crate::config::{LogConfig, TimestampType};
 
 const NOW: i64 = 1_700_000_000_000;
 

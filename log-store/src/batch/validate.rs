@@ -6,13 +6,12 @@ use bytes::Bytes;
 
 use super::{
     ATTRIBUTES_AT, BatchError, BatchHeader, HEADER_BYTES, LENGTH_AT, LENGTH_OVERHEAD, LOG_APPEND_TIME_BIT,
-    MAX_TIMESTAMP_AT, RecordBatch, RefusalReason, RefusedRecord, crc32c,
-};
-use crate::{
+    MAX_TIMESTAMP_AT, RecordBatch, RefusalReason, RefusedRecord,
     compression::{self, Codec, CompressionError},
-    config::{LogConfig, TimestampType},
+    crc32c,
     record::{self, Records, Walk},
 };
+use crate::config::{LogConfig, TimestampType};
 
 /// What a topic and the version of the request require of a produced batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

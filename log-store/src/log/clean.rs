@@ -22,8 +22,7 @@ use crate::{
     compaction::{Filter, Gap, Keys, Left, Rules},
     disk::{Access, DiskFile, temporary_name, write_cache_file},
     partition_files::remove_file,
-    raft_file::SegmentStats,
-    segment::{HeaderWalk, Segment, SegmentIndex},
+    segment::{HeaderWalk, Segment, SegmentIndex, raft_file::SegmentStats},
 };
 
 /// Has the offset up to which the log was compacted.

@@ -19,8 +19,7 @@ use crate::{
     leader_epochs,
     mutation::Mutation,
     partition_files::{is_partition_file, parse_name, remove_file},
-    raft_file::SegmentStats,
-    segment::{HeaderWalk, OpenSegment, Segment, SegmentIndex, SegmentPool},
+    segment::{HeaderWalk, OpenSegment, Segment, SegmentIndex, SegmentPool, raft_file::SegmentStats},
     unclaimed::set_segment_aside,
 };
 

@@ -13,8 +13,9 @@ use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch,
     batch::HEADER_BYTES,
     partition_files::is_missing,
-    raft_file::SegmentStats,
-    segment::{Found, HeaderWalk, OpenSegment, Segment, SegmentIndex, WalkError, relative},
+    segment::{
+        Found, HeaderWalk, OpenSegment, Segment, SegmentIndex, WalkError, raft_file::SegmentStats, relative,
+    },
 };
 
 /// Bytes before the written end of a segment that are returned from its map, on a thread that must not wait: the part that

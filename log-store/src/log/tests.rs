@@ -10,8 +10,7 @@ use uuid::Uuid;
 use super::*;
 use crate::{
     ReplicaId, WalRecord,
-    batch::BatchBuilder,
-    compression::Codec,
+    batch::{BatchBuilder, compression::Codec},
     disk::{Disk, RealDisk},
     segment::PoolLimits,
 };

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use super::{Progress, RecoveryOptions};
 use crate::{
     BatchHeader, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, WalRecord,
-    checkpoint::Checkpoint, mutation::Mutation, wal::WalReader,
+    mutation::Mutation,
+    wal::{WalReader, checkpoint::Checkpoint},
 };
 
 /// The result of folding all rounds into the checkpoint's states.

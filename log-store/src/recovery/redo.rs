@@ -12,12 +12,12 @@ use super::{
     Progress, RecoveredGroup, RecoveryOptions,
     history::{History, ReplicaHistory},
     ring::Ring,
+    spill,
 };
 use crate::{
     BatchHeader, GroupState, Log, LogEnd, LogStoreError, RecordBatch, ReplicaId, Segment, SegmentPool,
     WalRecord,
     batch::HEADER_BYTES,
-    checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
     data_directory::{DataDirectory, META},
     disk::{Access, Advice, Disk, DiskFile},
     error::doctor,
@@ -26,10 +26,12 @@ use crate::{
         is_directory_of, is_missing, is_partition_file, is_partition_name, remove_partition_directory,
         write_partition_metadata,
     },
-    raft_file::{RAFT_HEAD_BYTES, RaftHead},
-    rescued,
+    segment::raft_file::{RAFT_HEAD_BYTES, RaftHead},
     unclaimed::{holds_records, is_protected, set_aside},
-    wal::{Payload, WalOptions, WalReader, WalWriter},
+    wal::{
+        Payload, WalOptions, WalReader, WalWriter,
+        checkpoint::{CHECKPOINT, CHECKPOINT_COPY, Checkpoint},
+    },
 };
 
 /// Number of segment files that recovery keeps open while it writes batches.
@@ -425,7 +427,7 @@ impl<'a> Redo<'a> {
     fn compare_rescued(&mut self) -> Vec<ReplicaId> {
         let mut different = Vec::new();
         for state in self.history.states.iter() {
-            let reached = match rescued::read(self.disk, &rescued::path(self.data, state.replica)) {
+            let reached = match spill::read(self.disk, &spill::path(self.data, state.replica)) {
                 Err(error) if is_missing(&error) => continue,
                 Err(error) => Err(error),
                 Ok(records) => match records.first() {
@@ -447,7 +449,7 @@ impl<'a> Redo<'a> {
     fn write_rescued(&mut self, mutation: Mutation) -> Result<(), LogStoreError> {
         for entry in self.disk.list(self.data).map_err(LogStoreError::io("list", self.data))? {
             let name = entry.name.to_string_lossy();
-            let Some(replica) = rescued::replica_of(&name) else { continue };
+            let Some(replica) = spill::replica_of(&name) else { continue };
             let path = self.data.join(&entry.name);
             if !self.dirs.contains_key(&replica) {
                 match self.history.dropped.contains_key(&replica) {
@@ -456,7 +458,7 @@ impl<'a> Redo<'a> {
                 }
                 continue;
             }
-            let records = match rescued::read(self.disk, &path) {
+            let records = match spill::read(self.disk, &path) {
                 Ok(records) => records,
                 Err(error) => {
                     self.fail(replica, error);
@@ -507,7 +509,7 @@ impl<'a> Redo<'a> {
             }
         }
         for (replica, records) in kept.into_iter().filter(|(_, records)| !records.is_empty()) {
-            rescued::write(self.disk, &rescued::path(self.data, replica), &records)?;
+            spill::write(self.disk, &spill::path(self.data, replica), &records)?;
         }
         Ok(())
     }
@@ -780,7 +782,7 @@ fn write(
 
 /// Whether a file in the data directory is one of ours.
 fn is_data_file(name: &str) -> bool {
-    [CHECKPOINT, CHECKPOINT_COPY, META].contains(&name) || rescued::replica_of(name).is_some()
+    [CHECKPOINT, CHECKPOINT_COPY, META].contains(&name) || spill::replica_of(name).is_some()
 }
 
 /// The replica that owns the segments in a directory, according to their `.raft` files; `None` where none is intact, as

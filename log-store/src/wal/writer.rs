@@ -1,6 +1,6 @@
 //! Writes rounds, syncs them, and manages the files of the ring: makes new ones and reuses old ones.
 
-mod wiping;
+mod zeroing;
 
 use std::{
     collections::VecDeque,
@@ -15,12 +15,11 @@ use memmap2::MmapMut;
 
 use super::{
     BLOCK, MAGIC, RING_FILES, ROUND_BYTES, ROUND_HEADER, SUMMED_HEADER, WalOptions, WalPosition, WalReader,
-    WalRecord, file_name, salted,
+    WalRecord, file_name, last_round::LastRound, salted,
 };
 use crate::{
     BatchHeader, LogStoreError,
     disk::{Access, Disk, DiskFile, temporary_name},
-    last_round::LastRound,
     mutation::Mutation,
     sys,
 };

@@ -12,14 +12,16 @@ use bytes::Bytes;
 use log_store::{
     BatchHeader, Entry, GroupStates, Log, LogId, LogStoreError, RecordBatch, ReplicaId, Segment, SegmentPool,
     Vote, WalRecord,
-    checkpoint::{Checkpoint, sync_segments},
     config::LogConfig,
     data_directory::{DataDirectory, Opener},
     disk::Disk,
     log::{QueuedWrite, write_to_segments},
     recovery::{self, Mutation, RecoveryOptions, remove_partition_directory},
     segment::PoolLimits,
-    wal::{RoundBuilder, WalPosition, WalWriter},
+    wal::{
+        RoundBuilder, WalPosition, WalWriter,
+        checkpoint::{Checkpoint, sync_segments},
+    },
 };
 use uuid::Uuid;
 

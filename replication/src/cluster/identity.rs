@@ -13,13 +13,11 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use log_store::ReplicaId;
 
-use super::{NO_REPLICA, unreachable};
+use super::{NO_REPLICA, placement::Plan, unreachable};
 use crate::{
     Node,
-    controller::Turn,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, PeerInfo},
+    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, PeerInfo, controller::Turn},
     peers::{Failure, Question, id_in_use},
-    placement::Plan,
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

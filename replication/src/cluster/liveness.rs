@@ -14,7 +14,7 @@ use arc_swap::{ArcSwap, Guard};
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{Cluster, hearing::GONE};
+use super::{Cluster, heartbeat::GONE};
 use crate::{Node, NodeFault, Partition, lock};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -52,8 +52,9 @@ use bytes::{Buf, BufMut, BytesMut};
 use log_store::{RecordBatch, ReplicaId, batch::BatchBuilder};
 use uuid::Uuid;
 
-use super::{BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo};
-use crate::{access::AccessChange, features::FeatureLevels};
+use super::{
+    BrokerInfo, Configs, Gone, Moves, PeerInfo, TopicInfo, access::AccessChange, features::FeatureLevels,
+};
 
 /// A record of the metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]

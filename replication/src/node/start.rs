@@ -16,23 +16,25 @@ use super::{Node, NodeOptions};
 use crate::{
     ClusterOptions, ReplicationError,
     cleaner::compact_logs,
-    cluster::{Cluster, Founding, NO_REPLICA, known_loss},
-    controller::Controller,
-    features,
-    flusher::{Faults, Flusher, FlusherSetup},
-    mending::read_through,
-    metadata::{BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo},
+    cluster::{Cluster, Founding, NO_REPLICA, progress::watch_progress, repair::read_through},
+    metadata::{
+        BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo,
+        controller::Controller, features,
+    },
+    partition::replicas::{Fate, Replicas, end_cores},
     peers::{
         Wire, cannot_return,
         frame::Hello,
-        promises::{Promises, Run},
+        known_loss,
+        lost_writes::{Promises, Run},
     },
-    progress::watch_progress,
+    raft::transport::{NoPeers, Transport},
     recover,
-    replicas::{Fate, Replicas, end_cores},
-    space::Space,
+    storage::{
+        flusher::{Faults, Flusher, FlusherSetup},
+        space::Space,
+    },
     supervise,
-    transport::{NoPeers, Transport},
 };
 
 /// A node whose storage runs, and whose replicas are not open yet.

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::Partition;
-use crate::{files::Check, lock};
+use crate::{lock, storage::background::Check};
 
 /// A read that is repeated after this time is checked. Consumers at the end of the log read the same offsets sooner.
 const REPEATED_AFTER: Duration = Duration::from_secs(1);

@@ -12,14 +12,17 @@ use arc_swap::ArcSwapOption;
 use log_store::{GroupState, Log, LogId, log::EntryHead, producer_state::ProducerState};
 use openraft::StoredMembership;
 
-use super::{Boundary, Marks, Partition, PartitionSetup, Role, aborted::marker_at, saved_producers};
+use super::{
+    Boundary, Marks, Partition, PartitionSetup, Role, aborted::marker_at, producers::Producers,
+    saved_producers,
+};
 use crate::{
-    ReplicationError,
-    entry::{Payload, to_raft},
-    files::Files,
-    lock,
-    producers::Producers,
-    snapshot::SnapshotContents,
+    ReplicationError, lock,
+    raft::{
+        entry::{Payload, to_raft},
+        snapshot::SnapshotContents,
+    },
+    storage::background::Files,
 };
 
 impl Partition {

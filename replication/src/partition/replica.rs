@@ -17,22 +17,25 @@ use tokio::sync::oneshot;
 use super::{
     Boundary, Commits, Core, EIO, Marks, Partition, Role, Unreadable,
     aborted::{Closed, marker_at},
+    completion::{Acks, Appended, Completion, Ticket},
     epoch_of,
+    producers::{Producers, log_append_time},
     recover::producers_at,
 };
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    ReplicationError,
-    completion::{Acks, Appended, Completion, Ticket},
-    entry::{Applied, Payload, to_raft},
-    files::Job,
-    flusher::{AfterDurable, Work},
-    invariants::{Invariants, Violation},
-    lane::Lane,
-    lock,
-    producers::{Producers, log_append_time},
-    snapshot::{Members, SnapshotContents},
+    ReplicationError, lock,
+    raft::{
+        entry::{Applied, Payload, to_raft},
+        invariants::{Invariants, Violation},
+        snapshot::{Members, SnapshotContents},
+    },
+    storage::{
+        background::Job,
+        flusher::{AfterDurable, Work},
+        lane::Lane,
+    },
 };
 
 impl Partition {

@@ -18,8 +18,8 @@ use super::{Boundary, Partition, Role, recover::boundary_at};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    files::{Files, Job},
     lock,
+    storage::background::{Files, Job},
 };
 
 /// The state is saved again once the log has grown by so many entries and so many bytes.

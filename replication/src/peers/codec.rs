@@ -34,7 +34,7 @@ use openraft::{
     type_config::alias::{LogIdOf, SnapshotOf, VoteOf},
 };
 
-use crate::{
+use crate::raft::{
     entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
     snapshot::SnapshotContents,
 };

@@ -28,9 +28,9 @@ use uuid::Uuid;
 
 use super::{
     codec::{Pieces, malformed, take},
-    promises::Run,
+    lost_writes::Run,
 };
-use crate::features::Levels;
+use crate::metadata::features::Levels;
 
 const MAGIC: u32 = 0x414c_5650;
 /// The newest and the oldest version of the messages that this program speaks.

@@ -6,8 +6,8 @@ use tokio::time::timeout;
 
 use super::{
     frame::{Hello, hear_hello, say_hello},
+    lost_writes::Run,
     net::{Net, Sealing, Tcp},
-    promises::Run,
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -57,11 +57,11 @@ use super::{
 };
 use crate::{
     Acks, ClusterOptions, Completion, Node, NodeOptions, Partition, ReplicationError, Waiting,
-    flusher::{Faults, Mutation},
+    cluster::placement::{Move, Pinning},
     lock,
     metadata::{BrokerInfo, Configs, MetadataRecord, NewTopic, TopicInfo},
-    placement::{Move, Pinning},
-    runtime::chance,
+    raft::runtime::chance,
+    storage::flusher::{Faults, Mutation},
 };
 
 /// A source of random numbers that a seed repeats.
@@ -321,7 +321,7 @@ impl Cluster {
         }
         // nothing more reaches the disk from here on
         node.abandon();
-        crate::replicas::end_cores(&partitions).await;
+        crate::partition::replicas::end_cores(&partitions).await;
         let gone = Arc::downgrade(&node);
         drop((partitions, node));
         // tasks that talk to other nodes notice the end when they get no answer

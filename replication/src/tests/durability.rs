@@ -16,13 +16,12 @@ use std::{
 
 use log_store::{
     LogId, Vote,
-    checkpoint::Checkpoint,
     config::LogConfig,
     disk::{
         RealDisk,
         overlay::{OverlayDisk, OverlayFaults},
     },
-    wal::RING_FILES,
+    wal::{RING_FILES, checkpoint::Checkpoint},
 };
 use openraft::{
     RaftLogReader,
@@ -30,23 +29,27 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
+use super::{
+    Clock, batch,
+    disk::{Event, TestDisk},
+    one_record_batch, options_on, partition, reopened, storage_model, until, values,
+};
 use crate::{
     Acks, Completion, CompletionQueue, Node, Partition, ReplicationError,
-    completion::Ticket,
-    entry::{to_raft, vote_to_raft},
-    files::{Files, Job},
-    flusher::{Fatal, Faults, Mutation, Work},
     metadata::{MetadataError, MetadataRecord, NewTopic, REWRITE_BATCH, REWRITE_RECORDS, TopicInfo},
     node::Opened,
-    raft_log::RaftLog,
-    snapshot::SnapshotContents,
-    state_machine::StateMachine,
-    tests::{
-        Clock, batch,
-        disk::{Event, TestDisk},
-        one_record_batch, options_on, partition, reopened, storage_model, until, values,
+    partition::completion::Ticket,
+    raft::{
+        entry::{to_raft, vote_to_raft},
+        log::RaftLog,
+        snapshot::SnapshotContents,
+        state_machine::StateMachine,
+        transport::NoPeers,
     },
-    transport::NoPeers,
+    storage::{
+        background::{Files, Job},
+        flusher::{Fatal, Faults, Mutation, Work},
+    },
 };
 
 /// `Ok` if a rule was kept; else how it was broken.
@@ -915,7 +918,7 @@ fn is_log_of_orders(path: &Path) -> bool {
 #[test]
 fn the_pace_follows_what_the_node_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let fatal: crate::flusher::Fatal = Arc::new(|error| panic!("{error}"));
+    let fatal: crate::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
     let files =
         Files::start(Arc::new(TestDisk::default()), dir.path().to_owned(), Vec::new(), fatal).unwrap();
     let allowed = |bytes: u64| files.next_piece(bytes);

@@ -4,8 +4,12 @@
 use std::{path::Path, sync::Arc};
 
 use log_store::{
-    BatchHeader, Entry, GroupState, Log, LogId, ReplicaId, Vote, batch::BatchBuilder, compression::Codec,
-    config::LogConfig, data_directory::DataDirectory, log::EntryHead, wal::WalRecord,
+    BatchHeader, Entry, GroupState, Log, LogId, ReplicaId, Vote,
+    batch::{BatchBuilder, compression::Codec},
+    config::LogConfig,
+    data_directory::DataDirectory,
+    log::EntryHead,
+    wal::WalRecord,
 };
 use openraft::{
     RaftLogReader,
@@ -15,16 +19,20 @@ use proptest::prelude::*;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
+use super::{Clock, options};
 use crate::{
     Partition,
-    entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},
-    flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
-    lane::Lane,
     node::{NodeOptions, Opened},
     partition::PartitionSetup,
-    raft_log::RaftLog,
-    space::Space,
-    tests::{Clock, options},
+    raft::{
+        entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},
+        log::RaftLog,
+    },
+    storage::{
+        flusher::{AfterDurable, Faults, Flusher, FlusherSetup, Work},
+        lane::Lane,
+        space::Space,
+    },
 };
 
 /// An operation on the storage.
@@ -335,9 +343,10 @@ pub(crate) async fn append_one(log: &mut RaftLog, log_id: LogId) {
 /// Makes openraft's own oneshot sender, which only openraft can create, and forwards its value to tokio's.
 fn openraft_oneshot(
     sender: oneshot::Sender<()>,
-) -> openraft::type_config::alias::OneshotSenderOf<crate::entry::TypeConfig, Result<(), std::io::Error>> {
+) -> openraft::type_config::alias::OneshotSenderOf<crate::raft::entry::TypeConfig, Result<(), std::io::Error>>
+{
     use openraft::type_config::TypeConfigExt;
-    let (raft_sender, raft_receiver) = crate::entry::TypeConfig::oneshot();
+    let (raft_sender, raft_receiver) = crate::raft::entry::TypeConfig::oneshot();
     tokio::spawn(async move {
         let told: Result<Result<(), std::io::Error>, _> = raft_receiver.await;
         if matches!(told, Ok(Ok(()))) {

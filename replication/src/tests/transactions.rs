@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use log_store::{
     Marker, RecordBatch,
-    batch::{BatchBuilder, TRANSACTIONAL_BIT},
-    compression::Codec,
+    batch::{BatchBuilder, TRANSACTIONAL_BIT, compression::Codec},
 };
 use tokio::sync::oneshot;
 
 use super::{Clock, batch, options, partition, reopened, sequenced};
 use crate::{
     Acks, AppendResult, Completion, Isolation, Node, Partition, Question, ReplicationError, Waiting,
-    producers::{Admission, Producers},
+    partition::producers::{Admission, Producers},
 };
 
 const PRODUCER: i64 = 7;

@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use bytes::{Buf, BufMut, BytesMut};
 
 use super::{get_bytes, get_text, malformed, put_bytes, put_text};
-use crate::access::{
+use crate::metadata::access::{
     AccessChange, Credential, Entity, Part, Quota, Rate, Scram, Secret,
     acl::{Acl, Operation, Pattern, Permission, ResourceType},
 };

@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{
     Acks, Completion,
+    cluster::placement::{Move, Pinning},
     metadata::{Configs, MetadataError, NewTopic},
     partition::Health,
-    placement::{Move, Pinning},
     tests::batch,
 };
 

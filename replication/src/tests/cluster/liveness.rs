@@ -11,9 +11,9 @@ use std::{
 
 use super::{Chance, Cluster, Fall, Mutation, faults::Fault, pass, produce, seeds, simulate_all};
 use crate::{
+    cluster::placement::{Move, Pinning},
     lock,
     metadata::{Configs, MetadataError},
-    placement::{Move, Pinning},
 };
 
 const FAULTS_PER_HISTORY: usize = 2;

@@ -20,12 +20,13 @@ use uuid::Uuid;
 
 use super::{Chance, wires::Arriving};
 use crate::{
-    Partition,
-    entry::{Payload, RaftEntry, TypeConfig},
-    lock,
-    replicas::Replicas,
-    snapshot::SnapshotContents,
-    transport::{Answer, Target, Transport},
+    Partition, lock,
+    partition::replicas::Replicas,
+    raft::{
+        entry::{Payload, RaftEntry, TypeConfig},
+        snapshot::SnapshotContents,
+        transport::{Answer, Target, Transport},
+    },
 };
 
 /// How long a sender waits for an answer that does not come.

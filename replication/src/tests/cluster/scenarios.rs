@@ -17,11 +17,10 @@ use tokio::time::Instant;
 use super::{Cluster, Fall, Member, Mutation, contents, copy, on_virtual_time, pass, send};
 use crate::{
     Partition, ReplicationError,
-    entry::vote_to_raft,
-    flusher::{AfterDurable, Work},
+    cluster::placement::{Move, Pinning},
     metadata::{Configs, MetadataError, NewTopic},
-    placement::{Move, Pinning},
-    raft_log::RaftLog,
+    raft::{entry::vote_to_raft, log::RaftLog},
+    storage::flusher::{AfterDurable, Work},
     tests::{batch, sequenced},
 };
 
@@ -627,7 +626,9 @@ fn a_late_report_ends_no_later_move() {
             .remove(0)
             .unwrap();
         let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
-        node.forget_moves(crate::members::report(vec![(topic, 0, voters)], before)).await.unwrap();
+        node.forget_moves(crate::cluster::reconfiguration::report(vec![(topic, 0, voters)], before))
+            .await
+            .unwrap();
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);
         pass(10_000).await;
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0], [2]);

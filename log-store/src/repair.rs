@@ -1,0 +1,3 @@
+pub mod doctor;
+pub mod inspect;
+pub mod salvage;

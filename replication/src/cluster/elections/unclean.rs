@@ -1,0 +1,377 @@
+//! Unclean elections: a partition that has lost its majority continues from its best surviving replica.
+//!
+//! ```text
+//!  controller   asks the replicas where their logs end -> commits an assignment of the winner and new replicas
+//!  winner       sees that assignment, and so rejects the old members -> makes itself the only voter -> leads
+//!  from then on `members` adds the new replicas, as in any reassignment
+//! ```
+//! An election that was interrupted leaves the partition offline, and is repeated from the start.
+//!
+//! ```text
+//!  LogEnds     { u64 replica }  ->  { u64 replica | u64 term | u64 index + 1 | i64 end offset | u8 corrupt | u32 sets { u32 voters { u64 } } }
+//!  LeadAlone   i64 metadata offset | { u64 replica }
+//! ```
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use futures_util::{FutureExt, future::join_all};
+use log_store::{LogId, ReplicaId, Vote};
+use openraft::{
+    EmptyNode, Membership,
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
+};
+use uuid::Uuid;
+
+use crate::{
+    Node, Partition, ReplicationError,
+    cluster::{NO_REPLICA, PATIENCE, placement::Plan},
+    metadata::{MetadataError, TopicInfo},
+    partition::Health,
+    peers::{Failure, Question},
+    raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
+};
+
+/// How far the leader epoch rises. The lost replicas may have held elections that the survivor missed, and clients remember their epochs.
+const EPOCH_STEP: u64 = 1 << 16;
+/// How long a winner may take to lead.
+const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Which records that were acknowledged with `acks=all` an unclean election loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// Every majority included one of the survivors.
+    None,
+    /// The lost replicas may have committed records without the survivors.
+    Possible,
+    /// The partition starts empty.
+    All,
+}
+
+/// The result of an unclean election, or its preview.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UncleanElection {
+    /// The new leader's node.
+    pub node: i32,
+    /// The offset after its last record.
+    pub end_offset: i64,
+    /// What may be lost.
+    pub loss: Loss,
+}
+
+/// Why no unclean election is held.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NotElected {
+    /// The partition has a leader, or will elect one.
+    #[error("a majority of its replicas is online")]
+    NotNeeded,
+    /// No replica can lead now.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The partition is unknown, or the controller could not commit.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct LogEnd {
+    last: Option<LogId>,
+    offset: i64,
+    is_corrupt: bool,
+    /// Two while the voters change.
+    electorates: Vec<BTreeSet<u64>>,
+}
+
+fn put_log_end(out: &mut BytesMut, replica: ReplicaId, end: &LogEnd) {
+    let (term, next) = end.last.map_or((0, 0), |last| (last.term, last.index + 1));
+    [replica.0, term, next].into_iter().for_each(|number| out.put_u64(number));
+    out.put_i64(end.offset);
+    out.put_u8(end.is_corrupt.into());
+    out.put_u32(end.electorates.len() as u32);
+    for voters in &end.electorates {
+        out.put_u32(voters.len() as u32);
+        voters.iter().for_each(|voter| out.put_u64(*voter));
+    }
+}
+
+fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetError> {
+    let mut ends = HashMap::new();
+    while !bytes.is_empty() {
+        let (replica, term, next) = (bytes.try_get_u64()?, bytes.try_get_u64()?, bytes.try_get_u64()?);
+        let (offset, is_corrupt, sets) =
+            (bytes.try_get_i64()?, bytes.try_get_u8()? != 0, bytes.try_get_u32()?);
+        let electorates = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
+        let (last, electorates) =
+            (next.checked_sub(1).map(|index| LogId { term, index }), electorates.collect::<Result<_, _>>()?);
+        ends.insert(ReplicaId(replica), LogEnd { last, offset, is_corrupt, electorates });
+    }
+    Ok(ends)
+}
+
+/// Chooses among the `replicas` of a partition. `ends` has those that are online; `all_respond` says that all their nodes are up.
+fn choose<'a>(
+    replicas: &[ReplicaId],
+    ends: &'a HashMap<ReplicaId, LogEnd>,
+    all_respond: bool,
+) -> Result<(ReplicaId, &'a LogEnd, Loss), NotElected> {
+    let online = || replicas.iter().filter_map(|it| Some((*it, ends.get(it)?)));
+    // `max_by_key` takes the last of equals, and the preferred leader is the first
+    let best = online().rev().max_by_key(|(_, end)| (end.last, !end.is_corrupt));
+    let Some((winner, end)) = best.filter(|(_, end)| end.last.is_some() || all_respond) else {
+        let reason = "no replica with records is online. Start a node that has one; if none is left, start empty nodes under their IDs";
+        return Err(NotElected::Unavailable(reason.to_owned()));
+    };
+    let holds = |test: fn(usize, usize) -> bool| {
+        let online = |voters: &BTreeSet<u64>| online().filter(|(it, _)| voters.contains(&it.0)).count();
+        !end.electorates.is_empty()
+            && end.electorates.iter().all(|voters| test(2 * online(voters), voters.len()))
+    };
+    if holds(|twice, voters| twice > voters) {
+        return Err(NotElected::NotNeeded);
+    }
+    let loss = match end.last {
+        None => Loss::All,
+        Some(_) if !end.is_corrupt && holds(|twice, voters| twice >= voters) => Loss::None,
+        Some(_) => Loss::Possible,
+    };
+    Ok((winner, end, loss))
+}
+
+impl Partition {
+    /// Whether the leader epoch is so high that an unclean election may have truncated the log at some time.
+    pub fn had_unclean_election(&self) -> bool {
+        self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
+    }
+
+    /// Makes this replica the only voter of its group, with everything that its log has, and waits until it leads.
+    pub(crate) async fn lead_alone(self: &Arc<Self>) -> Result<(), ReplicationError> {
+        let failed =
+            |error: String| ReplicationError::Storage(format!("unclean election of {self:?}: {error}"));
+        let core = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.refuse())?;
+        // Raft cannot change the voters without a majority. So the entry comes as from a leader of a later term.
+        let last = self.log().last_log_id();
+        let term = self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + EPOCH_STEP;
+        if i32::try_from(term + EPOCH_STEP).is_err() {
+            return Err(failed("its leader epochs are used up".to_owned()));
+        }
+        let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });
+        let own = self.replica().0;
+        let voters = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode {})]));
+        let payload = Payload::Membership(voters.map_err(|error| failed(error.to_string()))?);
+        let request = AppendEntriesRequest {
+            vote: vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true }),
+            prev_log_id: last.map(to_raft),
+            entries: vec![RaftEntry { log_id, payload }],
+            leader_commit: Some(log_id),
+        };
+        match core.append_entries(request).await.map_err(|error| failed(error.to_string()))? {
+            AppendEntriesResponse::Success => {}
+            other => return Err(failed(other.to_string())),
+        }
+        while self.is_online() && self.applied().0.is_none_or(|applied| applied.term < term) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        core.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
+        self.serving().await
+    }
+}
+
+impl Node {
+    /// Responds to [`Question::LogEnds`]. Replicas that are offline are left out.
+    pub(crate) fn log_ends(&self, mut replicas: Bytes) -> Bytes {
+        let mut out = BytesMut::new();
+        while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
+            let Some(partition) = self.replicas.by_replica(replica).filter(|it| it.is_online()) else {
+                continue;
+            };
+            let (log, is_corrupt) = (partition.log(), partition.health() == Health::Damaged);
+            let mut electorates = partition.electorates();
+            electorates.retain(|voters| !voters.is_empty());
+            put_log_end(
+                &mut out,
+                replica,
+                &LogEnd { last: log.last_log_id(), offset: log.next_offset(), is_corrupt, electorates },
+            );
+        }
+        out.freeze()
+    }
+
+    /// Responds to [`Question::LeadAlone`].
+    pub(crate) async fn lead_alone(&self, mut request: Bytes) -> Result<(), ReplicationError> {
+        let offset = request.try_get_i64().map_err(|error| ReplicationError::Storage(error.to_string()))?;
+        self.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
+        // whoever has the turn is still applying that image
+        drop(self.controller.turn().await);
+        let image = self.metadata();
+        let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();
+        let led = replicas.into_iter().map(async |replica| {
+            let partition =
+                self.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
+            let topic =
+                image.topics_by_id.get(&partition.topic_id()).ok_or(ReplicationError::TopicDeleted)?;
+            // a request that comes late must not drop voters that were added since
+            let others = partition.voters().into_iter().filter(|voter| *voter != replica);
+            if others.map(ReplicaId).any(|voter| topic.replicas_of(partition.index()).contains(&voter)) {
+                return Ok(());
+            }
+            partition.lead_alone().await
+        });
+        join_all(led).await.into_iter().collect()
+    }
+
+    /// Asks nodes, which may include this one, about some of their replicas. `head` goes before the replicas.
+    async fn ask_about(
+        &self,
+        question: Question,
+        head: &[u8],
+        replicas: impl Iterator<Item = (i32, ReplicaId)>,
+    ) -> BTreeMap<i32, Result<Bytes, Failure>> {
+        let mut bodies: BTreeMap<i32, BytesMut> = BTreeMap::new();
+        replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
+        let timeout = if question == Question::LeadAlone { LEAD_TIMEOUT } else { PATIENCE };
+        let ask = async |node: i32, body: Bytes| {
+            let Some(cluster) = self.cluster.as_ref().filter(|_| node != self.options.broker.id) else {
+                return Box::pin(self.answer(question, body)).await;
+            };
+            let address = cluster.wire.book.address_of_node(node).ok_or(Failure::Down)?;
+            cluster.wire.ask(&address, question, body, timeout).await
+        };
+        join_all(bodies.into_iter().map(|(node, body)| ask(node, body.freeze()).map(move |it| (node, it))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Holds unclean elections for those of these partitions that have lost their majority. A `preview` changes nothing.
+    pub async fn elect_unclean(
+        self: &Arc<Self>,
+        partitions: Vec<(Uuid, i32)>,
+        preview: bool,
+    ) -> Vec<Result<UncleanElection, NotElected>> {
+        let (node, count) = (Arc::clone(self), partitions.len());
+        let held =
+            self.see_through(async move { node.hold_unclean_elections(partitions, preview).await }).await;
+        held.unwrap_or_else(|error| vec![Err(error.into()); count])
+    }
+
+    async fn hold_unclean_elections(
+        &self,
+        partitions: Vec<(Uuid, i32)>,
+        preview: bool,
+    ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
+        let turn = self.turn().await?;
+        let (image, down) = (self.metadata(), BTreeSet::clone(&self.down_nodes()));
+        let known = |(topic, index): (Uuid, i32)| {
+            let topic = image.topics_by_id.get(&topic).filter(|it| it.indexes().contains(&index));
+            let topic = topic.ok_or(MetadataError::UnknownTopic)?;
+            Ok::<_, NotElected>((topic, index))
+        };
+        let partitions: Vec<_> = partitions.into_iter().map(known).collect();
+        let placed = |topic: &TopicInfo, index: i32| -> Vec<(i32, ReplicaId)> {
+            topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
+        };
+        let asked = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
+        let asked: Vec<_> = asked.filter(|(node, _)| self.is_alive(*node)).collect();
+        let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
+        for (node, response) in self.ask_about(Question::LogEnds, &[], asked.into_iter()).await {
+            if let Some(told) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
+                ends.extend(told);
+                responding.insert(node);
+            }
+        }
+        let mut plan =
+            Plan::among(&image, image.brokers.keys().copied().filter(|it| self.is_alive(*it)).collect());
+        let (mut winners, mut names) = (BTreeSet::new(), Vec::new());
+        let mut elect = |(topic, index): (&Arc<TopicInfo>, i32)| {
+            let silent: Vec<i32> =
+                placed(topic, index).iter().map(|it| it.0).filter(|it| !responding.contains(it)).collect();
+            let chosen = choose(topic.replicas_of(index), &ends, silent.is_empty());
+            if let Some(node) = silent
+                .iter()
+                .find(|it| !down.contains(it))
+                .filter(|_| !matches!(chosen, Err(NotElected::NotNeeded)))
+            {
+                let reason = format!(
+                    "node {node} did not report its replica, and is not down for certain: try again in a few seconds"
+                );
+                return Err(NotElected::Unavailable(reason));
+            }
+            let (winner, end, loss) = chosen?;
+            let node = topic.node_of(index, winner).ok_or(MetadataError::UnknownTopic)?;
+            if winners.insert((node, winner)) {
+                plan.keep_only(topic, index, winner, |replica| ends.contains_key(&replica));
+                names.push(format!("{}-{index}", topic.name));
+            }
+            Ok(UncleanElection { node, end_offset: end.offset, loss })
+        };
+        let results: Vec<_> = partitions.into_iter().map(|it| it.and_then(&mut elect)).collect();
+        if preview || winners.is_empty() {
+            return Ok(results);
+        }
+        self.make_so(&turn, &plan.into_records()).await?;
+        drop(turn);
+        self.unclean_elections.fetch_add(names.len() as u64, Ordering::Relaxed);
+        self.note("unclean leader election: acknowledged records may be lost", names);
+        let led = self
+            .ask_about(Question::LeadAlone, &self.metadata().next_offset.to_be_bytes(), winners.into_iter())
+            .await;
+        let confirm = |election: UncleanElection| match led.get(&election.node) {
+            Some(Err(failure)) => Err(NotElected::Unavailable(format!(
+                "node {} has not confirmed that it leads ({failure}): try again",
+                election.node
+            ))),
+            _ => Ok(election),
+        };
+        Ok(results.into_iter().map(|it| it.and_then(confirm)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection, option, prelude::*};
+
+    use super::*;
+
+    /// Replicas 1 to `count` vote, and replica 9 is new. `online` has replicas with the last index of each.
+    fn chosen(count: u64, online: &[(u64, Option<u64>)], all_respond: bool) -> Result<(u64, Loss), String> {
+        let end = |index: Option<u64>| LogEnd {
+            last: index.map(|index| LogId { term: 1, index }),
+            offset: 0,
+            is_corrupt: false,
+            electorates: index.map(|_| (1..=count).collect()).into_iter().collect(),
+        };
+        let ends = online.iter().map(|(replica, index)| (ReplicaId(*replica), end(*index))).collect();
+        let replicas: Vec<_> = (1..=count).chain([9]).map(ReplicaId).collect();
+        choose(&replicas, &ends, all_respond).map(|(it, _, loss)| (it.0, loss)).map_err(|it| it.to_string())
+    }
+
+    #[test]
+    fn the_longest_log_wins_unless_a_majority_is_online() {
+        assert_eq!(chosen(2, &[(2, Some(5))], false), Ok((2, Loss::None)));
+        assert_eq!(chosen(3, &[(2, Some(5)), (9, None)], false), Ok((2, Loss::Possible)));
+        assert_eq!(chosen(5, &[(1, Some(5)), (4, Some(7))], false), Ok((4, Loss::Possible)));
+        assert_eq!(chosen(3, &[(9, None)], true), Ok((9, Loss::All)));
+        assert!(chosen(3, &[(9, None)], false).unwrap_err().contains("no replica with records"));
+        assert!(chosen(3, &[(1, Some(1)), (3, Some(5))], false).unwrap_err().contains("majority"));
+    }
+
+    proptest! {
+        #[test]
+        fn log_ends_survive_the_wire(
+            (replica, offset, is_corrupt) in any::<(u64, i64, bool)>(),
+            last in option::of((any::<u64>(), 0..u64::MAX)),
+            electorates in collection::vec(collection::btree_set(any::<u64>(), 0..4), 0..3),
+            noise in collection::vec(any::<u8>(), 0..80),
+        ) {
+            let end = LogEnd { last: last.map(|(term, index)| LogId { term, index }), offset, is_corrupt, electorates };
+            let mut bytes = BytesMut::new();
+            put_log_end(&mut bytes, ReplicaId(replica), &end);
+            prop_assert_eq!(get_log_ends(bytes.freeze()), Ok(HashMap::from([(ReplicaId(replica), end)])));
+            let _ = get_log_ends(noise.into());
+        }
+    }
+}

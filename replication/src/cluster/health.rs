@@ -1,0 +1,145 @@
+//! The one assessment of the cluster's health. `cluster health`, `/healthz`, the metrics and the console all show it.
+
+use std::{fmt, sync::Arc};
+
+use log_store::{ReplicaId, unclaimed::unclaimed};
+
+use crate::{
+    Node,
+    metadata::TopicInfo,
+    partition::{Health, replicas::log_config},
+};
+
+/// What can be wrong on a node that responds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeFault {
+    /// It rejects produce.
+    FullDisk,
+    /// No write completes.
+    StalledDisk,
+    /// Replicas are corrupt, or have stopped after an error.
+    OfflineReplicas,
+    /// Files that were set aside wait for an operator.
+    UnclaimedFiles,
+    /// It is the controller, and another node does not get its records.
+    MetadataLags,
+    /// It cannot reach most of the cluster, or cannot be reached.
+    CutOff,
+    /// It reaches a node with the same cluster ID that `alluvium recover` made a separate cluster.
+    RecoveredApart,
+}
+
+impl fmt::Display for NodeFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::FullDisk => "full disk",
+            Self::StalledDisk => "stalled disk",
+            Self::OfflineReplicas => "corrupt or offline replicas",
+            Self::UnclaimedFiles => "files in unclaimed/",
+            Self::MetadataLags => "a follower of its metadata lags",
+            Self::CutOff => "cut off",
+            Self::RecoveredApart => "another node serves the same cluster ID after a separate recovery",
+        })
+    }
+}
+
+/// A topic's name and a partition's index.
+pub type PartitionName = (Arc<str>, i32);
+
+/// Everything that is wrong in the cluster, as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Assessment {
+    /// Nodes that send no heartbeats.
+    pub down_nodes: Vec<i32>,
+    /// The active controller.
+    pub controller: Option<i32>,
+    /// The nodes of the metadata's voters that are down; `None` for a voter that is not registered.
+    pub down_voters: Vec<Option<i32>>,
+    /// Partitions without a leader that responds and has a majority in sync.
+    pub offline: Vec<PartitionName>,
+    /// The other partitions with a replica that is not in sync.
+    pub under_replicated: Vec<PartitionName>,
+    /// Of the nodes that respond.
+    pub faults: Vec<(i32, NodeFault)>,
+}
+
+impl Assessment {
+    /// Whether nothing is wrong.
+    pub fn is_healthy(&self) -> bool {
+        self.controller.is_some() && *self == Self { controller: self.controller, ..Self::default() }
+    }
+}
+
+impl TopicInfo {
+    /// With fewer replicas in sync than this, a partition is under-replicated. After a recovery it grows back once the cluster has three
+    /// `nodes`; with fewer, it only needs enough to accept `acks=all`.
+    pub fn full_replication(
+        &self,
+        partition: i32,
+        nodes: usize,
+        min_in_sync: impl FnOnce() -> usize,
+    ) -> usize {
+        let regrown = match self.former_factor(partition) {
+            0 => 0,
+            factor if nodes >= 3 => factor.min(nodes),
+            factor => factor.min(min_in_sync()),
+        };
+        self.replicas_of(partition).len().max(regrown)
+    }
+}
+
+impl Node {
+    /// Assesses the cluster. It looks at every partition, and lists a directory.
+    pub fn assess(&self) -> Assessment {
+        let (image, own) = (self.metadata(), self.options.broker.id);
+        let mut found = Assessment { controller: self.active_controller(), ..Assessment::default() };
+        for node in image.brokers.keys().copied() {
+            found.down_nodes.extend((!self.is_alive(node)).then_some(node));
+            let faults = if node == own { self.own_faults() } else { self.faults_of(node) };
+            found.faults.extend(faults.into_iter().map(|fault| (node, fault)));
+        }
+        let others = self.metadata.voters().into_iter().filter(|voter| *voter != self.metadata.replica().0);
+        let nodes = others.map(|voter| self.place_of(&self.metadata, ReplicaId(voter)));
+        found.down_voters =
+            nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
+        for topic in image.topics.values() {
+            let min_in_sync =
+                || log_config(topic, &self.replicas.log_defaults(&image)).min_insync_replicas as usize;
+            for index in topic.indexes() {
+                let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
+                let in_sync = leader.map_or(0, |leader| leader.in_sync.len());
+                if 2 * in_sync <= topic.counted_nodes(index).count()
+                    && (in_sync == 0 || !topic.is_moving(index))
+                {
+                    found.offline.push((Arc::clone(&topic.name), index));
+                } else if in_sync < topic.full_replication(index, image.brokers.len(), min_in_sync) {
+                    found.under_replicated.push((Arc::clone(&topic.name), index));
+                }
+            }
+        }
+        found
+    }
+
+    fn own_faults(&self) -> Vec<NodeFault> {
+        let is_stalled = self.disk_stall().is_some();
+        let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
+        let faults = [
+            // a stalled disk might never respond
+            (NodeFault::FullDisk, !is_stalled && !self.disk_space().is_ok_and(|space| !space.full)),
+            (NodeFault::StalledDisk, is_stalled),
+            (NodeFault::OfflineReplicas, self.has_offline_replicas()),
+            (
+                NodeFault::UnclaimedFiles,
+                !is_stalled && !unclaimed(&*self.options.disk, &self.options.data_dir).is_empty(),
+            ),
+            (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
+            (NodeFault::CutOff, !is_stalled && self.is_out_of_touch()),
+            (NodeFault::RecoveredApart, reports(NodeFault::RecoveredApart)),
+        ];
+        faults.into_iter().filter_map(|(fault, is_set)| is_set.then_some(fault)).collect()
+    }
+
+    pub(crate) fn has_offline_replicas(&self) -> bool {
+        self.replicas.partitions().iter().chain([&self.metadata]).any(|it| it.health() != Health::Well)
+    }
+}

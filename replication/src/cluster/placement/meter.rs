@@ -1,0 +1,91 @@
+//! Estimates each partition's size and produce rate from the controller's surveys. Both are smoothed, so that the balancer does not chase
+//! a burst, or the drop in size when retention deletes a segment.
+
+use std::{collections::HashMap, time::Duration};
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::{
+    cluster::replica_stats::Survey,
+    metadata::{MetadataImage, TopicInfo},
+};
+
+/// The time between two surveys of up to [`PARTITIONS_PER_INTERVAL`] partitions. It grows with their number.
+const INTERVAL: Duration = Duration::from_secs(10);
+const PARTITIONS_PER_INTERVAL: usize = 2000;
+/// Time constants in seconds: of the rate's average, and of the decay of a peak in size.
+const RATE_MEMORY: f64 = 120.0;
+const SIZE_MEMORY: f64 = 3600.0;
+/// A rate counts once it was measured for so many seconds.
+const SHORTEST_SAMPLE: f64 = 5.0;
+
+/// What a partition costs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Weight {
+    /// Of each replica.
+    pub(super) bytes: f64,
+    /// Bytes per second that its leader receives.
+    pub(super) rate: f64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    at: Instant,
+    end_offset: i64,
+    bytes: f64,
+    /// Decayed sums of the bytes that were appended, and of the seconds in which they were.
+    appended: (f64, f64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    internal_topics: &'static [&'static str],
+    readings: HashMap<(Uuid, i32), Reading>,
+    updated: Option<Instant>,
+}
+
+impl Meter {
+    pub(super) fn new(internal_topics: &'static [&'static str]) -> Self {
+        Self { internal_topics, ..Self::default() }
+    }
+
+    pub(super) fn is_internal(&self, topic: &TopicInfo) -> bool {
+        self.internal_topics.contains(&&*topic.name)
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        let intervals = 1 + self.readings.len() / PARTITIONS_PER_INTERVAL;
+        self.updated.is_none_or(|at| at.elapsed() >= INTERVAL * intervals as u32)
+    }
+
+    pub(super) fn update(&mut self, image: &MetadataImage, survey: &Survey, now: Instant) {
+        self.updated = Some(now);
+        self.readings.retain(|(topic, _), _| image.topics_by_id.contains_key(topic));
+        for topic in image.topics.values() {
+            for index in topic.indexes() {
+                let held = topic.replicas_of(index).iter().filter_map(|it| survey.replicas.get(it));
+                let Some(held) = held.max_by_key(|it| (it.offsets.end, it.bytes)) else { continue };
+                let (end_offset, bytes) = (held.offsets.end, held.bytes as f64);
+                let first = Reading { at: now, end_offset, bytes, appended: (0.0, 0.0) };
+                let last = self.readings.entry((topic.id, index)).or_insert(first);
+                let seconds = (now - last.at).as_secs_f64();
+                let record_bytes = bytes / (end_offset - held.offsets.start).max(1) as f64;
+                let new = (end_offset - last.end_offset).max(0) as f64 * record_bytes;
+                let decay = (-seconds / RATE_MEMORY).exp();
+                *last = Reading {
+                    bytes: bytes.max(last.bytes * (-seconds / SIZE_MEMORY).exp()),
+                    appended: (last.appended.0 * decay + new, last.appended.1 * decay + seconds),
+                    ..first
+                };
+            }
+        }
+    }
+
+    pub(super) fn weight(&self, topic: Uuid, partition: i32) -> Weight {
+        self.readings.get(&(topic, partition)).map_or_else(Weight::default, |it| {
+            let (appended, seconds) = it.appended;
+            Weight { bytes: it.bytes, rate: if seconds < SHORTEST_SAMPLE { 0.0 } else { appended / seconds } }
+        })
+    }
+}

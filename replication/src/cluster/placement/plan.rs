@@ -1,0 +1,627 @@
+//! Plans moves from an image of the metadata. Nothing here asks another node or writes a record.
+
+mod balance;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use log_store::ReplicaId;
+use uuid::Uuid;
+
+use super::{Move, NodeState, Pinning, USUAL_REPLICAS, meter::Meter};
+use crate::{
+    cluster::replica_stats::Survey,
+    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, TopicInfo},
+    raft::transport::FAR_BEHIND,
+};
+
+/// Most partitions that move at the same time.
+const MOVES_AT_ONCE: usize = 50;
+/// Most large replicas that come to one node at the same time. Small ones are copied in a moment, and do not count.
+const INCOMING: usize = 4;
+
+/// Which nodes there are to plan with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Presence {
+    /// Those that answer.
+    pub(super) there: BTreeSet<i32>,
+    /// Those that were silent for so long that others get copies of their replicas.
+    pub(super) lost: BTreeSet<i32>,
+}
+
+/// Moves that are being planned.
+pub(crate) struct Plan {
+    image: MetadataImage,
+    presence: Presence,
+    records: BTreeMap<Uuid, TopicInfo>,
+    /// Replicas of each node that takes new ones and is there, as they will be.
+    load: BTreeMap<i32, usize>,
+    /// The same for each topic.
+    topic_load: HashMap<(Uuid, i32), usize>,
+    /// Nodes whose disks are too full for more replicas.
+    pub(super) full: BTreeSet<i32>,
+    /// Replicas that take a while to copy.
+    large: BTreeSet<ReplicaId>,
+    /// How many such replicas are coming to each node.
+    incoming: BTreeMap<i32, usize>,
+    /// The next number for a replica.
+    next: u64,
+    /// How many more partitions may begin to move.
+    room: usize,
+}
+
+impl Plan {
+    pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
+        let takers = image.takers().into_iter().filter(|node| presence.there.contains(node));
+        let load: BTreeMap<_, _> = takers.map(|node| (node, 0)).collect();
+        let full = survey.used_percent.iter().filter(|(node, used)| image.is_too_full(**node, **used));
+        let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND);
+        let mut plan = Self {
+            image: image.clone(),
+            presence,
+            records: BTreeMap::new(),
+            topic_load: HashMap::new(),
+            load,
+            full: full.map(|(node, _)| *node).collect(),
+            large: large.map(|(replica, _)| *replica).collect(),
+            incoming: BTreeMap::new(),
+            next: image.next_replica(),
+            room: MOVES_AT_ONCE,
+        };
+        for topic in image.topics.values() {
+            for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
+                // a move that cannot end must not keep others from beginning
+                if topic.is_moving(partition)
+                    && !plan.is_stuck(topic, partition)
+                    && plan.can_move(topic, partition)
+                {
+                    plan.room = plan.room.saturating_sub(1);
+                    if plan.is_large(topic, partition) {
+                        plan.expect(&topic.moving(partition).0);
+                    }
+                }
+                plan.count(topic.id, &topic.wanted_nodes(partition).collect::<Vec<_>>(), 1);
+            }
+        }
+        plan
+    }
+
+    /// Adds a partition on these nodes to their counts, or takes it off.
+    fn count(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
+        let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
+        for node in nodes {
+            self.load.entry(*node).and_modify(apply);
+            apply(self.topic_load.entry((topic, *node)).or_default());
+        }
+    }
+
+    /// Counts a large replica that comes to each of these nodes.
+    fn expect(&mut self, nodes: &[i32]) {
+        nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
+    }
+
+    fn is_large(&self, topic: &TopicInfo, partition: i32) -> bool {
+        topic.replicas_of(partition).iter().any(|replica| self.large.contains(replica))
+    }
+
+    /// A plan in which all nodes count as there.
+    pub(crate) fn of_all(image: &MetadataImage) -> Self {
+        Self::among(image, image.brokers.keys().copied().collect())
+    }
+
+    /// A plan that gives new replicas only to these nodes.
+    pub(crate) fn among(image: &MetadataImage, there: BTreeSet<i32>) -> Self {
+        Self::new(image, Presence { there, lost: BTreeSet::new() }, &Survey::default())
+    }
+
+    /// Writes down a new replica in place of one that is lost, on the same node.
+    pub(crate) fn renew(&mut self, topic: &Arc<TopicInfo>, partition: i32, lost: ReplicaId) {
+        let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
+        let replicas = usize::try_from(partition).ok().and_then(|at| topic.replicas.get_mut(at));
+        if let Some(replica) = replicas.into_iter().flatten().find(|replica| **replica == lost) {
+            *replica = ReplicaId(self.next);
+            self.next += 1;
+            topic.moves.added.remove(&lost);
+            topic.moves.joining.remove(&lost);
+            topic.moves.added.insert(*replica);
+            topic.moves.joining.insert(*replica);
+            if topic.moves.leaving.remove(&lost) {
+                topic.moves.leaving.insert(*replica);
+            }
+        }
+    }
+
+    /// Replaces all replicas of a node whose data directory is lost.
+    pub(crate) fn renew_node(&mut self, node: i32) {
+        for topic in self.image.clone().topics.values() {
+            for (partition, lost) in topic.placed_on(node) {
+                self.renew(topic, partition, lost);
+                let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
+                // A minority that has not created its replicas yet must not begin an empty partition in place of the lost one.
+                if 2 * planned.founders(partition).len() <= replicas.len() {
+                    planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
+                }
+            }
+        }
+    }
+
+    /// Keeps only the winner of an unclean election, and assigns new replicas in place of the others: on the same nodes, unless these are down
+    /// and another one is free. Of the others, only the `online` ones are known to have no more records than the winner.
+    pub(crate) fn keep_only(
+        &mut self,
+        topic: &Arc<TopicInfo>,
+        partition: i32,
+        winner: ReplicaId,
+        online: impl Fn(ReplicaId) -> bool,
+    ) {
+        let (Ok(index), Some(node)) = (usize::try_from(partition), topic.node_of(partition, winner)) else {
+            return;
+        };
+        let before: Vec<i32> = topic.wanted_nodes(partition).collect();
+        let mut wanted = before.clone();
+        for at in 0..wanted.len() {
+            if !self.presence.there.contains(&wanted[at]) && !topic.is_pinned(partition) {
+                wanted[at] = self.taker(topic.id, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
+            }
+        }
+        let planned = self.planned(topic);
+        for replica in topic.replicas_of(partition) {
+            let Moves { added, joining, leaving, abandoned, .. } = &mut planned.moves;
+            [added, joining, leaving].into_iter().for_each(|set| _ = set.remove(replica));
+            abandoned.extend(Some(*replica).filter(|it| !online(*it)));
+        }
+        planned.moves.added.insert(winner);
+        planned.moves.former_factor = planned.moves.former_factor.max(Some(before.len()));
+        (planned.partitions[index], planned.replicas[index]) = (vec![node], vec![winner]);
+        self.count(topic.id, &before, -1);
+        self.count(topic.id, &wanted, 1);
+        self.place(topic, index, &wanted);
+    }
+
+    /// The topic as it is going to be written.
+    fn planned(&mut self, topic: &TopicInfo) -> &mut TopicInfo {
+        self.records.entry(topic.id).or_insert_with(|| topic.clone())
+    }
+
+    /// Whether a replica is to come to a node that will not get it.
+    fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
+        let (joining, leaving) = topic.moving(partition);
+        let comes = |node: &i32| {
+            self.presence.lost.contains(node) || self.image.node_state(*node) == NodeState::Leaves
+        };
+        joining.iter().any(|node| !leaving.contains(node) && comes(node))
+    }
+
+    /// Whether most of the replicas that count are there: else no change of the group would be agreed on.
+    fn can_move(&self, topic: &TopicInfo, partition: i32) -> bool {
+        let counting: Vec<i32> = topic.counted_nodes(partition).collect();
+        2 * counting.iter().filter(|node| self.presence.there.contains(node)).count() > counting.len()
+    }
+
+    /// Writes down that a partition is to have its replicas on these nodes.
+    fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[i32]) -> &mut TopicInfo {
+        let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
+        let before: Vec<_> = topic.partitions[partition]
+            .iter()
+            .copied()
+            .zip(topic.replicas[partition].iter().copied())
+            .collect();
+        let moves = &mut topic.moves;
+        let mut after = Vec::new();
+        for node in wanted {
+            let replica = match before.iter().find(|(at, _)| at == node) {
+                Some((_, replica)) => *replica,
+                None => {
+                    self.next += 1;
+                    let replica = ReplicaId(self.next - 1);
+                    moves.added.insert(replica);
+                    moves.joining.insert(replica);
+                    replica
+                }
+            };
+            if moves.leaving.remove(&replica) && moves.joining.insert(replica) {
+                // it counted before, and its group may have let it go already: see `Moves::is_taken_back`
+                moves.added.remove(&replica);
+            }
+            after.push((*node, replica));
+        }
+        for (node, replica) in before {
+            if !wanted.contains(&node) {
+                moves.leaving.insert(replica);
+                after.push((node, replica));
+            }
+        }
+        (topic.partitions[partition], topic.replicas[partition]) = after.into_iter().unzip();
+        topic
+    }
+
+    /// Whether one of the `others` is in the rack of a node.
+    fn shares_rack(&self, node: i32, others: &[i32]) -> bool {
+        let rack = self.image.rack(node);
+        rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
+    }
+
+    /// The best node for one more replica beside those on `placed`, of which the one on `leaver` goes: in a rack of its own, and with
+    /// few replicas of the topic and in all.
+    fn taker(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+        let stay = without(placed, leaver);
+        let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
+        let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
+        free.min_by_key(|(node, load)| (self.shares_rack(**node, &stay), of_topic(**node), **load))
+            .map(|(node, _)| *node)
+    }
+
+    /// Plans what is most urgent. Returns why these replicas move; `None` if none does.
+    pub(super) fn think(
+        &mut self,
+        grows: impl Fn(&TopicInfo) -> bool,
+        meter: &Meter,
+    ) -> Option<&'static str> {
+        let is_automatic = self.image.plans_moves();
+        // topics grow back after a recovery in any case, because that is a repair
+        self.grow(|topic| is_automatic && grows(topic));
+        let have_grown = !self.records.is_empty();
+        self.empty(is_automatic);
+        if have_grown {
+            return Some("topics get their missing replicas");
+        }
+        if !self.records.is_empty() {
+            return Some("nodes are being decommissioned, or have been down for long");
+        }
+        if !is_automatic {
+            return None;
+        }
+        self.part_racks();
+        if self.records.is_empty() { self.balance(meter) } else { Some("two replicas share a rack") }
+    }
+
+    /// Whether a partition may get another assignment in this plan.
+    fn is_movable(&self, topic: &TopicInfo, index: i32) -> bool {
+        let is_planned = self.records.get(&topic.id).is_some_and(|it| it.is_moving(index));
+        (if topic.is_moving(index) { self.is_stuck(topic, index) } else { !is_planned })
+            && self.can_move(topic, index)
+    }
+
+    /// Plans an automatic move, which ends an explicit assignment. Returns `false` if too much moves already.
+    fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
+        let (Ok(partition), 1..) = (usize::try_from(index), self.room) else { return false };
+        if self.is_large(topic, index) {
+            let new: Vec<i32> = wanted.iter().copied().filter(|it| !placed.contains(it)).collect();
+            if new.iter().any(|node| self.incoming.get(node) >= Some(&INCOMING)) {
+                return false;
+            }
+            self.expect(&new);
+        }
+        self.count(topic.id, placed, -1);
+        self.count(topic.id, wanted, 1);
+        self.place(topic, partition, wanted).moves.pinned.remove(&index);
+        self.room -= 1;
+        true
+    }
+
+    /// Changes where the partitions that `better` has something to say about are to have their replicas.
+    fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
+        for topic in self.image.clone().topics.values() {
+            for index in topic.indexes() {
+                if self.room == 0 {
+                    return;
+                }
+                let placed: Vec<i32> = topic.wanted_nodes(index).collect();
+                if self.is_movable(topic, index)
+                    && let Some(wanted) = better(self, topic, index, &placed)
+                {
+                    self.try_move(topic, index, &placed, &wanted);
+                }
+            }
+        }
+    }
+
+    /// Gives partitions with too few replicas more.
+    fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool) {
+        self.improve(|plan, topic, index, placed| {
+            let usual = (!topic.moves.fixed && grows(topic)).then_some(USUAL_REPLICAS);
+            let factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
+            if topic.is_pinned(index) || placed.len() >= factor || plan.load.len() < USUAL_REPLICAS {
+                return None;
+            }
+            let mut wanted = placed.to_vec();
+            while wanted.len() < factor {
+                wanted.push(plan.taker(topic.id, &wanted, None)?);
+            }
+            // the leaders of a topic take turns, and so do those of topics with one partition
+            let turn = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
+            wanted.sort_unstable();
+            wanted.rotate_left((turn % factor as u64) as usize);
+            Some(wanted)
+        });
+    }
+
+    /// Moves replicas away from nodes that leave and, with `also_lost`, from those that are lost.
+    fn empty(&mut self, also_lost: bool) {
+        let brokers = self.image.brokers.keys().copied();
+        let goes = |node: &i32| {
+            self.image.node_state(*node) == NodeState::Leaves
+                || also_lost && self.presence.lost.contains(node)
+        };
+        let leaves: BTreeSet<i32> = brokers.filter(goes).collect();
+        if leaves.is_empty() {
+            return;
+        }
+        self.improve(|plan, topic, _, placed| {
+            let mut wanted = placed.to_vec();
+            for at in 0..wanted.len() {
+                if leaves.contains(&wanted[at]) {
+                    wanted[at] = plan.taker(topic.id, &wanted, Some(wanted[at]))?;
+                }
+            }
+            (wanted != placed).then_some(wanted)
+        });
+    }
+
+    /// Moves a replica that shares its rack with another one to a rack that has none.
+    fn part_racks(&mut self) {
+        self.improve(|plan, topic, index, placed| {
+            let sharing =
+                placed.iter().filter(|node| plan.shares_rack(**node, &without(placed, Some(**node))));
+            let from = *sharing.max_by_key(|node| plan.load.get(node)).filter(|_| !topic.is_pinned(index))?;
+            let to = plan.taker(topic.id, placed, Some(from))?;
+            (plan.image.rack(to).is_some() && !plan.shares_rack(to, placed))
+                .then(|| replaced(placed, from, to))
+        });
+    }
+
+    pub(crate) fn into_records(self) -> Vec<MetadataRecord> {
+        self.records.into_values().map(MetadataRecord::Topic).collect()
+    }
+
+    /// Writes down a move that somebody asks for.
+    pub(super) fn reassign(
+        &mut self,
+        Move { topic, partition, to, pinning }: Move,
+    ) -> Result<(), MetadataError> {
+        let known = self.image.topics_by_id.get(&topic).cloned().ok_or(MetadataError::UnknownTopic)?;
+        let planned = self.records.get(&topic).unwrap_or(&known);
+        let index = usize::try_from(partition).ok().filter(|at| *at < planned.partitions.len());
+        let index = index.ok_or(MetadataError::UnknownTopic)?;
+        if pinning == Pinning::Release {
+            if planned.is_pinned(partition) {
+                self.planned(&known).moves.pinned.remove(&partition);
+            }
+            return Ok(());
+        }
+        let pins = pinning == Pinning::Pin && to.is_some();
+        let (sets_factor, is_cancelled) = (!pins && to.is_some(), to.is_none());
+        let wanted = match to {
+            Some(wanted) => wanted,
+            // the request may come twice: the second one must not bring back what the first one took back
+            None if !planned.is_moving(partition) || planned.is_taken_back(partition) => {
+                return Err(MetadataError::NothingMoves);
+            }
+            None => planned.counted_nodes(partition).collect(),
+        };
+        let refuse = |reason: String| Err(MetadataError::Assignment(reason));
+        if wanted.is_empty() {
+            return refuse("a partition needs a replica".to_owned());
+        }
+        if wanted.iter().collect::<BTreeSet<_>>().len() < wanted.len() {
+            return refuse(format!("a node is named twice: {wanted:?}"));
+        }
+        if let Some(unknown) = wanted.iter().find(|node| !self.image.brokers.contains_key(node)) {
+            return refuse(format!("there is no node {unknown}"));
+        }
+        if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
+            return refuse(format!("node {leaves} leaves the cluster"));
+        }
+        // Only a change of the topic's replication factor replaces the one from before a recovery. An explicit assignment overrides it for
+        // its own partition (`TopicInfo::former_factor`).
+        let moves = &mut self.place(&known, index, &wanted).moves;
+        moves.fixed |= wanted.len() < USUAL_REPLICAS;
+        moves.former_factor.take_if(|_| sets_factor);
+        moves.pinned.extend(pins.then_some(partition));
+        // nobody asked for the few replicas that a recovery left
+        if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
+            moves.pinned.remove(&partition);
+        }
+        Ok(())
+    }
+}
+
+fn without(nodes: &[i32], one: Option<i32>) -> Vec<i32> {
+    nodes.iter().copied().filter(|node| Some(*node) != one).collect()
+}
+
+fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
+    nodes.iter().map(|node| if *node == old { new } else { *node }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{cluster::replica_stats::Holding, metadata::BrokerInfo};
+
+    /// Five nodes, and a partition with replicas on the first three.
+    fn image() -> MetadataImage {
+        cluster("     ", vec![vec![1, 2, 3]])
+    }
+
+    /// A node for each letter, which is its rack unless it is a space, and a topic with these partitions.
+    pub(super) fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
+        let mut image = MetadataImage::default();
+        for (id, rack) in (1..).zip(racks.chars()) {
+            let rack = (rack != ' ').then(|| rack.to_string());
+            image.apply(MetadataRecord::Broker(BrokerInfo { id, endpoints: Vec::new(), rack, peer: None }));
+        }
+        let mut numbers = (100..).map(ReplicaId);
+        image.apply(MetadataRecord::Topic(TopicInfo {
+            name: "orders".into(),
+            id: Uuid::from_u128(7),
+            replicas: partitions.iter().map(|nodes| numbers.by_ref().take(nodes.len()).collect()).collect(),
+            partitions,
+            configs: BTreeMap::new(),
+            moves: Moves::default(),
+        }));
+        image
+    }
+
+    /// Plans once with all nodes there. Returns whether anything is to move.
+    fn think(image: &mut MetadataImage, survey: &Survey) -> bool {
+        let mut plan = Plan::new(image, presence(&image.takers(), &[]), survey);
+        let moves = plan.think(|_| true, &Meter::default()).is_some();
+        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        moves
+    }
+
+    #[test]
+    fn the_factor_before_a_recovery_holds_until_the_topics_factor_is_set() {
+        let mut image = cluster("     ", vec![vec![1], vec![1]]);
+        let mut topic = (*image.topics["orders"]).clone();
+        topic.moves.former_factor = Some(3);
+        image.apply(MetadataRecord::Topic(topic));
+        for (to, pinning, factors) in [
+            (Some(vec![1, 2]), Pinning::Pin, [2, 3]),
+            (None, Pinning::Pin, [3, 3]),
+            (Some(vec![1]), Pinning::Pin, [1, 3]),
+            (Some(vec![1]), Pinning::Keep, [0, 0]),
+        ] {
+            let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
+            plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();
+            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            assert_eq!([0, 1].map(|partition| image.topics["orders"].former_factor(partition)), factors);
+        }
+    }
+
+    /// Where the partitions are once nothing moves any more.
+    fn at_rest(racks: &str, mut partitions: Vec<Vec<i32>>) -> Vec<Vec<i32>> {
+        for _ in 0..100 {
+            let mut image = cluster(racks, partitions.clone());
+            if !think(&mut image, &Survey::default()) {
+                return partitions;
+            }
+            let wanted = |at| image.topics["orders"].wanted_nodes(at as i32).collect();
+            partitions = (0..partitions.len()).map(wanted).collect();
+        }
+        panic!("replicas move for ever: {partitions:?}");
+    }
+
+    proptest::proptest! {
+        /// From any placement, moves end with a copy in each rack, and with about as many replicas on the nodes of a rack.
+        #[test]
+        fn replicas_spread_over_racks_and_nodes(
+            partitions in proptest::collection::vec(proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 3), 1..80),
+        ) {
+            let placed = at_rest("aabbc", partitions);
+            for nodes in &placed {
+                let racks: BTreeSet<i32> = nodes.iter().map(|node| (node - 1) / 2).collect();
+                assert_eq!(racks.len(), 3, "{placed:?}");
+            }
+            let load = |node| placed.iter().filter(|nodes| nodes.contains(&node)).count();
+            let uneven = 4.max(placed.len() * 3 / 25);
+            assert!(load(1).abs_diff(load(2)) < uneven && load(3).abs_diff(load(4)) < uneven, "{placed:?}");
+        }
+    }
+
+    #[test]
+    fn a_node_gets_four_large_replicas_at_a_time_and_none_on_a_full_disk() {
+        let coming = |bytes, used| {
+            let holding = Holding { offsets: 0..1, bytes, compacted_upto: 0 };
+            let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
+            let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas };
+            let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
+            (0..3).for_each(|_| _ = think(&mut image, &survey));
+            (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
+        };
+        assert_eq!([coming(1 << 30, 80), coming(1 << 30, 81), coming(1000, 81)], [INCOMING, 0, 0]);
+        assert!(coming(1000, 80) >= 20);
+    }
+
+    #[test]
+    fn an_explicit_assignment_stays_until_it_is_released_or_loses_a_node() {
+        let mut image = cluster("aaabc", vec![vec![3, 1, 2]]);
+        reassign(&mut image, Some(&[3, 1, 2]));
+        assert!(!think(&mut image, &Survey::default()), "although its replicas share a rack");
+        let after = |change: &dyn Fn(&mut Plan), presence| {
+            let (mut plan, mut image) = (Plan::new(&image, presence, &Survey::default()), image.clone());
+            change(&mut plan);
+            plan.into_records().into_iter().for_each(|record| image.apply(record));
+            image
+        };
+        let release = Move { topic: Uuid::from_u128(7), partition: 0, to: None, pinning: Pinning::Release };
+        let mut released = after(&|plan| plan.reassign(release.clone()).unwrap(), presence(&[], &[]));
+        assert!(think(&mut released, &Survey::default()));
+        let lost = after(&|plan| plan.empty(true), presence(&[1, 2, 4, 5], &[3]));
+        assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
+    }
+
+    pub(super) fn presence(there: &[i32], lost: &[i32]) -> Presence {
+        Presence { there: there.iter().copied().collect(), lost: lost.iter().copied().collect() }
+    }
+
+    /// Asks for a move, or takes one back; returns the nodes that the partition is to be on, or nothing if nothing moves.
+    fn reassign(image: &mut MetadataImage, to: Option<&[i32]>) -> Option<Vec<i32>> {
+        let mut plan = Plan::new(image, presence(&[1, 2, 3, 4, 5], &[]), &Survey::default());
+        plan.reassign(Move {
+            topic: Uuid::from_u128(7),
+            partition: 0,
+            to: to.map(<[i32]>::to_vec),
+            pinning: Pinning::Pin,
+        })
+        .ok()?;
+        plan.into_records().into_iter().for_each(|record| image.apply(record));
+        Some(image.topics["orders"].wanted_nodes(0).collect())
+    }
+
+    /// A request may come twice, and the second one must not undo what the first one did.
+    #[test]
+    fn a_move_is_taken_back_once() {
+        for to in [&[1, 2, 4][..], &[1, 2], &[1, 2, 3, 4], &[4, 5], &[5]] {
+            let mut image = image();
+            assert_eq!(reassign(&mut image, Some(to)), Some(to.to_vec()));
+            assert_eq!(
+                reassign(&mut image, None).map(BTreeSet::from_iter),
+                Some(BTreeSet::from([1, 2, 3])),
+                "{to:?}"
+            );
+            assert_eq!(reassign(&mut image, None), None, "{to:?}");
+            // another move can begin, and be taken back, too
+            assert_eq!(reassign(&mut image, Some(&[5, 1, 2])), Some(vec![5, 1, 2]));
+            assert!(reassign(&mut image, None).is_some(), "{to:?}");
+        }
+    }
+
+    /// A node that is gone for long loses its replicas to others, also those that it was to get. One that is gone for a moment does not.
+    #[test]
+    fn replicas_do_not_wait_for_a_lost_node() {
+        let mut image = image();
+        let planned = |image: &MetadataImage, presence| {
+            let mut plan = Plan::new(image, presence, &Survey::default());
+            plan.empty(true);
+            let records = plan.into_records();
+            let mut after = image.clone();
+            records.into_iter().for_each(|record| after.apply(record));
+            after.topics["orders"].wanted_nodes(0).collect::<Vec<_>>()
+        };
+        assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[])), [1, 2, 3]);
+        assert_eq!(planned(&image, presence(&[1, 2, 4, 5], &[3])), [1, 2, 4]);
+        assert_eq!(
+            planned(&image, presence(&[1, 4, 5], &[2, 3])),
+            [1, 2, 3],
+            "no majority could agree on it"
+        );
+        assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
+        assert_eq!(planned(&image, presence(&[1, 2, 3, 5], &[])), [1, 2, 4]);
+        assert_eq!(planned(&image, presence(&[1, 2, 3, 5], &[4])), [1, 2, 3]);
+    }
+
+    /// Moves that cannot end leave their places to others.
+    #[test]
+    fn moves_that_cannot_end_hold_no_place() {
+        let mut image = image();
+        assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
+        let room = |presence| Plan::new(&image, presence, &Survey::default()).room;
+        assert_eq!(room(presence(&[1, 2, 3, 4, 5], &[])), MOVES_AT_ONCE - 1);
+        assert_eq!(room(presence(&[1, 2, 3, 5], &[4])), MOVES_AT_ONCE);
+        assert_eq!(room(presence(&[1, 4, 5], &[])), MOVES_AT_ONCE);
+    }
+}

@@ -1,0 +1,428 @@
+//! Evens out what the nodes hold and lead.
+//!
+//! | replicas | preferred leaders |
+//! | --- | --- |
+//! | the number of users' replicas | the number of users' partitions |
+//! | the same for each topic | the same for each topic |
+//! | bytes | produce traffic |
+//!
+//! In each of these six dimensions a node may deviate from the mean by a tenth, and beyond that it costs the square of its relative
+//! excess. A move is planned only if it lowers the sum of all costs, so moves come to an end. Bytes and traffic fluctuate, so a gain in
+//! them counts only above some friction. Internal partitions count by their bytes and traffic alone.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{Plan, replaced, without};
+use crate::{
+    cluster::placement::{
+        NodeState,
+        meter::{Meter, Weight},
+    },
+    metadata::TopicInfo,
+};
+
+const TOLERANCE: f64 = 0.1;
+/// With this friction, a node that is 15 % from the mean sheds load to one within the tolerance.
+const FRICTION: f64 = 0.1;
+/// Smaller means of bytes, and of bytes per second, are not worth a move.
+const LEAST_BYTES: f64 = 256.0 * 1024.0;
+const LEAST_RATE: f64 = 4096.0;
+/// A partition with a smaller part of the mean is not moved for its bytes or traffic.
+const LEAST_PART: f64 = 0.001;
+/// How much more traffic counts than the number of leaders.
+const TRAFFIC_WEIGHT: f64 = 16.0;
+/// A smaller gain is a rounding error.
+const LEAST_GAIN: f64 = 1e-12;
+
+type Loads = BTreeMap<i32, f64>;
+
+struct Dimension {
+    loads: Loads,
+    mean: f64,
+    /// The loads that cost nothing.
+    tolerated: (f64, f64),
+    friction: f64,
+}
+
+fn mean(loads: &Loads) -> f64 {
+    loads.values().sum::<f64>() / loads.len() as f64
+}
+
+impl Dimension {
+    /// Whole numbers. Those next to the mean are tolerated, and those within `slack` of it.
+    fn of_counts(loads: Loads, slack: f64) -> Self {
+        let mean = mean(&loads);
+        let slack = slack.max(mean * TOLERANCE);
+        let tolerated = (mean.floor().min((mean - slack).ceil()), mean.ceil().max((mean + slack).floor()));
+        Self { loads, mean: mean.max(1.0), tolerated, friction: 0.0 }
+    }
+
+    /// Measured amounts. All are tolerated if the mean is below `least`.
+    fn of_amounts(loads: Loads, least: f64) -> Self {
+        let mean = mean(&loads);
+        let slack = if mean < least { f64::INFINITY } else { mean * TOLERANCE };
+        Self { loads, mean: mean.max(least), tolerated: (mean - slack, mean + slack), friction: FRICTION }
+    }
+
+    fn cost(&self, load: f64) -> f64 {
+        ((self.tolerated.0 - load).max(load - self.tolerated.1).max(0.0) / self.mean).powi(2)
+    }
+
+    fn is_even(&self) -> bool {
+        self.loads.values().all(|load| self.cost(*load) == 0.0)
+    }
+
+    fn gain(&self, (from, to): (i32, i32), amount: f64) -> f64 {
+        if from == to {
+            return 0.0;
+        }
+        let (from, to) = (self.loads[&from], self.loads[&to]);
+        let gain = self.cost(from) + self.cost(to) - self.cost(from - amount) - self.cost(to + amount);
+        let part = amount / self.mean;
+        let friction =
+            if self.friction > 0.0 && part < LEAST_PART { f64::INFINITY } else { self.friction * part };
+        gain - gain.clamp(0.0, friction)
+    }
+
+    fn transfer(&mut self, (from, to): (i32, i32), amount: f64) {
+        self.loads.entry(from).and_modify(|load| *load -= amount);
+        self.loads.entry(to).and_modify(|load| *load += amount);
+    }
+}
+
+/// The dimensions of replicas, or those of preferred leaders.
+struct Side {
+    count: Dimension,
+    amount: Dimension,
+    amount_weight: f64,
+    /// By the topics' positions in the image.
+    topics: Vec<Dimension>,
+}
+
+/// What a partition adds to the dimensions of a side.
+#[derive(Clone, Copy)]
+struct Share {
+    topic: usize,
+    count: f64,
+    amount: f64,
+}
+
+impl Side {
+    /// `shares` has each replica, or each leader, with its node.
+    fn new(
+        empty: &Loads,
+        topics: usize,
+        shares: impl Iterator<Item = (i32, Share)>,
+        slack: f64,
+        least: f64,
+    ) -> Self {
+        let (mut count, mut amount, mut topics) = (empty.clone(), empty.clone(), vec![empty.clone(); topics]);
+        for (node, share) in shares {
+            count.entry(node).and_modify(|load| *load += share.count);
+            topics[share.topic].entry(node).and_modify(|load| *load += share.count);
+            amount.entry(node).and_modify(|load| *load += share.amount);
+        }
+        Self {
+            count: Dimension::of_counts(count, slack),
+            amount: Dimension::of_amounts(amount, least),
+            amount_weight: 1.0,
+            topics: topics.into_iter().map(|loads| Dimension::of_counts(loads, 0.0)).collect(),
+        }
+    }
+
+    fn is_even(&self) -> bool {
+        self.topics.iter().chain([&self.count, &self.amount]).all(Dimension::is_even)
+    }
+
+    fn gain(&self, way: (i32, i32), share: Share) -> f64 {
+        self.count.gain(way, share.count)
+            + self.topics[share.topic].gain(way, share.count)
+            + self.amount_weight * self.amount.gain(way, share.amount)
+    }
+
+    fn transfer(&mut self, way: (i32, i32), share: Share) {
+        self.count.transfer(way, share.count);
+        self.topics[share.topic].transfer(way, share.count);
+        self.amount.transfer(way, share.amount);
+    }
+}
+
+/// A partition as the balancer sees it.
+struct Item<'a> {
+    topic: &'a Arc<TopicInfo>,
+    index: i32,
+    nodes: Vec<i32>,
+    of_replica: Share,
+    of_leader: Share,
+}
+
+/// Which changes are tried. A later kind is tried only if no earlier one helps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A replica moves, and that evens out the replicas.
+    Replica,
+    /// Another replica becomes the preferred leader. No record is copied.
+    Leader,
+    /// A replica moves only so that its node can lead.
+    ReplicaToLead,
+}
+
+/// A replica's old and new node, which may be the same, and the node that is to lead.
+struct Change {
+    gain: f64,
+    replica: (i32, i32),
+    leader: i32,
+}
+
+fn led_by(mut nodes: Vec<i32>, leader: i32) -> Vec<i32> {
+    let position = nodes.iter().position(|node| *node == leader).unwrap_or(0);
+    nodes.swap(0, position);
+    nodes
+}
+
+impl Plan {
+    /// Plans moves that even out the nodes. Returns why they move; `None` if nothing does.
+    pub(super) fn balance(&mut self, meter: &Meter) -> Option<&'static str> {
+        let image = self.image.clone();
+        let Self { presence, load, .. } = &*self;
+        // the shares change when a node comes back or has left
+        let is_settled = |node: &i32| {
+            let is_up = presence.there.contains(node);
+            presence.lost.contains(node) || is_up && image.node_state(*node) != NodeState::Leaves
+        };
+        if load.len() < 2 || !image.brokers.keys().all(is_settled) {
+            return None;
+        }
+        let mut items = Vec::new();
+        for (at, topic) in image.topics.values().enumerate() {
+            let count = if meter.is_internal(topic) { 0.0 } else { 1.0 };
+            let share = |amount| Share { topic: at, count, amount };
+            items.extend(topic.indexes().map(|index| {
+                let (Weight { bytes, rate }, nodes) =
+                    (meter.weight(topic.id, index), topic.wanted_nodes(index).collect());
+                Item { topic, index, nodes, of_replica: share(bytes), of_leader: share(rate) }
+            }));
+        }
+        let empty: Loads = load.keys().map(|node| (*node, 0.0)).collect();
+        let held = items.iter().flat_map(|it| it.nodes.iter().map(|node| (*node, it.of_replica)));
+        let led = items.iter().filter_map(|it| Some((*it.nodes.first()?, it.of_leader)));
+        let mut replicas = Side::new(&empty, image.topics.len(), held, 0.0, LEAST_BYTES);
+        let mut leaders = Side {
+            amount_weight: TRAFFIC_WEIGHT,
+            ..Side::new(&empty, image.topics.len(), led, 1.0, LEAST_RATE)
+        };
+        if replicas.is_even() && leaders.is_even() {
+            return None;
+        }
+        items.retain(|it| {
+            !it.topic.is_pinned(it.index)
+                && self.is_movable(it.topic, it.index)
+                && it.nodes.iter().all(|node| empty.contains_key(node))
+        });
+        for kind in [Kind::Replica, Kind::Leader, Kind::ReplicaToLead] {
+            // until replicas have arrived, it is not known which of them can lead
+            if kind == Kind::ReplicaToLead && image.topics.values().any(|it| !it.is_settled()) {
+                break;
+            }
+            let gains =
+                items.iter().filter_map(|it| Some((self.best(kind, it, &replicas, &leaders)?.gain, it)));
+            let mut ranked: Vec<_> = gains.collect();
+            ranked.sort_by(|a, b| {
+                b.0.total_cmp(&a.0).then(a.1.of_replica.amount.total_cmp(&b.1.of_replica.amount))
+            });
+            for (_, item) in ranked {
+                let Some(Change { replica, leader, .. }) = self.best(kind, item, &replicas, &leaders) else {
+                    continue;
+                };
+                let wanted = led_by(replaced(&item.nodes, replica.0, replica.1), leader);
+                if self.try_move(item.topic, item.index, &item.nodes, &wanted) {
+                    replicas.transfer(replica, item.of_replica);
+                    leaders.transfer((item.nodes[0], leader), item.of_leader);
+                }
+            }
+            if kind == Kind::Leader && self.records.is_empty() {
+                self.swap_leaders(&items, &leaders);
+            }
+            if !self.records.is_empty() {
+                return Some(if kind == Kind::Replica { "balancing replicas" } else { "balancing leaders" });
+            }
+        }
+        None
+    }
+
+    /// Lets two nodes exchange the leadership of a busy and an idle partition of one topic. That evens out traffic, and keeps their numbers of leaders.
+    fn swap_leaders(&mut self, items: &[Item<'_>], leaders: &Side) {
+        let ways =
+            || items.iter().flat_map(|it| it.nodes.iter().skip(1).map(move |to| ((it.nodes[0], *to), it)));
+        let mut idlest: BTreeMap<_, &Item<'_>> = BTreeMap::new();
+        for (way, item) in ways() {
+            let known = idlest.entry((item.of_leader.topic, way)).or_insert(item);
+            if item.of_leader.amount < known.of_leader.amount {
+                *known = item;
+            }
+        }
+        let swaps = ways().filter_map(|((from, to), busy)| {
+            let idle = idlest.get(&(busy.of_leader.topic, (to, from)))?;
+            let gain = leaders.amount.gain((from, to), busy.of_leader.amount - idle.of_leader.amount);
+            (busy.of_leader.amount > idle.of_leader.amount && gain > LEAST_GAIN)
+                .then_some((gain, [(busy, to), (*idle, from)]))
+        });
+        for (item, leader) in swaps.max_by(|a, b| a.0.total_cmp(&b.0)).into_iter().flat_map(|it| it.1) {
+            self.try_move(item.topic, item.index, &item.nodes, &led_by(item.nodes.clone(), leader));
+        }
+    }
+
+    /// The change of this kind that gains most for a partition, if any gains.
+    fn best(&self, kind: Kind, item: &Item<'_>, replicas: &Side, leaders: &Side) -> Option<Change> {
+        let (nodes, leader) = (&item.nodes, *item.nodes.first()?);
+        let mut ways = Vec::new();
+        for from in nodes.iter().filter(|_| kind != Kind::Leader) {
+            let stay = without(nodes, Some(*from));
+            let takes = |to: &&i32| {
+                !nodes.contains(to)
+                    && !self.full.contains(to)
+                    && (!self.shares_rack(**to, &stay) || self.shares_rack(*from, &stay))
+            };
+            ways.extend(self.load.keys().filter(takes).map(|to| (*from, *to)));
+        }
+        ways.extend((kind == Kind::Leader).then_some((leader, leader)));
+        let mut best: Option<Change> = None;
+        for replica in ways {
+            let of_replica = replicas.gain(replica, item.of_replica);
+            if kind == Kind::Replica && of_replica <= LEAST_GAIN {
+                continue;
+            }
+            // the current leader comes first, and wins a tie
+            for next in replaced(nodes, replica.0, replica.1) {
+                let gain = of_replica + leaders.gain((leader, next), item.of_leader);
+                if gain > LEAST_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
+                    best = Some(Change { gain, replica, leader: next });
+                }
+            }
+        }
+        best
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proptest::{collection::vec, prelude::*};
+    use tokio::time::Instant;
+
+    use super::super::tests::{cluster, presence};
+    use super::*;
+    use crate::cluster::replica_stats::{Holding, Survey};
+
+    /// A topic whose partitions have written so many MiB within a minute. Returns the assignment at rest, and the replicas that were copied.
+    fn at_rest(
+        racks: &str,
+        mut placed: Vec<Vec<i32>>,
+        sizes: &[u64],
+        internal: &'static [&str],
+    ) -> (Vec<Vec<i32>>, usize) {
+        let (mut meter, image) = (Meter::new(internal), cluster(racks, placed.clone()));
+        let (topic, now) = (&image.topics["orders"], Instant::now());
+        for minutes in 0..2 {
+            let holding = |size: u64| Holding {
+                offsets: 0..1000 * minutes as i64,
+                bytes: (size * minutes) << 20,
+                compacted_upto: 0,
+            };
+            let replicas =
+                (0..).zip(sizes).map(|(at, size)| (topic.replicas_of(at)[0], holding(*size))).collect();
+            meter.update(
+                &image,
+                &Survey { replicas, ..Survey::default() },
+                now + Duration::from_secs(60 * minutes),
+            );
+        }
+        let mut copied = 0;
+        for _ in 0..100 {
+            let image = cluster(racks, placed.clone());
+            let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
+            if plan.balance(&meter).is_none() {
+                return (placed, copied);
+            }
+            let topic = plan.records.values().next().unwrap();
+            copied += topic.moves.joining.len();
+            placed = topic.indexes().map(|at| topic.wanted_nodes(at).collect()).collect();
+        }
+        panic!("replicas move for ever: {placed:?}");
+    }
+
+    fn on_three_nodes(partitions: usize) -> Vec<Vec<i32>> {
+        (0..partitions as i32).map(|at| (0..3).map(|step| (at + step) % 3 + 1).collect()).collect()
+    }
+
+    /// The largest relative distance of one of five nodes from the mean. `take` is how many replicas of each partition count.
+    fn deviation(placed: &[Vec<i32>], sizes: &[u64], take: usize) -> f64 {
+        let load = |node| {
+            placed
+                .iter()
+                .zip(sizes)
+                .filter(|(it, _)| it[..take].contains(&node))
+                .map(|(_, size)| *size)
+                .sum::<u64>()
+        };
+        let mean = (1..=5).map(load).sum::<u64>() as f64 / 5.0;
+        (1..=5).map(|node| (load(node) as f64 / mean - 1.0).abs()).fold(0.0, f64::max)
+    }
+
+    #[test]
+    fn growth_copies_only_the_share_of_the_new_nodes() {
+        for (partitions, needed) in [(5, 6), (12, 14), (15, 18)] {
+            let sizes = vec![10; partitions];
+            let (placed, copied) = at_rest("     ", on_three_nodes(partitions), &sizes, &[]);
+            assert_eq!(copied, needed, "{placed:?}");
+            assert!(deviation(&placed, &sizes, 3) < 0.12, "{placed:?}");
+            assert!(deviation(&placed, &sizes, 1) <= if partitions == 12 { 0.25 } else { 0.0 }, "{placed:?}");
+        }
+    }
+
+    #[test]
+    fn empty_internal_partitions_stay() {
+        assert_eq!(at_rest("     ", on_three_nodes(50), &[0; 50], &["orders"]), (on_three_nodes(50), 0));
+    }
+
+    #[test]
+    fn leaders_even_out_without_copies() {
+        let (placed, copied) = at_rest("   ", vec![vec![1, 2, 3]; 300], &[], &[]);
+        let leads = [1, 2, 3].map(|node| placed.iter().filter(|it| it[0] == node).count());
+        assert!(copied == 0 && leads.iter().all(|count| (90..=110).contains(count)), "{leads:?}");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 0, ..ProptestConfig::default() })]
+
+        /// The search is greedy, and misses an aim by a few points in about one cluster of a thousand. So this judges many clusters at once.
+        #[test]
+        fn growth_evens_out_replicas_bytes_and_traffic(clusters in vec(vec(prop_oneof![3 => 1..10_u64, 1 => 20..40_u64], 40..120), 200)) {
+            let mut misses = Vec::new();
+            for sizes in &clusters {
+                let (placed, copied) = at_rest("     ", on_three_nodes(sizes.len()), sizes, &[]);
+                let [replicas, bytes, traffic] = [(&vec![1; sizes.len()], 3), (sizes, 3), (sizes, 1)].map(|(sizes, take)| deviation(&placed, sizes, take));
+                // one partition may be more than a fifth of a node's traffic
+                let largest = 5.0 * *sizes.iter().max().unwrap() as f64 / sizes.iter().sum::<u64>() as f64;
+                // the even share of two nodes is 1.2 replicas of each partition
+                let excess = copied as f64 / (1.2 * sizes.len() as f64) - 1.0;
+                let beyond = [replicas - 0.2, bytes - 0.2, traffic - largest.max(0.2), excess - 0.1];
+                prop_assert!(beyond.iter().all(|it| *it < 0.2), "{beyond:?} with {sizes:?}");
+                misses.extend(beyond.iter().any(|it| *it > 0.0).then_some(beyond));
+            }
+            prop_assert!(misses.len() <= 5, "{misses:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_cluster_comes_to_rest(
+            racks in "[ ab]{5,7}",
+            partitions in vec((proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 1..4), 0..1000_u64), 1..40),
+        ) {
+            let (placed, sizes): (_, Vec<_>) = partitions.into_iter().unzip();
+            at_rest(&racks, placed, &sizes, &[]);
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! Implements openraft's log storage with [`log_store::Log`] and the flusher's queue.
+//!
+//! | openraft | here |
+//! | --- | --- |
+//! | `append` | readable from memory at once, queued for the next round; the callback runs when that round is durable |
+//! | `save_vote` | through the same queue, returns when its round is durable |
+//! | `truncate_after` | cuts in memory, makes the `Cut` record durable, cuts the files, and then returns |
+//! | `purge` | raises the floor in memory, queues `Snapshot` and `Purge`, and returns; a worker unlinks the files once they are durable |
+//! | `save_committed` | only in memory; the checkpoint stores it, but never beyond the durable end |
+//!
+//! An `Err` from here ends the group's core for good, so only fatal errors are returned (durability rule 6).
+
+use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
+
+use futures_util::stream::{self, Stream};
+use log_store::{
+    Entry, LogId, LogStoreError, Vote,
+    compaction::follow,
+    log::{EntryHead, QueuedWrite},
+    wal::WalRecord,
+};
+use openraft::{
+    LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
+    type_config::alias::{LogIdOf, VoteOf},
+};
+use tokio::sync::oneshot;
+
+use super::{
+    entry::{Payload, RaftEntry, TypeConfig, from_raft, to_raft, vote_from_raft, vote_to_raft},
+    invariants::{Invariants, Violation},
+};
+#[cfg(test)]
+use crate::tests::planted::{self, Bug};
+use crate::{
+    Partition,
+    storage::flusher::{AfterDurable, Work},
+};
+
+/// Number of bytes that one read for replication loads into memory.
+const REPLICATION_BYTES: u64 = 1 << 20;
+/// The same if the read does not continue the one before. A new leader finds the end of each follower's log by bisection, with
+/// entries that the follower most likely has.
+const PROBE_BYTES: u64 = 16 << 10;
+/// Entries with so many bytes behind them may have left the page cache.
+const OLD_BYTES: u64 = 8 << 20;
+/// How soon entries for a follower are read again after an error.
+const READ_BACKOFF: Duration = Duration::from_millis(200);
+/// Number of headers that one read for apply loads into memory.
+const APPLY_HEADS: u64 = 256;
+
+/// The storage of one group's log and vote.
+#[derive(Clone)]
+pub(crate) struct RaftLog {
+    partition: Arc<Partition>,
+    /// Where the last read for replication ended. openraft has a reader for each follower.
+    read_upto: u64,
+    /// Stores blank entries as one-record batches, so that openraft's suite also tests the code for batches.
+    #[cfg(test)]
+    pub(crate) blank_as_batch: bool,
+    /// A planted bug: a purge above the end is not refused.
+    #[cfg(test)]
+    pub(crate) purges_beyond_end: bool,
+}
+
+impl RaftLog {
+    pub(crate) fn new(partition: Arc<Partition>) -> Self {
+        Self {
+            partition,
+            read_upto: 0,
+            #[cfg(test)]
+            blank_as_batch: false,
+            #[cfg(test)]
+            purges_beyond_end: false,
+        }
+    }
+
+    fn push(&self, work: Work) {
+        self.partition.lane().push(work);
+    }
+
+    /// Queues a record and waits until its round is durable.
+    async fn write(&self, record: WalRecord) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.push(Work::record(record, AfterDurable::Tell(sender)));
+        // a flusher that stops drops the sender
+        receiver.await.map_err(|_| io::Error::other("the flusher stopped"))
+    }
+
+    fn broken(&self, violation: Violation) -> io::Error {
+        self.partition.diverge(&violation);
+        io::Error::other(violation)
+    }
+
+    fn stored(&self, entry: RaftEntry) -> (Entry, Option<crate::partition::completion::Ticket>) {
+        let log_id = from_raft(&entry.log_id);
+        #[cfg(test)]
+        if self.blank_as_batch && matches!(entry.payload, Payload::Blank) {
+            return (Entry::Batch { log_id, batch: crate::tests::one_record_batch() }, None);
+        }
+        match entry.payload {
+            Payload::Batch { batch, ticket } => (Entry::Batch { log_id, batch }, ticket),
+            Payload::Copy { batch, appended_ms } => (Entry::Copy { log_id, batch, appended_ms }, None),
+            // entries with only a header are read for apply, and never appended
+            Payload::Head(header) => {
+                unreachable!("a header of {} bytes was appended as an entry", header.size())
+            }
+            control => {
+                let payload = control.encode_control().unwrap_or_default();
+                (Entry::Control { log_id, payload }, None)
+            }
+        }
+    }
+
+    /// The part of a range that is in the log.
+    fn held(&self, range: impl RangeBounds<u64>) -> std::ops::Range<u64> {
+        use std::ops::Bound;
+        let log = self.partition.log();
+        let start = match range.start_bound() {
+            Bound::Included(start) => *start,
+            Bound::Excluded(start) => start + 1,
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(end) => end + 1,
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => u64::MAX,
+        };
+        let first = log.floor().map_or(0, |floor| floor.index + 1);
+        let behind = log.last_log_id().map_or(0, |last| last.index + 1);
+        let start = start.max(first);
+        start..end.min(behind).max(start)
+    }
+
+    /// Reads entries for a follower. Old ones are read on another thread: while this one waits for the disk, the node answers no
+    /// client, and the other nodes may take it for gone.
+    async fn read(&self, range: std::ops::Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
+        let log = self.partition.log();
+        // only committed entries cannot be cut off meanwhile
+        let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
+        if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
+            let read = tokio::task::spawn_blocking(move || log.entries(range.start..end, max_bytes));
+            // the runtime is ending
+            return read.await.unwrap_or(Ok(Vec::new()));
+        }
+        log.entries(range, max_bytes)
+    }
+
+    fn heads(&self, range: std::ops::Range<u64>) -> io::Result<Vec<RaftEntry>> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let heads = self.partition.log().heads(range).map_err(|error| self.failed(error))?;
+        heads.into_iter().map(|head| applied_entry(head).map_err(|error| self.failed(error))).collect()
+    }
+
+    /// Called when the log cannot be read, which ends the core. The partition answers with this error from now on.
+    fn failed(&self, error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+        self.partition.fail(&error.to_string());
+        io::Error::other(error)
+    }
+}
+
+/// An entry as apply reads it.
+fn applied_entry(head: EntryHead) -> io::Result<RaftEntry> {
+    Ok(match head {
+        EntryHead::Control { log_id, payload, .. } => {
+            RaftEntry { log_id: to_raft(log_id), payload: Payload::decode_control(&payload)? }
+        }
+        EntryHead::Batch { log_id, header } => {
+            RaftEntry { log_id: to_raft(log_id), payload: Payload::Head(header) }
+        }
+    })
+}
+
+impl RaftLogReader<TypeConfig> for RaftLog {
+    /// Only headers: openraft uses this to read the entries to apply at a start, and to look for memberships and log ids.
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        self.heads(self.held(range))
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig>>, io::Error> {
+        Ok(self.partition.vote().map(vote_to_raft))
+    }
+
+    /// Entries with their records, for replication: limited by bytes, and at least one entry if the range is not empty.
+    /// Returns none if `start` is purged: the follower must not get later entries instead, and openraft sends a snapshot.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+        let log = self.partition.log();
+        let is_purged = || log.floor().is_some_and(|floor| start <= floor.index);
+        let range = self.held(start..end);
+        if range.is_empty() || is_purged() {
+            return Ok(Vec::new());
+        }
+        let max_bytes = if start == self.read_upto { REPLICATION_BYTES } else { PROBE_BYTES };
+        let unsent = self.partition.take_unsent(range.clone(), max_bytes);
+        let entries = match unsent.is_empty() {
+            true => self.read(range, max_bytes).await,
+            false => Ok(unsent.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect()),
+        };
+        let entries = match entries {
+            // the files were removed while they were read
+            _ if is_purged() => return Ok(Vec::new()),
+            Ok(entries) => entries,
+            // The replica still votes and appends. `mending` moves the leadership to one that can read these entries.
+            Err(error) => {
+                self.partition.read_failed(error);
+                tokio::time::sleep(READ_BACKOFF).await;
+                return Ok(Vec::new());
+            }
+        };
+        self.read_upto = start + entries.len() as u64;
+        entries
+            .into_iter()
+            .map(|entry| {
+                Ok(match entry {
+                    Entry::Control { log_id, payload } => {
+                        RaftEntry { log_id: to_raft(log_id), payload: Payload::decode_control(&payload)? }
+                    }
+                    Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
+                        let appended_ms = log.appended_ms(batch.base_offset());
+                        RaftEntry { log_id: to_raft(log_id), payload: Payload::Copy { batch, appended_ms } }
+                    }
+                })
+            })
+            .collect()
+    }
+
+    /// Headers for apply, a limited number at a time.
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let log = self.clone();
+        let range = self.held(range);
+        stream::iter(Heads { log, next: range.start, end: range.end, read: Vec::new().into_iter() })
+    }
+
+    /// The last entry of each leader in the range, from the term table.
+    async fn get_key_log_ids(
+        &mut self,
+        range: std::ops::RangeInclusive<LogIdOf<TypeConfig>>,
+    ) -> Result<Vec<LogIdOf<TypeConfig>>, io::Error> {
+        let (first, last) = (from_raft(range.start()), from_raft(range.end()));
+        let terms = self.partition.log().terms();
+        let ends = terms.iter().skip(1).map(|next| next.first_index - 1).chain([u64::MAX]);
+        let mut ids: Vec<LogIdOf<TypeConfig>> = terms
+            .iter()
+            .zip(ends)
+            .filter(|(row, end)| *end >= first.index && row.first_index <= last.index)
+            .map(|(row, end)| to_raft(LogId { term: row.term, index: end.min(last.index) }))
+            .collect();
+        ids.dedup();
+        Ok(ids)
+    }
+}
+
+/// Entries for apply, read in pieces.
+struct Heads {
+    log: RaftLog,
+    next: u64,
+    end: u64,
+    read: std::vec::IntoIter<RaftEntry>,
+}
+
+impl Iterator for Heads {
+    type Item = io::Result<RaftEntry>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(entry) = self.read.next() {
+            return Some(Ok(entry));
+        }
+        if self.next >= self.end {
+            return None;
+        }
+        let until = self.end.min(self.next + APPLY_HEADS);
+        match self.log.heads(self.next..until) {
+            Ok(entries) if entries.is_empty() => {
+                self.next = self.end;
+                let missing = io::Error::other("an entry that is to be applied is not in the log");
+                Some(Err(self.log.failed(missing)))
+            }
+            Ok(entries) => {
+                self.next += entries.len() as u64;
+                self.read = entries.into_iter();
+                self.read.next().map(Ok)
+            }
+            Err(error) => {
+                self.next = self.end;
+                Some(Err(error))
+            }
+        }
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for RaftLog {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let log = self.partition.log();
+        Ok(LogState {
+            last_purged_log_id: log.floor().map(to_raft),
+            last_log_id: log.last_log_id().or(log.floor()).map(to_raft),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self::LogReader {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {
+        let vote: Vote = vote_from_raft(vote);
+        if i32::try_from(vote.term).is_err() {
+            return Err(io::Error::other(format!("term {} does not fit a leader epoch", vote.term)));
+        }
+        self.partition.vote_comes(vote).map_err(|violation| self.broken(violation))?;
+        self.write(WalRecord::Vote { replica: self.partition.replica(), vote }).await?;
+        self.partition.vote_saved(vote);
+        Ok(())
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+        let committed = committed.as_ref().map(from_raft);
+        self.partition.commit(committed).map_err(|violation| self.broken(violation))
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
+        Ok(self.partition.committed().map(to_raft))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = RaftEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        // tickets of batches with `acks` below `all`, by their position in this append
+        let mut tickets = Vec::new();
+        let log = self.partition.log();
+        let mut end = (log.last_log_id(), log.next_offset());
+        let mut continues = Ok(());
+        let stored = entries.into_iter().enumerate().map_while(|(place, entry)| {
+            let log_id = from_raft(&entry.log_id);
+            let mut entry = entry;
+            if let Payload::Copy { batch, .. } = &mut entry.payload {
+                if batch.base_offset() != end.1
+                    && let Ok(follows) = follow(batch.clone(), end.1)
+                {
+                    *batch = follows;
+                }
+                let header = batch.header();
+                continues = Invariants::copied(log_id, &header, end.0, end.1);
+                end.1 = header.next_offset();
+            }
+            if let Payload::Membership(membership) = &entry.payload {
+                self.partition.membership_comes(membership);
+            }
+            end.0 = Some(log_id);
+            let (entry, ticket) = self.stored(entry);
+            tickets.extend(ticket.map(|ticket| (place, ticket)));
+            continues.is_ok().then_some(entry)
+        });
+        let mut writes = Vec::with_capacity(1);
+        log.append(stored, self.partition.now_ms(), &mut writes);
+        continues.map_err(|violation| self.broken(violation))?;
+        let mut last = None;
+        let mut tickets = tickets.into_iter().peekable();
+        for (place, write) in writes.iter().enumerate() {
+            let ticket = tickets.next_if(|(of, _)| *of == place).map(|(_, ticket)| ticket);
+            match write {
+                QueuedWrite::Control { log_id, payload, .. } => {
+                    last = Some(*log_id);
+                    self.partition
+                        .appended_control(*log_id, payload)
+                        .map_err(|violation| self.broken(violation))?;
+                }
+                QueuedWrite::Batch { log_id, batch, position, .. } => {
+                    last = Some(*log_id);
+                    self.partition
+                        .appended(*log_id, batch, *position == 0, ticket)
+                        .map_err(|violation| self.broken(violation))?;
+                }
+            }
+        }
+        let Some(last) = last else {
+            callback.io_completed(Ok(()));
+            return Ok(());
+        };
+        let next_offset = self.partition.log().next_offset();
+        self.push(Work::append(Arc::clone(&self.partition), writes, last, next_offset, callback));
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+        let after = last_log_id.as_ref().map(from_raft);
+        let log = self.partition.log();
+        if after.is_some_and(|after| log.last_log_id().is_none_or(|last| last.index <= after.index)) {
+            return Ok(());
+        }
+        let end = log.truncate_after(after).map_err(|error| self.failed(error))?;
+        #[cfg(test)]
+        if planted::has(Bug::CutForgotten) {
+            self.partition.cut(end.last, end.next_offset);
+            return Ok(());
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.push(Work::record(
+            WalRecord::Cut { replica: self.partition.replica(), after: end.last, end },
+            AfterDurable::CutFiles(Arc::clone(&self.partition), sender),
+        ));
+        receiver.await.map_err(|_| io::Error::other("the flusher stopped"))?;
+        self.partition.cut(end.last, end.next_offset);
+        Ok(())
+    }
+
+    async fn purge(&mut self, log_id: LogIdOf<TypeConfig>) -> Result<(), io::Error> {
+        let upto = from_raft(&log_id);
+        let log = self.partition.log();
+        if log.floor().is_some_and(|floor| upto.index <= floor.index) {
+            return Ok(());
+        }
+        let beyond = log.last_log_id().is_none_or(|last| upto.index > last.index);
+        #[cfg(test)]
+        if beyond && self.blank_as_batch {
+            // the suite purges batches beyond the end, which is only allowed if a snapshot covers them
+            let next_offset = log.next_offset();
+            let replica = self.partition.replica();
+            let (sender, receiver) = oneshot::channel();
+            let files = log.install(upto, next_offset).map_err(|error| self.failed(error))?;
+            let record =
+                WalRecord::Installed { replica, log_id: upto, snapshot: Default::default(), next_offset };
+            self.push(Work::record(record, AfterDurable::Remove(files, sender)));
+            return receiver.await.map_err(io::Error::other);
+        }
+        #[cfg(test)]
+        let beyond = beyond && !self.purges_beyond_end;
+        if beyond && log.size() > 0 && !self.may_purge_beyond_end(upto) {
+            self.partition.fail("openraft wanted to purge a log beyond its end");
+            return Err(io::Error::other(format!("purge to {upto:?} above the end {:?}", log.last_log_id())));
+        }
+        let (offset, files) = log.purge(upto).map_err(|error| self.failed(error))?;
+        let replica = self.partition.replica();
+        if let Some(snapshot) = self.partition.snapshot() {
+            self.push(Work::record(
+                WalRecord::Snapshot { replica, snapshot: snapshot.encode() },
+                AfterDurable::Nothing,
+            ));
+        }
+        self.push(Work::record(
+            WalRecord::Purge { replica, floor: upto, offset },
+            AfterDurable::Unlink(files),
+        ));
+        Ok(())
+    }
+}
+
+impl RaftLog {
+    /// Whether a purge beyond the log's end is allowed. It removes all entries, so a snapshot must cover them (durability
+    /// rule 4).
+    fn may_purge_beyond_end(&self, upto: LogId) -> bool {
+        self.partition.snapshot().is_some_and(|snapshot| snapshot.log_id >= Some(upto))
+    }
+}

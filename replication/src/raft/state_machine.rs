@@ -1,0 +1,114 @@
+//! Applies committed entries: moves the high watermark and the producer state, answers appends, and wakes fetches.
+//!
+//! Only the header of a batch is applied; its records are not read. The state belongs to the partition, and the log itself
+//! is the data, so a snapshot is O(1): its end, the membership, and the offsets.
+
+use std::{io, sync::Arc};
+
+use futures_util::{Stream, TryStreamExt};
+use log_store::LogId;
+use openraft::{
+    OptionalSend, RaftSnapshotBuilder,
+    storage::{ApplyResponder, EntryResponder, RaftStateMachine},
+    type_config::alias::{LogIdOf, SnapshotOf, StoredMembershipOf},
+};
+
+use super::{
+    entry::{Applied, Payload, TypeConfig, from_raft},
+    snapshot::{Meta, SnapshotContents},
+};
+use crate::Partition;
+
+/// Number of entries that are applied under one lock.
+const AT_A_TIME: usize = 256;
+
+/// The state machine of one group.
+pub(crate) struct StateMachine {
+    partition: Arc<Partition>,
+    /// Memory of [`RaftStateMachine::apply`], reused for each call.
+    entries: Vec<(LogId, Payload)>,
+    responders: Vec<Option<ApplyResponder<TypeConfig>>>,
+    results: Vec<Applied>,
+}
+
+impl StateMachine {
+    pub(crate) fn new(partition: Arc<Partition>) -> Self {
+        Self { partition, entries: Vec::new(), responders: Vec::new(), results: Vec::new() }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = SnapshotContents;
+    type SnapshotData = SnapshotContents;
+
+    async fn applied_state(
+        &mut self,
+    ) -> Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>), io::Error> {
+        let (applied, membership) = self.partition.applied();
+        Ok((applied.map(crate::raft::entry::to_raft), membership))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let Self { partition, entries: batch, responders, results } = self;
+        loop {
+            let next = entries.try_next().await?;
+            let ended = next.is_none();
+            if let Some((entry, responder)) = next {
+                batch.push((from_raft(&entry.log_id), entry.payload));
+                responders.push(responder);
+            }
+            if ended || batch.len() == AT_A_TIME {
+                if let Err(violation) = partition.apply(batch, results) {
+                    partition.fail(&violation.to_string());
+                    return Err(io::Error::other(violation));
+                }
+                if let Some(log_start) = results.iter().rev().find_map(Applied::log_start) {
+                    partition.trimmed(log_start);
+                }
+                for (responder, result) in responders.drain(..).zip(results.drain(..)) {
+                    if let Some(responder) = responder {
+                        responder.send(result);
+                    }
+                }
+            }
+            if ended {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotContents> {
+        match force {
+            true => Some(self.partition.take_snapshot_now()),
+            false => self.partition.take_snapshot(),
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotContents {
+        self.partition.take_snapshot_now()
+    }
+
+    async fn install_snapshot(&mut self, _meta: &Meta, snapshot: SnapshotContents) -> Result<(), io::Error> {
+        self.partition.install(snapshot).await
+    }
+
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<SnapshotOf<TypeConfig, SnapshotContents>>, io::Error> {
+        let snapshot = self.partition.snapshot_to_send().map_err(io::Error::other)?;
+        Ok(snapshot
+            .map(|snapshot| SnapshotOf::<TypeConfig, SnapshotContents> { meta: snapshot.meta(), snapshot }))
+    }
+}
+
+/// A snapshot is complete when it is taken, so there is nothing to build.
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotContents {
+    type SnapshotData = Self;
+
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, Self>, io::Error> {
+        Ok(SnapshotOf::<TypeConfig, Self> { meta: self.meta(), snapshot: self.clone() })
+    }
+}
