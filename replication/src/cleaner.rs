@@ -28,17 +28,9 @@ use log_store::{
     producer_state::EndedTransaction,
 };
 
-use crate::{Node, Partition, ReplicationError, lock, partition::Health};
-
-/// What compactions did since the node's start.
-#[derive(Debug, Default)]
-pub(crate) struct Compactions {
-    runs: AtomicU64,
-    read: AtomicU64,
-    removed: AtomicU64,
-    /// The replicas whose last compaction failed, each with the time of that.
-    failed: Mutex<HashMap<ReplicaId, Duration>>,
-}
+use crate::{
+    Partition, ReplicationError, context::NodeContext, lock, membership::Membership, partition::Health,
+};
 
 /// What compactions did since the node's start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,10 +102,12 @@ impl Pace {
 }
 
 /// Compacts logs, as long as the node exists.
-pub(crate) async fn compact_logs(node: Weak<Node>) {
+pub(crate) async fn compact_logs(cleaner: Weak<Cleaner>) {
     let mut rests_since = tokio::time::Instant::now();
     loop {
-        let Some(every) = node.upgrade().map(|node| node.metadata().cleaner_backoff(node.options.broker.id))
+        let Some(every) = cleaner
+            .upgrade()
+            .map(|cleaner| cleaner.context.metadata().cleaner_backoff(cleaner.context.node_id()))
         else {
             return;
         };
@@ -121,23 +115,23 @@ pub(crate) async fn compact_logs(node: Weak<Node>) {
             tokio::time::sleep(every.saturating_sub(rests_since.elapsed()).min(SETTING_COUNTS)).await;
             continue;
         }
-        while let Some((partition, dirt)) = next_log(&node).await {
+        while let Some((partition, dirt)) = next_log(&cleaner).await {
             let (limits, everywhere) = {
-                let Some(node) = node.upgrade() else { return };
-                let (image, id) = (node.metadata(), node.options.broker.id);
+                let Some(cleaner) = cleaner.upgrade() else { return };
+                let (image, id) = (cleaner.context.metadata(), cleaner.context.node_id());
                 let limits = Limits { memory: image.cleaner_memory(id), pace: image.cleaner_pace(id) };
-                (limits, node.compacted_by_others(&partition).await)
+                (limits, cleaner.compacted_by_others(&partition).await)
             };
             let of = Arc::clone(&partition);
             let compacted = tokio::task::spawn_blocking(move || of.compact(dirt, limits, everywhere)).await;
-            let Some(node) = node.upgrade() else { return };
+            let Some(cleaner) = cleaner.upgrade() else { return };
             match compacted.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string()))) {
-                Ok(Some(cleaned)) => node.compacted(&partition, cleaned),
+                Ok(Some(cleaned)) => cleaner.compacted(&partition, cleaned),
                 // the node stops, or the partition is deleted
                 Ok(None) => break,
                 Err(error) => {
                     tracing::warn!(?partition, %error, "the log is not compacted");
-                    lock(&node.compactions.failed).insert(partition.replica(), (node.options.monotonic)());
+                    lock(&cleaner.failed).insert(partition.replica(), (cleaner.context.options.monotonic)());
                 }
             }
         }
@@ -146,9 +140,9 @@ pub(crate) async fn compact_logs(node: Weak<Node>) {
 }
 
 /// The log to compact next. One that is due waits a moment for its checkpoint, and not for the next interval.
-async fn next_log(node: &Weak<Node>) -> Option<(Arc<Partition>, Dirt)> {
+async fn next_log(cleaner: &Weak<Cleaner>) -> Option<(Arc<Partition>, Dirt)> {
     for _ in 0..CHECKPOINT_LOOKS {
-        let (dirtiest, lacks_checkpoint) = node.upgrade()?.dirtiest();
+        let (dirtiest, lacks_checkpoint) = cleaner.upgrade()?.dirtiest();
         if dirtiest.is_some() || !lacks_checkpoint {
             return dirtiest;
         }
@@ -157,14 +151,36 @@ async fn next_log(node: &Weak<Node>) -> Option<(Arc<Partition>, Dirt)> {
     None
 }
 
-impl Node {
+/// The log cleaner. Its counters start at zero with the node.
+pub(crate) struct Cleaner {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    runs: AtomicU64,
+    read: AtomicU64,
+    removed: AtomicU64,
+    /// The replicas whose last compaction failed, each with the time of that.
+    failed: Mutex<HashMap<ReplicaId, Duration>>,
+}
+
+impl Cleaner {
+    pub(crate) fn new(context: &Arc<NodeContext>, membership: &Arc<Membership>) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            runs: Default::default(),
+            read: Default::default(),
+            removed: Default::default(),
+            failed: Default::default(),
+        })
+    }
+
     /// The log with the largest part that was not compacted, if that is large or old enough; and whether one lacks only a checkpoint.
     fn dirtiest(&self) -> (Option<(Arc<Partition>, Dirt)>, bool) {
-        let now_ms = (self.options.now)();
+        let now_ms = (self.context.options.now)();
         let mut lacks_checkpoint = false;
-        let (mut failed, now) = (lock(&self.compactions.failed), (self.options.monotonic)());
-        failed.retain(|replica, _| self.replicas.by_replica(*replica).is_some());
-        let mut partitions = self.replicas.partitions();
+        let (mut failed, now) = (lock(&self.failed), (self.context.options.monotonic)());
+        failed.retain(|replica, _| self.context.replicas.by_replica(*replica).is_some());
+        let mut partitions = self.context.replicas.partitions();
         partitions.retain(|it| failed.get(&it.replica()).is_none_or(|at| now >= *at + AFTER_FAILURE));
         drop(failed);
         let dirty = partitions.into_iter().filter_map(|partition| {
@@ -184,17 +200,19 @@ impl Node {
         let part = |dirt: &Dirt| dirt.dirty as f64 / (dirt.clean + dirt.dirty) as f64;
         let dirtiest = dirty.max_by(|(_, a), (_, b)| part(a).total_cmp(&part(b)));
         if lacks_checkpoint && dirtiest.is_none() {
-            self.flusher.cover();
+            self.context.flusher.cover();
         }
         (dirtiest, lacks_checkpoint)
     }
 
     /// The offset up to which all other replicas of a partition have compacted their logs; 0 if one of them does not answer.
     async fn compacted_by_others(&self, partition: &Partition) -> i64 {
-        let Some(topic) = self.metadata().topics_by_id.get(&partition.topic_id()).cloned() else { return 0 };
+        let Some(topic) = self.context.metadata().topics_by_id.get(&partition.topic_id()).cloned() else {
+            return 0;
+        };
         let others = || topic.replicas_of(partition.index()).iter().filter(|it| **it != partition.replica());
         let asked = others().filter_map(|it| Some((topic.node_of(partition.index(), *it)?, vec![*it])));
-        let survey = self.survey(asked.collect()).await;
+        let survey = self.membership.survey(asked.collect()).await;
         others().map(|it| survey.replicas.get(it).map_or(0, |it| it.compacted_upto)).min().unwrap_or(i64::MAX)
     }
 
@@ -205,17 +223,17 @@ impl Node {
             true => tracing::info!(?partition, upto, before, after, "compacted"),
             false => tracing::debug!(?partition, upto, before, after, "compacted"),
         }
-        let counted = &self.compactions;
-        lock(&counted.failed).remove(&partition.replica());
-        counted.runs.fetch_add(1, Ordering::Relaxed);
-        counted.read.fetch_add(before, Ordering::Relaxed);
-        counted.removed.fetch_add(before.saturating_sub(after), Ordering::Relaxed);
+
+        lock(&self.failed).remove(&partition.replica());
+        self.runs.fetch_add(1, Ordering::Relaxed);
+        self.read.fetch_add(before, Ordering::Relaxed);
+        self.removed.fetch_add(before.saturating_sub(after), Ordering::Relaxed);
     }
 
     /// What compactions did since the node's start.
-    pub fn compaction_stats(&self) -> CompactionStats {
+    pub(crate) fn compaction_stats(&self) -> CompactionStats {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let Compactions { runs, read, removed, failed } = &self.compactions;
+        let Self { runs, read, removed, failed, .. } = self;
         let failing_logs = lock(failed).len() as u64;
         CompactionStats { runs: of(runs), read_bytes: of(read), removed_bytes: of(removed), failing_logs }
     }

@@ -22,17 +22,20 @@
 //!
 //! Four rules hold throughout:
 //! 1. Nothing that may be the last copy of an acknowledged record is deleted automatically. `replicas::Fate` decides about the files of
-//!    every replica that ends, and `Node::can_do_without` whether a replica may be replaced.
+//!    every replica that ends, and `Repair::can_do_without` whether a replica may be replaced.
 //! 2. Absence is no proof. Only [`Node::confirmed_metadata`] shows that a topic is gone, and only a replica itself that it is online.
 //! 3. A leader is judged by its progress, not by its node's heartbeat (`progress`).
 //! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
 
 mod cleaner;
 pub mod cluster;
+mod context;
 pub mod doctor;
 pub mod error;
+mod membership;
 pub mod metadata;
 pub mod node;
+mod options;
 pub mod partition;
 mod peers;
 pub mod raft;
@@ -52,15 +55,17 @@ use std::{
 };
 
 pub use cleaner::CompactionStats;
+pub use cluster::dispatch::ClientHandler;
 pub use cluster::elections::NotMoved;
 pub use cluster::elections::unclean::{Loss, NotElected, UncleanElection};
-pub use cluster::events::{Event, GroupStats};
-pub use cluster::health::{Assessment, NodeFault, PartitionName};
 pub use cluster::reconfiguration::{Quorum, QuorumReplica};
-pub use cluster::{ClientHandler, ClusterOptions, Leader};
+pub use context::events::{Event, GroupStats};
 pub use error::ReplicationError;
 pub use log_store::{log::Waiting, recovery::Progress};
-pub use node::{Node, NodeOptions};
+pub use membership::health::{Assessment, NodeFault, PartitionName};
+pub use membership::heartbeat::Leader;
+pub use node::Node;
+pub use options::{ClusterOptions, NodeOptions};
 pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use partition::producers::Question;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};

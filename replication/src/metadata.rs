@@ -16,8 +16,10 @@
 
 pub mod access;
 pub(crate) mod controller;
+pub(crate) mod controller_client;
 pub mod features;
 mod record;
+pub(crate) mod store;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,6 +58,10 @@ pub(crate) const REWRITE_BATCH: usize = 500;
 const AT_A_TIME: usize = 1 << 20;
 /// Producer ids taken with one record.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
+/// Stands for the replica of the metadata of a node that has none yet.
+pub(crate) const NO_REPLICA: ReplicaId = ReplicaId(0);
+/// How many replicas a topic has unless somebody says otherwise.
+pub const USUAL_REPLICAS: usize = 3;
 
 /// Configurations by Kafka's names.
 pub type Configs = BTreeMap<String, String>;

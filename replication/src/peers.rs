@@ -61,7 +61,7 @@ use self::{
     net::{Net, Stream},
 };
 use crate::{
-    Node, lock,
+    Partition, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
     partition::replicas::Replicas,
     raft::{
@@ -85,6 +85,10 @@ const SHORT: Duration = Duration::from_millis(1000);
 const LONG: Duration = Duration::from_secs(10);
 /// How long a node may take to install a snapshot.
 const LONGEST: Duration = Duration::from_secs(60);
+/// How long an answer of the metadata's leader may take.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+/// How soon something that could not be done yet is tried again.
+pub(crate) const RETRY: Duration = Duration::from_millis(50);
 
 /// What a request asks for, if it is not [`APPEND`].
 const VOTE: u8 = 2;
@@ -193,6 +197,21 @@ struct Links {
     relay: watch::Sender<Option<Arc<str>>>,
 }
 
+pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
+    Failure::Unreachable(error.to_string())
+}
+
+/// The calls from the peer connections into the components above them, which this module must not import.
+pub(crate) trait RequestHandler: Send + Sync {
+    /// Handles a request that is not addressed to a Raft group.
+    fn handle(&self, question: Question, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
+
+    fn is_alive(&self, node: i32) -> bool;
+
+    /// Whether the partition can commit only if this follower uses its reserved disk space.
+    fn needs_reserve(&self, partition: &Partition) -> bool;
+}
+
 /// The transport over TCP.
 pub(crate) struct Wire {
     pub(crate) book: Arc<Book>,
@@ -202,7 +221,7 @@ pub(crate) struct Wire {
     links: Mutex<HashMap<Arc<str>, Arc<Links>>>,
     runtime: tokio::runtime::Handle,
     replicas: OnceLock<Weak<Replicas>>,
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<dyn RequestHandler>>,
     listening: Mutex<Option<AbortHandle>>,
     stopped: AtomicBool,
     /// A simulated fault: the replica with this ID rejects every append.
@@ -260,8 +279,14 @@ impl Wire {
     }
 
     /// Answers questions to the node, too.
-    pub(crate) fn answer_for(&self, node: &Arc<Node>) {
-        let _ = self.node.set(Arc::downgrade(node));
+    pub(crate) fn answer_for(&self, node: Weak<dyn RequestHandler>) {
+        let _ = self.node.set(node);
+    }
+
+    /// Handles a request that this node addresses to itself, without a connection.
+    pub(crate) async fn ask_locally(&self, question: Question, body: Bytes) -> Result<Bytes, Failure> {
+        let node = self.node.get().and_then(Weak::upgrade).ok_or(Failure::Down)?;
+        node.handle(question, body).await
     }
 
     /// Ends all connections, and makes no new ones.
@@ -433,7 +458,7 @@ impl Wire {
                 self.note_promise(&mut body.clone());
             }
             return match self.node.get().and_then(Weak::upgrade) {
-                Some(node) => Box::pin(node.answer(question, body)).await.map(|answer| vec![answer]),
+                Some(node) => node.handle(question, body).await.map(|answer| vec![answer]),
                 // it is there, and leads nothing yet
                 None if question == Question::Pulse => Ok(Vec::new()),
                 None => Err(Failure::Unreachable("this node is starting".to_owned())),

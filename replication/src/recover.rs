@@ -23,7 +23,8 @@ use log_store::{
 use uuid::Uuid;
 
 use crate::{
-    Node, NodeOptions, ReplicationError, Sealing,
+    NodeOptions, ReplicationError, Sealing,
+    context::NodeContext,
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
     peers::{known_loss, lost_writes::former_life, probe::probe},
@@ -243,7 +244,7 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
     if is_first {
         remove(&options, SUPERSEDED)?;
         let (node, _) = unopened.open().await?;
-        let recovered = node.take_over_cluster(&survivors, &report.cluster_id).await;
+        let recovered = take_over_cluster(&node.context, &survivors, &report.cluster_id).await;
         node.shutdown().await;
         report.partitions = recovered?;
     } else {
@@ -317,96 +318,93 @@ fn remember_empty(
     write_file_atomically(disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
-impl Node {
-    /// The first survivor's part.
-    async fn take_over_cluster(
-        &self,
-        survivors: &[i32],
-        cluster_id: &str,
-    ) -> Result<Vec<PartitionReport>, ReplicationError> {
-        if self.metadata.applied_offsets()?.is_none() {
-            let reason =
-                "this node was catching up, and its metadata is incomplete: name another survivor first";
-            return Err(ReplicationError::Refused(reason.to_owned()));
-        }
-        self.metadata.lead_alone().await?;
-        let (image, own) = (self.controller.advance()?, self.options.broker.id);
-        let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
-        let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
-        records.extend(self.fence_others(&image, survivors, new_id.is_some()));
-        let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
-        for topic in image.topics.values() {
-            let mut kept = (**topic).clone();
-            let outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
-            partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
-            records.push(MetadataRecord::Topic(kept));
-        }
-        remember_empty(&*self.options.disk, &self.options.data_dir, &mut partitions)?;
-        records.push(MetadataRecord::Replicas { next: next_replica });
-        records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
-        let turn = self.controller.turn().await;
-        for records in records.chunks(crate::metadata::REWRITE_BATCH) {
-            self.controller.commit(&turn, records).await?;
-        }
-        self.replicas.reconcile(&self.metadata()).await.serve().await?;
-        drop(turn);
-        let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
-            let here = self.partition(topic.id, partition);
-            let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
-            if matches!(outcome, Outcome::Served | Outcome::Complete | Outcome::Empty) {
-                match here.filter(|it| it.is_online()) {
-                    Some(here) => here.lead_alone().await?,
-                    None => outcome = Outcome::Corrupt,
-                }
-            }
-            Ok(PartitionReport { topic: Arc::clone(&topic.name), partition, end_offset, outcome })
-        });
-        join_all(recovered).await.into_iter().collect()
+/// The first survivor's part.
+async fn take_over_cluster(
+    context: &NodeContext,
+    survivors: &[i32],
+    cluster_id: &str,
+) -> Result<Vec<PartitionReport>, ReplicationError> {
+    if context.metadata.applied_offsets()?.is_none() {
+        let reason = "this node was catching up, and its metadata is incomplete: name another survivor first";
+        return Err(ReplicationError::Refused(reason.to_owned()));
     }
+    context.metadata.lead_alone().await?;
+    let (image, own) = (context.store.advance()?, context.node_id());
+    let new_id = Some(cluster_id.to_owned()).filter(|id| !id.is_empty() && *id != image.cluster_id);
+    let mut records = Vec::from_iter(new_id.clone().map(|id| MetadataRecord::Cluster { id }));
+    records.extend(fence_others(context, &image, survivors, new_id.is_some()));
+    let (mut next_replica, mut partitions) = (image.next_replica() + u64::from(SKIPPED_IDS), Vec::new());
+    for topic in image.topics.values() {
+        let mut kept = (**topic).clone();
+        let outcomes = drop_lost(&mut kept, survivors, own, &mut next_replica);
+        partitions.extend((0..).zip(outcomes).map(|(index, outcome)| (topic, index, outcome)));
+        records.push(MetadataRecord::Topic(kept));
+    }
+    remember_empty(&*context.options.disk, &context.options.data_dir, &mut partitions)?;
+    records.push(MetadataRecord::Replicas { next: next_replica });
+    records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
+    let turn = context.store.turn().await;
+    for records in records.chunks(crate::metadata::REWRITE_BATCH) {
+        context.store.commit(&turn, records).await?;
+    }
+    context.replicas.reconcile(&context.metadata()).await.serve().await?;
+    drop(turn);
+    let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
+        let here = context.partition(topic.id, partition);
+        let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
+        if matches!(outcome, Outcome::Served | Outcome::Complete | Outcome::Empty) {
+            match here.filter(|it| it.is_online()) {
+                Some(here) => here.lead_alone().await?,
+                None => outcome = Outcome::Corrupt,
+            }
+        }
+        Ok(PartitionReport { topic: Arc::clone(&topic.name), partition, end_offset, outcome })
+    });
+    join_all(recovered).await.into_iter().collect()
+}
 
-    /// The records that remove the lost nodes, and give the other survivors new replicas of the metadata.
-    fn fence_others(
-        &self,
-        image: &MetadataImage,
-        survivors: &[i32],
-        forgets_addresses: bool,
-    ) -> Vec<MetadataRecord> {
-        let fence = ReplicaId(self.next_metadata_replica(image, "").0 + SKIPPED_METADATA_REPLICAS);
-        let gone = Gone { node: -1, replica: fence };
-        let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
-        let mut next = ReplicaId(fence.0 + 1);
-        // The original may still run at this node's former address. With several survivors, a start shuns all such addresses.
-        if let Some(own) =
-            image.brokers.get(&self.options.broker.id).filter(|_| forgets_addresses && survivors.len() < 2)
-        {
-            let peer = own.peer.clone().map(|it| PeerInfo { address: String::new(), ..it });
-            records.push(MetadataRecord::Broker(BrokerInfo { peer, ..own.clone() }));
-        }
-        for broker in image.brokers.values().filter(|it| it.id != self.options.broker.id) {
-            let Some(PeerInfo { address, replica, directory }) = broker.peer.clone() else { continue };
-            let gone = Gone { node: broker.id, replica };
-            if !survivors.contains(&broker.id) {
-                records.push(MetadataRecord::BrokerGone { directory, gone });
-                continue;
-            }
-            let peer = Some(PeerInfo {
-                address: if forgets_addresses { String::new() } else { address },
-                replica: next,
-                directory,
-            });
-            records.push(MetadataRecord::BrokerGone { directory: former_life(directory, replica), gone });
-            records.push(MetadataRecord::Broker(BrokerInfo { peer, ..broker.clone() }));
-            next.0 += 1;
-        }
-        // a survivor must not be decommissioned or kept from leading
-        for node in survivors {
-            let mut configs = image.broker_configs(Some(*node)).clone();
-            if configs.remove("node.state").is_some() {
-                records.push(MetadataRecord::BrokerConfigs { broker: Some(*node), configs });
-            }
-        }
-        records
+/// The records that remove the lost nodes, and give the other survivors new replicas of the metadata.
+fn fence_others(
+    context: &NodeContext,
+    image: &MetadataImage,
+    survivors: &[i32],
+    forgets_addresses: bool,
+) -> Vec<MetadataRecord> {
+    let fence = ReplicaId(context.next_metadata_replica(image, "").0 + SKIPPED_METADATA_REPLICAS);
+    let gone = Gone { node: -1, replica: fence };
+    let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
+    let mut next = ReplicaId(fence.0 + 1);
+    // The original may still run at this node's former address. With several survivors, a start shuns all such addresses.
+    if let Some(own) =
+        image.brokers.get(&context.node_id()).filter(|_| forgets_addresses && survivors.len() < 2)
+    {
+        let peer = own.peer.clone().map(|it| PeerInfo { address: String::new(), ..it });
+        records.push(MetadataRecord::Broker(BrokerInfo { peer, ..own.clone() }));
     }
+    for broker in image.brokers.values().filter(|it| it.id != context.node_id()) {
+        let Some(PeerInfo { address, replica, directory }) = broker.peer.clone() else { continue };
+        let gone = Gone { node: broker.id, replica };
+        if !survivors.contains(&broker.id) {
+            records.push(MetadataRecord::BrokerGone { directory, gone });
+            continue;
+        }
+        let peer = Some(PeerInfo {
+            address: if forgets_addresses { String::new() } else { address },
+            replica: next,
+            directory,
+        });
+        records.push(MetadataRecord::BrokerGone { directory: former_life(directory, replica), gone });
+        records.push(MetadataRecord::Broker(BrokerInfo { peer, ..broker.clone() }));
+        next.0 += 1;
+    }
+    // a survivor must not be decommissioned or kept from leading
+    for node in survivors {
+        let mut configs = image.broker_configs(Some(*node)).clone();
+        if configs.remove("node.state").is_some() {
+            records.push(MetadataRecord::BrokerConfigs { broker: Some(*node), configs });
+        }
+    }
+    records
 }
 
 #[cfg(test)]

@@ -10,7 +10,10 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use log_store::ReplicaId;
 
 use crate::{
-    Node, Partition, ReplicationError, lock,
+    Partition, ReplicationError,
+    context::NodeContext,
+    lock,
+    membership::Membership,
     partition::{Expired, replicas::log_config},
 };
 
@@ -22,7 +25,7 @@ const LOGGED_PARTITIONS: usize = 20;
 const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The replicas whose trim has not completed. Later runs skip them.
-pub(crate) type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
+type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
 
 /// An entry in [`Trimming`].
 struct Claim(Trimming, ReplicaId);
@@ -33,10 +36,25 @@ impl Drop for Claim {
     }
 }
 
-impl Node {
+/// Deletes expired segments and producer state.
+pub(crate) struct Retention {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    trimming: Trimming,
+}
+
+impl Retention {
+    pub(crate) fn new(context: &Arc<NodeContext>, membership: &Arc<Membership>) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            trimming: Default::default(),
+        })
+    }
+
     /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
-    pub async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
-        let behind_ms = self.behind_ms();
+    pub(crate) async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
+        let behind_ms = self.membership.behind_ms();
         if behind_ms.abs() > DOUBTED_CLOCK_MS {
             let hours = behind_ms as f64 / 3_600_000.0;
             tracing::warn!(
@@ -44,9 +62,9 @@ impl Node {
             );
             return;
         }
-        let defaults = self.replicas.log_defaults(&self.metadata());
+        let defaults = self.context.replicas.log_defaults(&self.context.metadata());
         let trims = FuturesUnordered::new();
-        for (topic, _, partition) in self.partitions() {
+        for (topic, _, partition) in self.context.partitions() {
             partition.expire_producers(now_ms - producer_expiration_ms);
             if !lock(&self.trimming).insert(partition.replica()) {
                 continue;
@@ -61,7 +79,7 @@ impl Node {
         }
         let run = tokio::spawn(log_results(trims));
         // a panic was logged where it happened
-        match self.cluster {
+        match self.context.wire {
             Some(_) => drop(tokio::time::timeout(TRIM_TIMEOUT, run).await),
             None => drop(run.await),
         }

@@ -193,7 +193,7 @@ async fn a_node_that_starts_again_repeats_no_count_of_changes() {
     for _ in 0..3 {
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();
         partition_or_known(&node, "orders").await;
-        let count = node.replicas.changes().load(Ordering::Relaxed);
+        let count = node.context.replicas.changes().load(Ordering::Relaxed);
         assert!(count > highest + 1000, "{count} after {highest}");
         highest = count;
         node.shutdown().await;
@@ -233,13 +233,13 @@ impl Drop for Alive {
 impl Node {
     /// Ends the node like a killed process. The directory can be used again once the node is dropped.
     pub(crate) fn abandon(&self) {
-        self.flusher.abandon();
+        self.context.flusher.abandon();
     }
 
     /// Ends groups and removes their files. Returns once their directories were renamed.
     pub(crate) async fn drop_partitions(&self, gone: Vec<Arc<Partition>>) -> Result<(), ReplicationError> {
         for partition in gone {
-            self.replicas.give_up(partition, Fate::Removed).await?;
+            self.context.replicas.give_up(partition, Fate::Removed).await?;
         }
         Ok(())
     }
@@ -249,13 +249,13 @@ impl Node {
         // the suite uses votes of node 0
         let state = GroupState::new(ReplicaId(0), Uuid::from_u128(77), "suite".to_owned(), 0);
         let log = Log::create(
-            self.replicas.pool(),
-            &self.options.data_dir.join(state.directory()),
+            self.context.replicas.pool(),
+            &self.context.options.data_dir.join(state.directory()),
             &state,
-            self.options.log_defaults.clone(),
+            self.context.options.log_defaults.clone(),
         )
         .unwrap();
-        let lane = Arc::clone(&self.replicas.lanes()[0]);
+        let lane = Arc::clone(&self.context.replicas.lanes()[0]);
         lane.push(Work::record(
             WalRecord::Created {
                 replica: state.replica,
@@ -269,15 +269,15 @@ impl Node {
             state: &state,
             internal: false,
             lane,
-            space: Arc::clone(&self.space),
-            now: Arc::clone(&self.options.now),
-            files: Arc::clone(self.flusher.files()),
+            space: Arc::clone(&self.context.space),
+            now: Arc::clone(&self.context.options.now),
+            files: Arc::clone(self.context.flusher.files()),
             max_batch_bytes: usize::MAX,
             revive: mpsc::unbounded_channel().0,
             changes: Arc::default(),
         };
         let partition = Partition::new(setup, log).unwrap();
-        self.flusher.add_partition(&partition);
+        self.context.flusher.add_partition(&partition);
         partition
     }
 }

@@ -21,7 +21,7 @@ pub(crate) mod unclean;
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, Weak, atomic::Ordering},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -33,8 +33,11 @@ use tokio::{sync::Semaphore, time::Instant};
 pub(crate) use self::{balance::balance_leaders, candidate::Candidacy, takeover::Takeover};
 use super::placement::NodeState;
 use crate::{
-    Node, Partition, lock,
-    metadata::{MetadataImage, TopicInfo},
+    Partition,
+    context::NodeContext,
+    lock,
+    membership::Membership,
+    metadata::{MetadataImage, TopicInfo, controller::Controller},
     partition::Health,
     peers::Question,
 };
@@ -93,7 +96,26 @@ struct Wait {
     terms: u32,
 }
 
-impl Node {
+/// Starts elections for the local replicas, and transfers their leadership.
+pub(crate) struct Elections {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+}
+
+impl Elections {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+        })
+    }
+
     /// The replicas of a partition's group that vote, with their nodes, in the order of the placement.
     fn members(&self, image: &MetadataImage, partition: &Partition) -> Vec<(i32, ReplicaId)> {
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return Vec::new() };
@@ -107,43 +129,47 @@ impl Node {
 
     /// Whether a replica here has to look for a new leader.
     fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<Need> {
-        let own = self.options.broker.id;
+        let own = self.context.node_id();
         let Some((leader, epoch)) = partition.leader() else { return Some(Need::Leaderless) };
         // a leader that has left its group may not be placed any more
-        let Some(node) = self.place_of(partition, leader) else { return Some(Need::Leaderless) };
+        let Some(node) = self.context.place_of(partition, leader) else { return Some(Need::Leaderless) };
         if node == own {
             // after a restart it does not lead any more, even if nobody else was elected; a replica that was just elected serves
             // once its first entry is committed
             return (!partition.is_elected()).then_some(Need::Leaderless);
         }
-        if self.is_gone(node, nodes) {
+        if self.membership.is_gone(node, nodes) {
             return Some(Need::Gone);
         }
-        let leads = self.is_said_to_lead(node, leader, epoch) && !self.is_isolated(node, nodes);
+        let leads =
+            self.membership.is_said_to_lead(node, leader, epoch) && !self.membership.is_isolated(node, nodes);
         (!leads).then_some(Need::Leaderless)
     }
 
     /// This node's place among the living nodes of a group; `None` if these are no majority, or if its disk is stalled.
     fn place_in_line(&self, nodes: &[i32]) -> Option<u32> {
-        let progress = self.replicas.progress();
+        let progress = self.context.replicas.progress();
         if progress.is_disk_stalled() {
             return None;
         }
-        let image = self.metadata();
-        let mut living: Vec<_> = nodes.iter().filter(|node| !self.is_gone(**node, nodes)).collect();
+        let image = self.context.metadata();
+        let mut living: Vec<_> =
+            nodes.iter().filter(|node| !self.membership.is_gone(**node, nodes)).collect();
         // those that are about to stop stand last
         living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
-        let place = living.iter().position(|node| **node == self.options.broker.id)?;
-        let is_unreachable = self.is_unreachable();
+        let place = living.iter().position(|node| **node == self.context.node_id())?;
+        let is_unreachable = self.membership.is_unreachable();
         let connected = || {
             living
                 .iter()
-                .filter(|it| self.life_signs().contains(it) && !self.is_isolated(***it, nodes))
+                .filter(|it| {
+                    self.membership.life_signs().contains(it) && !self.membership.is_isolated(***it, nodes)
+                })
                 .count()
         };
         let place = if is_unreachable && 2 * connected() > nodes.len() {
             UNREACHABLE_PLACE
-        } else if progress.is_on_probation() || self.space.admit().is_err() || is_unreachable {
+        } else if progress.is_on_probation() || self.context.space.admit().is_err() || is_unreachable {
             place + living.len()
         } else {
             place
@@ -153,10 +179,17 @@ impl Node {
 
     /// Hands all leaders of this node over to other nodes, the metadata's too, as far as their replicas are in sync. They hand none back.
     pub(crate) async fn leave_leadership(&self) {
-        let Some(cluster) = &self.cluster else { return };
-        cluster.is_leaving.store(true, Ordering::Relaxed);
-        let image = self.metadata();
-        let led = self.replicas.partitions().into_iter().filter(|it| !it.is_alone() && it.offsets().is_ok());
+        if self.context.wire.is_none() {
+            return;
+        }
+        self.membership.begin_leaving();
+        let image = self.context.metadata();
+        let led = self
+            .context
+            .replicas
+            .partitions()
+            .into_iter()
+            .filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             // Just after a start no heartbeat has shown yet that the others reach this node, and there is no time to wait for one.
@@ -166,12 +199,13 @@ impl Node {
                 .next()?;
             Some((partition, to))
         });
-        let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.metadata), to));
+        let metadata = self.metadata_successor().map(|to| (Arc::clone(&self.context.metadata), to));
         let moves: Vec<_> = moves.chain(metadata).collect();
         if moves.is_empty() {
             return;
         }
-        self.note("leaders move: this node stops", names(moves.iter().map(|(partition, _)| partition)));
+        self.context
+            .note("leaders move: this node stops", names(moves.iter().map(|(partition, _)| partition)));
         let moved = join_all(moves.into_iter().map(async |(partition, to)| {
             self.hand_over(Arc::clone(&partition), to).await;
             while partition.leader().is_none() {
@@ -182,38 +216,34 @@ impl Node {
         tokio::time::sleep(FAREWELL).await;
     }
 
-    /// Whether this node has begun to hand its leaders over, in order to stop.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
-    }
-
     /// The replicas that may take over a partition's leadership, in the order of the placement, each with its node.
     pub(crate) fn successors<'a>(
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
-        self.in_sync_voters(partition, topic).filter(|(node, _)| self.accepts_leadership(*node))
+        self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
-    /// For a leader that cannot go on: its [`Node::successors`], and after them those on probation.
+    /// For a leader that cannot go on: its [`Elections::successors`], and after them those on probation.
     pub(crate) fn any_successors<'a>(
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
-        let on_probation =
-            self.in_sync_voters(partition, topic).filter(|(node, _)| self.is_only_on_probation(*node));
+        let on_probation = self
+            .in_sync_voters(partition, topic)
+            .filter(|(node, _)| self.membership.is_only_on_probation(*node));
         self.successors(partition, topic).chain(on_probation)
     }
 
-    /// The same as [`Node::successors`], whether or not their nodes reach this one.
+    /// The same as [`Elections::successors`], whether or not their nodes reach this one.
     fn willing_successors<'a>(
         &'a self,
         partition: &Partition,
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
-        self.in_sync_voters(partition, topic).filter(|(node, _)| self.is_willing_to_lead(*node))
+        self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.is_willing_to_lead(*node))
     }
 
     /// The other voters of a partition that are in sync, on nodes that are not in maintenance.
@@ -222,8 +252,8 @@ impl Node {
         partition: &Partition,
         topic: &'a TopicInfo,
     ) -> impl Iterator<Item = (i32, ReplicaId)> + 'a {
-        let (in_sync, own) = (partition.in_sync(), self.options.broker.id);
-        let (image, voters) = (self.metadata(), partition.voters());
+        let (in_sync, own) = (partition.in_sync(), self.context.node_id());
+        let (image, voters) = (self.context.metadata(), partition.voters());
         let replicas = topic.replicas_of(partition.index()).iter().copied();
         let nodes = usize::try_from(partition.index()).ok().and_then(|at| topic.partitions.get(at));
         let placed = nodes.into_iter().flatten().copied().zip(replicas).enumerate();
@@ -240,14 +270,18 @@ impl Node {
 
     /// If this node leads the metadata: the living voter that has most of it, with its node. One that is not about to stop comes first.
     fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
-        let (progress, _) = self.metadata.progress().filter(|_| self.leads_metadata())?;
-        let (image, voters) = (self.metadata(), self.metadata.voters());
-        let others =
-            progress.into_iter().filter(|(it, _)| *it != self.metadata.replica() && voters.contains(&it.0));
+        let (progress, _) = self.context.metadata.progress().filter(|_| self.context.leads_metadata())?;
+        let (image, voters) = (self.context.metadata(), self.context.metadata.voters());
+        let others = progress
+            .into_iter()
+            .filter(|(it, _)| *it != self.context.metadata.replica() && voters.contains(&it.0));
         let living = others.filter_map(|(replica, index)| {
-            let node = self.place_of(&self.metadata, replica).filter(|node| self.is_alive(*node))?;
+            let node = self
+                .context
+                .place_of(&self.context.metadata, replica)
+                .filter(|node| self.membership.is_alive(*node))?;
             let serves = image.node_state(node) == NodeState::Serves;
-            Some((serves, self.accepts_leadership(node), index, (node, replica)))
+            Some((serves, self.membership.accepts_leadership(node), index, (node, replica)))
         });
         living.max().map(|(.., to)| to)
     }
@@ -257,12 +291,13 @@ impl Node {
     pub(crate) async fn hand_over(&self, partition: Arc<Partition>, (node, replica): (i32, ReplicaId)) {
         let Some(core) = partition.core() else { return };
         // changes that have begun end first, and later ones wait and go to the next leader
-        let _no_decisions = match partition.replica() == self.metadata.replica() {
-            true => tokio::time::timeout(HAND_OVER, self.deciding.write()).await.ok(),
+        let _no_decisions = match partition.replica() == self.context.metadata.replica() {
+            true => tokio::time::timeout(HAND_OVER, self.controller.pause_requests()).await.ok(),
             false => None,
         };
-        let wire = self.cluster.as_ref().map(|cluster| Arc::clone(&cluster.wire));
-        let (runtime, is_unreachable) = (partition.lane().runtime().clone(), self.is_unreachable());
+        let wire = self.context.wire.clone();
+        let (runtime, is_unreachable) =
+            (partition.lane().runtime().clone(), self.membership.is_unreachable());
         let moves = async move {
             let _ = core.trigger().transfer_leader(replica.0).await;
             let led_here = async || {
@@ -301,31 +336,36 @@ impl Node {
     ///
     /// # Errors
     /// It leads already, or it cannot lead now.
-    pub async fn move_leader(&self, topic: &TopicInfo, partition: i32, to: i32) -> Result<(), NotMoved> {
-        let leader = self.leader(topic, partition).ok_or(NotMoved::CannotLead)?;
+    pub(crate) async fn move_leader(
+        &self,
+        topic: &TopicInfo,
+        partition: i32,
+        to: i32,
+    ) -> Result<(), NotMoved> {
+        let leader = self.membership.leader(topic, partition).ok_or(NotMoved::CannotLead)?;
         if leader.node == to {
             return Err(NotMoved::LeadsAlready);
         }
-        if leader.node == self.options.broker.id {
-            let here = self.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
+        if leader.node == self.context.node_id() {
+            let here = self.context.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
             let heir =
                 self.successors(&here, topic).find(|(node, _)| *node == to).ok_or(NotMoved::CannotLead)?;
             self.hand_over(here, heir).await;
             return Ok(());
         }
-        let cluster = self.cluster.as_ref().ok_or(NotMoved::CannotLead)?;
-        let address = cluster.wire.book.address_of_node(leader.node).ok_or(NotMoved::CannotLead)?;
+        let wire = self.context.wire.as_ref().ok_or(NotMoved::CannotLead)?;
+        let address = wire.book.address_of_node(leader.node).ok_or(NotMoved::CannotLead)?;
         let mut body = BytesMut::with_capacity(24);
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
         body.put_i32(to);
-        let moved = cluster.wire.ask(&address, Question::MoveLeader, body.freeze(), LEAVING).await;
+        let moved = wire.ask(&address, Question::MoveLeader, body.freeze(), LEAVING).await;
         moved.map(drop).map_err(|_| NotMoved::CannotLead)
     }
 
     /// Has a replica here stand for election because its leader wants to leave.
     pub(crate) async fn take_over(&self, replica: ReplicaId) {
-        if let Some(partition) = self.replicas.by_replica(replica) {
+        if let Some(partition) = self.context.replicas.by_replica(replica) {
             partition.stand().await;
         }
     }
@@ -341,7 +381,7 @@ impl Line {
     /// Has a replica stand in its turn, unless it has voted since or its leader is back. Returns it if it stood.
     async fn stand(
         &self,
-        node: &Node,
+        elections: &Elections,
         partition: Arc<Partition>,
         vote: Option<Vote>,
         nodes: Vec<i32>,
@@ -351,19 +391,20 @@ impl Line {
         let is_needed = || {
             // a leader whose entries are still being written here waits for this disk, and is not at fault
             let is_due = |need| need == Need::Gone || !partition.is_flushing();
-            partition.vote() == vote && node.needs_election(&partition, &nodes).is_some_and(is_due)
+            partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };
         if !is_needed() {
             return None;
         }
-        let later_term = partition.pre_vote(&*node.cluster.as_ref()?.wire).await.filter(|_| is_needed())?;
+        let later_term =
+            partition.pre_vote(elections.context.wire.as_deref()?).await.filter(|_| is_needed())?;
         let has_stood = partition.campaign(later_term).await;
         has_stood.then_some(partition)
     }
 }
 
 /// Finds groups here that need a leader, and has their replicas stand for election, as long as the node exists.
-pub(crate) async fn watch_leaders(node: Weak<Node>) {
+pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
     let mut needs: HashMap<ReplicaId, Wait> = HashMap::new();
     let mut seen = None;
     let line = Arc::new(Line { waiting: Mutex::default(), turns: Semaphore::new(ELECTIONS_AT_ONCE) });
@@ -371,28 +412,28 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
         // a look at thousands of groups takes time from their elections
         let ahead = lock(&line.waiting).len() / ELECTIONS_AT_ONCE;
         tokio::time::sleep(LOOK * ahead.clamp(1, 10) as u32).await;
-        let Some(node) = node.upgrade() else { return };
-        let now = (node.leaders_version(), node.views());
+        let Some(elections) = elections.upgrade() else { return };
+        let now = (elections.membership.leaders_version(), elections.membership.views());
         if needs.is_empty() && seen.as_ref() == Some(&now) {
             continue;
         }
         seen = Some(now);
-        let image = node.metadata();
+        let image = elections.context.metadata();
         let mut stand = Vec::new();
         let before = std::mem::take(&mut needs);
-        for partition in node.replicas.partitions() {
+        for partition in elections.context.replicas.partitions() {
             // most groups have a leader, and finding their voters would take longer than all the rest
             let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());
             let placed =
                 topic.and_then(|topic| topic.partitions.get(usize::try_from(partition.index()).ok()?));
             if !partition.is_waiting()
-                || placed.is_some_and(|nodes| node.needs_election(&partition, nodes).is_none())
+                || placed.is_some_and(|nodes| elections.needs_election(&partition, nodes).is_none())
             {
                 continue;
             }
-            let members = node.members(&image, &partition);
+            let members = elections.members(&image, &partition);
             let nodes: Vec<i32> = members.iter().map(|(node, _)| *node).collect();
-            let Some(need) = node.needs_election(&partition, &nodes) else { continue };
+            let Some(need) = elections.needs_election(&partition, &nodes) else { continue };
             let (vote, step) = (partition.vote(), partition.takeover().step());
             // another replica that stood, or won, gets the time to lead
             let is_same =
@@ -403,7 +444,7 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
                 .map_or_else(Instant::now, |it| it.since);
             let term = |vote: Option<Vote>| vote.map(|it| it.term);
             let terms = last.map_or(0, |it| it.terms + u32::from(term(it.vote) != term(vote)));
-            let Some(place) = node.place_in_line(&nodes) else {
+            let Some(place) = elections.place_in_line(&nodes) else {
                 needs.insert(partition.replica(), Wait { since: Instant::now(), need, vote, step, terms: 0 });
                 continue;
             };
@@ -421,20 +462,21 @@ pub(crate) async fn watch_leaders(node: Weak<Node>) {
             let since = if stands { Instant::now() + LEADERLESS } else { since };
             needs.insert(partition.replica(), Wait { since, need, vote, step, terms });
         }
-        if let Some(cluster) = &node.cluster {
-            cluster.set_leaderless(needs.keys().copied());
-        }
+        elections.membership.set_leaderless(needs.keys().copied());
         if stand.is_empty() {
             continue;
         }
         lock(&line.waiting).extend(stand.iter().map(|(partition, ..)| partition.replica()));
         let line = Arc::clone(&line);
         tokio::spawn(async move {
-            let standing =
-                stand.into_iter().map(|(partition, vote, nodes)| line.stand(&node, partition, vote, nodes));
+            let standing = stand
+                .into_iter()
+                .map(|(partition, vote, nodes)| line.stand(&elections, partition, vote, nodes));
             let stood: Vec<_> = join_all(standing).await.into_iter().flatten().collect();
             if !stood.is_empty() {
-                node.note("leader elections started for partitions without a leader", names(&stood));
+                elections
+                    .context
+                    .note("leader elections started for partitions without a leader", names(&stood));
             }
         });
     }

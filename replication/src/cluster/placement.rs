@@ -6,7 +6,7 @@
 //!  a node was silent for long                others get copies of its replicas; it stays in the cluster
 //!  two replicas share a rack                 one goes to a rack that has none
 //!  a node has too little or too much         replicas and preferred leaders move (`plan::balance`, `meter`)
-//!  somebody asks                             `Node::reassign`; the assignment stays until one of its nodes leaves or is lost
+//!  somebody asks                             `Placement::reassign`; the assignment stays until one of its nodes leaves or is lost
 //! ```
 //! The leader of the metadata writes down which replicas join and which leave (`plan`); `members` makes it so. Only so many partitions
 //! move at a time. One setting stops the planning of moves that nobody asked for by name, another one holds all moves where they are.
@@ -29,14 +29,14 @@ use uuid::Uuid;
 pub(crate) use self::plan::Plan;
 pub use self::settings::{NODE_SETTINGS, NodeState};
 use self::{meter::Meter, plan::Presence};
-use super::replica_stats::Survey;
+use super::reconfiguration::Reconfiguration;
 use crate::{
-    Node, ReplicationError, lock,
-    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo},
+    ReplicationError,
+    context::NodeContext,
+    membership::{Membership, replica_stats::Survey},
+    metadata::{Gone, MetadataError, MetadataImage, MetadataRecord, TopicInfo, controller::Controller},
 };
 
-/// How many replicas a topic has unless somebody says otherwise.
-pub const USUAL_REPLICAS: usize = 3;
 /// How often moves are planned.
 const LOOK: Duration = Duration::from_secs(1);
 /// The same while moves wait for room on a disk.
@@ -130,20 +130,42 @@ fn moved(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<String> {
         .collect()
 }
 
-impl Node {
+/// Plans and commits reassignments while this node is the controller.
+pub(crate) struct Placement {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+    reconfiguration: Arc<Reconfiguration>,
+}
+
+impl Placement {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+        reconfiguration: &Arc<Reconfiguration>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+            reconfiguration: Arc::clone(reconfiguration),
+        })
+    }
+
     /// Moves replicas to the nodes that somebody wants. Each move succeeds once it is written down; [`TopicInfo::moving`] tells
     /// whether it is done.
-    pub async fn reassign(self: &Arc<Self>, moves: Vec<Move>) -> Vec<Result<(), MetadataError>> {
-        let (node, count) = (Arc::clone(self), moves.len());
-        let moved = self.see_through(async move {
-            let turn = node.turn().await?;
-            let image = node.metadata();
+    pub(crate) async fn reassign(self: &Arc<Self>, moves: Vec<Move>) -> Vec<Result<(), MetadataError>> {
+        let (placement, count) = (Arc::clone(self), moves.len());
+        let moved = self.controller.see_through(async move {
+            let turn = placement.controller.turn().await?;
+            let image = placement.context.metadata();
             let mut plan = Plan::of_all(&image);
             let planned: Vec<_> = moves.into_iter().map(|it| plan.reassign(it)).collect();
             let records = plan.into_records();
             if !records.is_empty() {
-                node.note("reassignment requested", moved(&image, &records));
-                node.make_so(&turn, &records).await?;
+                placement.context.note("reassignment requested", moved(&image, &records));
+                placement.controller.make_so(&turn, &records).await?;
             }
             Ok::<_, MetadataError>(planned)
         });
@@ -152,12 +174,12 @@ impl Node {
 
     /// Asks the nodes that are up about their disks and all their replicas.
     async fn measure(&self, presence: &Presence, meter: &mut Meter) -> Survey {
-        let image = self.metadata();
+        let image = self.context.metadata();
         let placed_on = |node| {
             let replicas = image.topics.values().flat_map(|topic| topic.placed_on(node));
             (node, replicas.map(|(_, replica)| replica).collect())
         };
-        let survey = self.survey(presence.there.iter().copied().map(placed_on).collect()).await;
+        let survey = self.membership.survey(presence.there.iter().copied().map(placed_on).collect()).await;
         meter.update(&image, &survey, Instant::now());
         survey
     }
@@ -168,13 +190,13 @@ impl Node {
         presence: &Presence,
         meter: &mut Meter,
     ) -> Result<Outlook, ReplicationError> {
-        let all_grow = self.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
+        let all_grow = self.context.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
         let plan = |image: &MetadataImage, survey: &Survey, meter: &Meter| {
             let mut plan = Plan::new(image, presence.clone(), survey);
             let why = plan.think(|topic| all_grow || meter.is_internal(topic), meter);
             (plan, why)
         };
-        let image = self.metadata();
+        let image = self.context.metadata();
         if image.moves_are_paused() {
             return Ok(Outlook::Done);
         }
@@ -188,22 +210,22 @@ impl Node {
         if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey, meter) {
             return Ok(if full.is_empty() { Outlook::Busy } else { Outlook::NoRoom(full) });
         }
-        let turn = self.turn().await?;
-        let image = self.metadata();
+        let turn = self.controller.turn().await?;
+        let image = self.context.metadata();
         let ((plan, why), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
         let mut records = plan.into_records();
         if let Some(why) = why {
-            self.note(&format!("replicas move: {why}"), moved(&image, &records));
+            self.context.note(&format!("replicas move: {why}"), moved(&image, &records));
         }
         for record in &emptied {
             if let MetadataRecord::BrokerGone { gone, .. } = record {
                 let what = format!("node {} has no replicas left and is decommissioned", gone.node);
-                self.note(&what, Vec::new());
+                self.context.note(&what, Vec::new());
             }
         }
         records.extend(emptied);
         if !records.is_empty() {
-            self.make_so(&turn, &records).await?;
+            self.controller.make_so(&turn, &records).await?;
         }
         Ok(Outlook::Busy)
     }
@@ -211,7 +233,7 @@ impl Node {
     /// The records that take out nodes which leave and have no replica left.
     fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let leaves = image.brokers.values().filter(|it| image.node_state(it.id) == NodeState::Leaves);
-        let voters = self.metadata.voters();
+        let voters = self.context.metadata.voters();
         let empty = leaves.filter_map(|broker| {
             let peer = broker.peer.as_ref()?;
             let has_replicas = image
@@ -227,23 +249,28 @@ impl Node {
 }
 
 /// Plans moves as long as the node exists.
-pub(crate) async fn place(node: Weak<Node>) {
+pub(crate) async fn place(placement: Weak<Placement>) {
     // when nothing was left to do: the metadata and the nodes that were there
     let mut done: Option<(Arc<MetadataImage>, Presence)> = None;
     let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
     // the nodes whose full disks were reported, and when that was last found
     let mut no_room: Option<(BTreeSet<i32>, Instant)> = None;
-    let Some(mut meter) = node.upgrade().map(|node| Meter::new(node.options.internal_topics)) else { return };
+    let Some(mut meter) =
+        placement.upgrade().map(|placement| Meter::new(placement.context.options.internal_topics))
+    else {
+        return;
+    };
     loop {
         tokio::time::sleep(LOOK).await;
-        let Some(node) = node.upgrade() else { return };
-        let image = node.metadata();
-        if !node.leads_metadata() || image.brokers.len() < 2 {
+        let Some(placement) = placement.upgrade() else { return };
+        let image = placement.context.metadata();
+        if !placement.context.leads_metadata() || image.brokers.len() < 2 {
             silent.clear();
-            lock(&node.changing.lost).clear();
+            placement.reconfiguration.set_lost_nodes(BTreeSet::new());
             continue;
         }
-        let there: BTreeSet<i32> = image.brokers.keys().copied().filter(|it| node.is_alive(*it)).collect();
+        let there: BTreeSet<i32> =
+            image.brokers.keys().copied().filter(|it| placement.membership.is_alive(*it)).collect();
         silent.retain(|node, _| image.brokers.contains_key(node) && !there.contains(node));
         image.brokers.keys().filter(|it| !there.contains(it)).for_each(|it| {
             silent.entry(*it).or_insert_with(Instant::now);
@@ -251,10 +278,10 @@ pub(crate) async fn place(node: Weak<Node>) {
         let is_lost = |since: &Instant| since.elapsed() >= image.longest_absence();
         let lost: BTreeSet<i32> =
             silent.iter().filter(|(_, since)| is_lost(since)).map(|(node, _)| *node).collect();
-        lock(&node.changing.lost).clone_from(&lost);
+        placement.reconfiguration.set_lost_nodes(lost.clone());
         let now = (image, Presence { there, lost });
         if now.0.plans_moves() && meter.is_due() {
-            node.measure(&now.1, &mut meter).await;
+            placement.measure(&now.1, &mut meter).await;
             done = None;
         }
         let is_done = |(image, presence): &(Arc<MetadataImage>, Presence)| {
@@ -264,13 +291,15 @@ pub(crate) async fn place(node: Weak<Node>) {
         if done.as_ref().is_some_and(is_done) && !looks_for_room {
             continue;
         }
-        match node.place_replicas(&now.1, &mut meter).await {
+        match placement.place_replicas(&now.1, &mut meter).await {
             Ok(Outlook::Done) => (done, no_room) = (Some(now), None),
             Ok(Outlook::Busy) => done = None,
             Ok(Outlook::NoRoom(full)) => {
                 if no_room.is_none_or(|(before, _)| before != full) {
                     let why = "are fuller than replica.moves.disk.max.percent";
-                    node.note(&format!("replicas wait: the disks of nodes {full:?} {why}"), Vec::new());
+                    placement
+                        .context
+                        .note(&format!("replicas wait: the disks of nodes {full:?} {why}"), Vec::new());
                 }
                 (done, no_room) = (Some(now), Some((full, Instant::now())));
             }

@@ -25,11 +25,16 @@ use openraft::{ChangeMembers, EmptyNode, async_runtime::WatchReceiver};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{PATIENCE, placement::NodeState};
+use super::elections::Elections;
 use crate::{
-    Node, Partition, ReplicationError, lock,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord},
-    peers::Question,
+    Partition, ReplicationError,
+    context::NodeContext,
+    lock,
+    membership::Membership,
+    metadata::{
+        Gone, MetadataImage, MetadataRecord, controller::Controller, controller_client::ControllerClient,
+    },
+    peers::{PATIENCE, Question},
 };
 
 /// Most groups here whose members change at the same time.
@@ -37,16 +42,6 @@ const GROUPS_AT_ONCE: usize = 16;
 
 /// How long a change may take before another group's comes first. It is tried again.
 const CHANGE: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Default)]
-pub(crate) struct Changing {
-    /// Groups whose members this node is changing.
-    groups: Mutex<HashSet<ReplicaId>>,
-    /// When replicas here were last read through and found intact (`safety`).
-    verified: Mutex<HashMap<ReplicaId, Instant>>,
-    /// On the controller: the nodes that have been down beyond `replica.absence.max.ms`.
-    pub(crate) lost: Mutex<BTreeSet<i32>>,
-}
 
 /// What a group is, as its leader knows it.
 #[derive(Clone, Debug)]
@@ -216,7 +211,46 @@ impl MetadataImage {
     }
 }
 
-impl Node {
+/// Changes the voters and learners of the Raft groups that this node leads.
+pub(crate) struct Reconfiguration {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+    controller_client: Arc<ControllerClient>,
+    elections: Arc<Elections>,
+    /// Groups whose members this node is changing.
+    groups: Mutex<HashSet<ReplicaId>>,
+    /// When replicas here were last read through and found intact (`safety`).
+    verified: Mutex<HashMap<ReplicaId, Instant>>,
+    /// On the controller: the nodes that have been down beyond `replica.absence.max.ms`.
+    lost: Mutex<BTreeSet<i32>>,
+}
+
+impl Reconfiguration {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+        controller_client: &Arc<ControllerClient>,
+        elections: &Arc<Elections>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+            controller_client: Arc::clone(controller_client),
+            elections: Arc::clone(elections),
+            groups: Default::default(),
+            verified: Default::default(),
+            lost: Default::default(),
+        })
+    }
+
+    /// Sets the nodes that have been down for too long to stay voters of the metadata.
+    pub(crate) fn set_lost_nodes(&self, nodes: BTreeSet<i32>) {
+        *lock(&self.lost) = nodes;
+    }
+
     /// Takes the next step to bring the members of a group led here in line with what it should be. `committed` is the last entry
     /// that was committed at the look before. Returns the voters if nothing is left to do.
     fn tend(
@@ -227,7 +261,7 @@ impl Node {
     ) -> Option<BTreeSet<u64>> {
         let replica = partition.replica();
         // a change that is under way may not be in the group's log yet
-        if lock(&self.changing.groups).contains(&replica) {
+        if lock(&self.groups).contains(&replica) {
             return None;
         }
         let core = partition.core()?;
@@ -244,13 +278,13 @@ impl Node {
             let others = || progress.iter().map(|(id, _)| *id).filter(|id| *id != replica);
             let where_not = |holds: &dyn Fn(i32) -> bool| {
                 others()
-                    .filter(|id| !self.place_of(partition, *id).is_some_and(holds))
+                    .filter(|id| !self.context.place_of(partition, *id).is_some_and(holds))
                     .map(|id| id.0)
                     .collect()
             };
             let members = Members {
-                offline: where_not(&|node| self.is_alive(node)),
-                unfit: where_not(&|node| self.accepts_leadership(node)),
+                offline: where_not(&|node| self.membership.is_alive(node)),
+                unfit: where_not(&|node| self.membership.accepts_leadership(node)),
                 learners,
                 is_joint: membership.get_joint_config().len() > 1,
                 own: partition.replica().0,
@@ -269,30 +303,30 @@ impl Node {
             Step::Change(change) => Ok(change),
         };
         {
-            let mut changing = lock(&self.changing.groups);
+            let mut changing = lock(&self.groups);
             // nodes that come are needed by all other groups
-            let has_room = changing.len() < GROUPS_AT_ONCE || replica == self.metadata.replica();
+            let has_room = changing.len() < GROUPS_AT_ONCE || replica == self.context.metadata.replica();
             if !has_room || !changing.insert(replica) {
                 return None;
             }
         }
-        if replica == self.metadata.replica() {
+        if replica == self.context.metadata.replica() {
             // a leader that was alone sent no heartbeats, and the new voters would not wait for them
             core.runtime_config().tick(true);
         }
-        let (partition, node) = (Arc::clone(partition), Arc::clone(self));
+        let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
         partition.lane().runtime().clone().spawn(async move {
             tracing::debug!(?partition, ?change, "the group's members change");
             match change {
                 Err(heir) => {
                     let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
                     let heirs = [heir].into_iter().chain(others.map(ReplicaId)).collect();
-                    if let Some(to) = node.intact_heir(&partition, heirs).await {
-                        node.hand_over(Arc::clone(&partition), to).await;
+                    if let Some(to) = reconfiguration.intact_heir(&partition, heirs).await {
+                        reconfiguration.elections.hand_over(Arc::clone(&partition), to).await;
                     }
                 }
                 Ok(ChangeMembers::ReplaceAllVoters(voters))
-                    if !node.can_do_with(&partition, &voters).await =>
+                    if !reconfiguration.can_do_with(&partition, &voters).await =>
                 {
                     tracing::debug!(
                         ?partition,
@@ -302,7 +336,7 @@ impl Node {
                 Ok(change) => {
                     // voters that are replaced leave the group at once, others stay until they are removed
                     let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
-                        || replica == node.metadata.replica();
+                        || replica == reconfiguration.context.metadata.replica();
                     // without a majority it would never end, and its place would be missing to other groups
                     let changed = tokio::time::timeout(CHANGE, core.change_membership(change, retain)).await;
                     let reason = match changed {
@@ -315,12 +349,12 @@ impl Node {
                     }
                 }
             }
-            lock(&node.changing.groups).remove(&replica);
+            lock(&reconfiguration.groups).remove(&replica);
         });
         None
     }
 
-    /// [`Node::tend`] for a partition whose replicas come or go.
+    /// [`Reconfiguration::tend`] for a partition whose replicas come or go.
     pub(crate) fn tend_partition(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
@@ -331,17 +365,17 @@ impl Node {
         self.tend(partition, committed, |_| Wanted { voters, learners: BTreeSet::new() })
     }
 
-    /// [`Node::tend`] for the metadata: each node has a replica, and up to five of them vote.
+    /// [`Reconfiguration::tend`] for the metadata: each node has a replica, and up to five of them vote.
     pub(crate) fn tend_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
-        self.tend(&self.metadata, committed, |members| {
+        self.tend(&self.context.metadata, committed, |members| {
             let gone = |replica: u64| image.gone.values().find(|gone| gone.replica.0 == replica);
-            let voters = voters::choose(image, members, &lock(&self.changing.lost));
+            let voters = voters::choose(image, members, &lock(&self.lost));
             let others: Vec<u64> =
                 image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
             // a node that was taken out has to hear of it
             let hears = |it: &&u64| {
                 let is_out = |gone: &&Gone| !image.brokers.contains_key(&gone.node);
-                gone(**it).filter(is_out).is_some_and(|gone| self.is_alive(gone.node))
+                gone(**it).filter(is_out).is_some_and(|gone| self.membership.is_alive(gone.node))
                     && !members.up_to_date.contains(it)
             };
             let informed = members.learners.iter().filter(hears).copied();
@@ -351,10 +385,12 @@ impl Node {
     }
 
     /// Who votes about the metadata, and how far each replica is; `None` unless this node is the active controller.
-    pub fn quorum(&self) -> Option<Quorum> {
-        let offsets = self.metadata.offsets().ok().filter(|_| self.is_active_controller())?;
-        let (image, voters, log) = (self.metadata(), self.metadata.voters(), self.metadata.log());
-        let (progress, _) = self.metadata.progress().unwrap_or_default();
+    pub(crate) fn quorum(&self) -> Option<Quorum> {
+        let offsets =
+            self.context.metadata.offsets().ok().filter(|_| self.membership.is_active_controller())?;
+        let (image, voters, log) =
+            (self.context.metadata(), self.context.metadata.voters(), self.context.metadata.log());
+        let (progress, _) = self.context.metadata.progress().unwrap_or_default();
         let end_of = |replica: ReplicaId| {
             let has = progress.iter().find(|(id, _)| *id == replica).map(|(_, index)| *index)?;
             // the first entry that it lacks begins where its log ends
@@ -365,28 +401,18 @@ impl Node {
             }))
         };
         let replicas = image.brokers.values().map(|broker| {
-            let own = broker.id == self.options.broker.id;
+            let own = broker.id == self.context.node_id();
             let peer = broker.peer.as_ref();
-            let replica = peer.map_or(self.metadata.replica(), |peer| peer.replica);
+            let replica = peer.map_or(self.context.metadata.replica(), |peer| peer.replica);
             QuorumReplica {
                 node: broker.id,
-                directory: peer.map_or(self.directory.meta().directory_id, |peer| peer.directory),
+                directory: peer.map_or(self.context.directory.meta().directory_id, |peer| peer.directory),
                 votes: voters.contains(&replica.0),
                 log_end: if own { offsets.log_end } else { end_of(replica).unwrap_or(-1) },
             }
         });
         let replicas = replicas.collect();
         Some(Quorum { epoch: offsets.epoch, high_watermark: offsets.high_watermark, replicas })
-    }
-
-    /// The node of a replica of a partition's group.
-    pub(crate) fn place_of(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
-        let image = self.metadata();
-        if let Some(topic) = image.topics_by_id.get(&partition.topic_id()) {
-            return topic.node_of(partition.index(), replica);
-        }
-        let has = |broker: &&BrokerInfo| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica);
-        image.brokers.values().find(has).map(|broker| broker.id)
     }
 
     /// Has the leader of the metadata forget moves that are done according to the image that ends at `as_of`.
@@ -397,9 +423,9 @@ impl Node {
             (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
         });
         let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
-        let told = match self.leads_metadata() {
+        let told = match self.context.leads_metadata() {
             true => self.forget_moves(settled).await,
-            false => self.insist(Question::Settled, settled, PATIENCE).await.map(drop),
+            false => self.controller_client.insist(Question::Settled, settled, PATIENCE).await.map(drop),
         };
         if let Err(error) = told {
             tracing::debug!(%error, "moves that are done are told again");
@@ -411,13 +437,13 @@ impl Node {
     pub(crate) async fn forget_moves(&self, settled: Bytes) -> Result<(), ReplicationError> {
         let mut settled =
             get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
-        let seen = self.metadata();
+        let seen = self.context.metadata();
         let as_of = settled.iter().find(|(topic, ..)| topic.is_nil()).and_then(|(.., as_of)| as_of.first());
         if as_of.is_some_and(|as_of| *as_of < seen.next_offset.unsigned_abs()) {
             return Ok(());
         }
-        let turn = self.turn().await?;
-        let image = self.metadata();
+        let turn = self.controller.turn().await?;
+        let image = self.context.metadata();
         settled.retain(|(topic, ..)| {
             let both = seen.topics_by_id.get(topic).zip(image.topics_by_id.get(topic));
             both.is_some_and(|(seen, now)| Arc::ptr_eq(seen, now))
@@ -427,11 +453,11 @@ impl Node {
         let records: Vec<_> =
             topics.iter().filter_map(|(topic, groups)| image.settled(*topic, groups)).collect();
         if !records.is_empty() {
-            self.make_so(&turn, &records).await?;
+            self.controller.make_so(&turn, &records).await?;
             let name = |(topic, partition, _): &Settled| {
                 image.topics_by_id.get(topic).map(|topic| format!("{}-{partition}", topic.name))
             };
-            self.note("replicas have moved", settled.iter().filter_map(name).collect());
+            self.context.note("replicas have moved", settled.iter().filter_map(name).collect());
         }
         Ok(())
     }

@@ -11,8 +11,11 @@
 //! replica replaced at a time.
 
 use std::{
-    collections::{BTreeMap, HashSet},
-    sync::{Arc, Weak, atomic::Ordering},
+    collections::{HashMap, HashSet},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -21,20 +24,19 @@ use log_store::ReplicaId;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{PATIENCE, placement::Plan, replica_stats::Survey};
+use super::{elections::Elections, placement::Plan};
 use crate::{
-    Node, NodeFault, Partition, ReplicationError, lock,
-    metadata::{MetadataImage, TopicInfo},
+    NodeFault, Partition, ReplicationError,
+    context::NodeContext,
+    lock,
+    membership::{Membership, replica_stats::Survey},
+    metadata::{MetadataImage, TopicInfo, controller::Controller, controller_client::ControllerClient},
     partition::Health,
-    peers::Question,
+    peers::{PATIENCE, Question},
 };
 
 /// How often damaged replicas are looked for.
-const LOOK: Duration = Duration::from_secs(5);
-/// A node that runs for less is not read through yet.
-const FIRST: Duration = Duration::from_secs(3600);
-/// Bytes of segments that are read in a second.
-const PACE: u64 = 20 << 20;
+pub(super) const LOOK: Duration = Duration::from_secs(5);
 
 /// A damaged replica.
 type Damaged = (Uuid, i32, ReplicaId);
@@ -58,7 +60,42 @@ fn get_damaged(mut bytes: Bytes) -> std::io::Result<Vec<Damaged>> {
     Ok(damaged)
 }
 
-impl Node {
+/// Reports corrupt local replicas and, on the controller, assigns their replacements.
+pub(crate) struct Repair {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+    controller_client: Arc<ControllerClient>,
+    elections: Arc<Elections>,
+    /// Damaged replicas that were asked about, each with the epoch of its partition's leader.
+    asked_to_renew: Mutex<HashMap<ReplicaId, i32>>,
+    /// How many damaged replicas this node has had replaced.
+    repairs: AtomicU64,
+}
+
+impl Repair {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+        controller_client: &Arc<ControllerClient>,
+        elections: &Arc<Elections>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+            controller_client: Arc::clone(controller_client),
+            elections: Arc::clone(elections),
+            asked_to_renew: Default::default(),
+            repairs: Default::default(),
+        })
+    }
+
+    pub(crate) fn repaired_count(&self) -> u64 {
+        self.repairs.load(Ordering::Relaxed)
+    }
+
     /// Whether a replica may be replaced: another one leads the partition, and the others that are in sync confirm that they are online and
     /// are a majority, before and after the moves that are under way. At least one of them must be intact.
     pub(crate) fn can_do_without(
@@ -68,7 +105,7 @@ impl Node {
         partition: i32,
         lost: ReplicaId,
     ) -> bool {
-        let Some(leader) = self.leader(topic, partition) else { return false };
+        let Some(leader) = self.membership.leader(topic, partition) else { return false };
         let counts = |replica: &ReplicaId| {
             *replica != lost
                 && !topic.moves.joining.contains(replica)
@@ -76,7 +113,8 @@ impl Node {
                 && topic.node_of(partition, *replica).is_some_and(|node| leader.in_sync.contains(&node))
         };
         let serves = topic.replica(partition, leader.node).filter(counts).is_some_and(|replica| {
-            leader.node == self.options.broker.id || self.is_said_to_lead(leader.node, replica, leader.epoch)
+            leader.node == self.context.node_id()
+                || self.membership.is_said_to_lead(leader.node, replica, leader.epoch)
         });
         let electorates = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
         serves
@@ -89,21 +127,21 @@ impl Node {
     /// On a full disk, replaced replicas take the space that their successors need. Returns the partitions with a new replica here whose
     /// leader, and a majority with it, are on other nodes and confirm that they are intact.
     async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
-        if self.space.admit().is_ok() {
+        if self.context.space.admit().is_ok() {
             return HashSet::new();
         }
-        let partitions = self.replicas.partitions();
+        let partitions = self.context.replicas.partitions();
         let new = partitions.iter().filter_map(|partition| {
             let topic = &**image.topics_by_id.get(&partition.topic_id())?;
             topic.moves.joining.contains(&partition.replica()).then_some((topic, partition.index()))
         });
         let new: Vec<_> = new.collect();
-        let survey = self.survey_partitions(&new).await;
+        let survey = self.membership.survey_partitions(&new).await;
         let is_safe = |(topic, index): &(&TopicInfo, i32)| {
-            let Some(leader) = self.leader(topic, *index) else { return false };
+            let Some(leader) = self.membership.leader(topic, *index) else { return false };
             let is_intact = |node: &i32| {
                 let replica = topic.replica(*index, *node).filter(|it| !topic.moves.joining.contains(it));
-                *node != self.options.broker.id
+                *node != self.context.node_id()
                     && leader.in_sync.contains(node)
                     && replica.is_some_and(|it| survey.is_intact(it))
             };
@@ -115,20 +153,20 @@ impl Node {
 
     /// Transfers the leadership of the corrupt replicas here, and returns all of them.
     async fn demote_corrupt(&self) -> Vec<Arc<Partition>> {
-        let image = self.metadata();
-        let mut damaged = self.replicas.partitions();
+        let image = self.context.metadata();
+        let mut damaged = self.context.replicas.partitions();
         damaged.retain(|partition| partition.health() == Health::Damaged);
         let led = damaged.iter().filter(|it| it.offsets().is_ok()).filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            Some((Arc::clone(partition), self.any_successors(partition, topic).collect()))
+            Some((Arc::clone(partition), self.elections.any_successors(partition, topic).collect()))
         });
-        self.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
+        self.elections.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
         damaged
     }
 
     /// Asks for new replicas in place of damaged ones.
     async fn mend(&self) {
-        let (mut damaged, image) = (self.demote_corrupt().await, self.metadata());
+        let (mut damaged, image) = (self.demote_corrupt().await, self.context.metadata());
         damaged.retain(|it| {
             image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
         });
@@ -137,9 +175,11 @@ impl Node {
         if asked.is_empty() {
             return;
         }
-        let told = match self.leads_metadata() {
+        let told = match self.context.leads_metadata() {
             true => self.renew(put_damaged(&asked)).await,
-            false => self.insist(Question::Renew, put_damaged(&asked), PATIENCE).await.map(drop),
+            false => {
+                self.controller_client.insist(Question::Renew, put_damaged(&asked), PATIENCE).await.map(drop)
+            }
         };
         if let Err(error) = told {
             tracing::info!(%error, "damaged replicas are not replaced yet");
@@ -149,8 +189,8 @@ impl Node {
     /// Writes down new replicas in place of damaged ones, as far as others are in sync.
     pub(crate) async fn renew(&self, damaged: Bytes) -> Result<(), ReplicationError> {
         let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
-        let turn = self.turn().await?;
-        let image = self.metadata();
+        let turn = self.controller.turn().await?;
+        let image = self.context.metadata();
         if image.moves_are_paused() {
             // the damaged replica would go, and the new one would get no records
             return Ok(());
@@ -159,11 +199,11 @@ impl Node {
         let known = damaged
             .iter()
             .filter_map(|(topic, partition, _)| Some((&**image.topics_by_id.get(topic)?, *partition)));
-        let survey = self.survey_partitions(&known.collect::<Vec<_>>()).await;
+        let survey = self.membership.survey_partitions(&known.collect::<Vec<_>>()).await;
         for (topic, partition, replica) in damaged {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
-            let Some(leader) = self.leader(topic, partition) else { continue };
+            let Some(leader) = self.membership.leader(topic, partition) else { continue };
             // which replicas are in sync is known some time after an election: the next request comes later than that
             let is_known = lock(&self.asked_to_renew).insert(replica, leader.epoch) == Some(leader.epoch);
             if is_known
@@ -178,71 +218,40 @@ impl Node {
         }
         let records = plan.into_records();
         if !records.is_empty() {
-            self.make_so(&turn, &records).await?;
+            self.controller.make_so(&turn, &records).await?;
             self.repairs.fetch_add(renewed.len() as u64, Ordering::Relaxed);
-            self.note("replicas move: damaged ones are replaced", renewed);
+            self.context.note("replicas move: damaged ones are replaced", renewed);
         }
         Ok(())
     }
 }
 
 /// Has corrupt replicas replaced and crashed Raft tasks restarted, as long as the node exists.
-pub(crate) async fn mend_replicas(node: Weak<Node>) {
-    let Some(corruption) = node.upgrade().map(|node| Arc::clone(&node.flusher.files().corruption)) else {
+pub(crate) async fn mend_replicas(repair: Weak<Repair>) {
+    let Some(corruption) =
+        repair.upgrade().map(|repair| Arc::clone(&repair.context.flusher.files().corruption))
+    else {
         return;
     };
     loop {
         let due = Instant::now() + LOOK;
         // readers wait for another leader
         while tokio::time::timeout_at(due, corruption.notified()).await.is_ok() {
-            let Some(node) = node.upgrade() else { return };
-            node.demote_corrupt().await;
+            let Some(repair) = repair.upgrade() else { return };
+            repair.demote_corrupt().await;
         }
-        let Some(node) = node.upgrade() else { return };
+        let Some(repair) = repair.upgrade() else { return };
         // a request notices a crash at once, but an idle group gets none
-        for partition in node.replicas.partitions().iter().chain([&node.metadata]) {
+        for partition in repair.context.replicas.partitions().iter().chain([&repair.context.metadata]) {
             partition.core().inspect(|core| partition.check(core));
         }
-        node.mend().await;
-        let image = node.metadata();
-        let dispensable = node.dispensable_on_full_disk(&image).await;
-        node.replicas.delete_replaced(image, dispensable).await;
-        if let Some(cluster) = &node.cluster {
-            cluster.liveness.set_fault(NodeFault::UnclaimedFiles, node.replicas.has_unclaimed().await);
-        }
-    }
-}
-
-/// Reads closed segments that nobody may have read for long, as long as the node exists.
-pub(crate) async fn read_through(node: Weak<Node>) {
-    let mut begun = Instant::now();
-    let mut is_first = true;
-    loop {
-        let Some(every) = node.upgrade().map(|node| node.metadata().check_interval(node.options.broker.id))
-        else {
-            return;
-        };
-        let wait = if is_first { every.min(FIRST) } else { every };
-        if begun.elapsed() < wait {
-            tokio::time::sleep((wait - begun.elapsed()).min(LOOK)).await;
-            continue;
-        }
-        (begun, is_first) = (Instant::now(), false);
-        let Some(partitions) = node.upgrade().map(|node| node.replicas.partitions()) else { return };
-        let partitions: BTreeMap<ReplicaId, Weak<Partition>> =
-            partitions.iter().map(|it| (it.replica(), Arc::downgrade(it))).collect();
-        for partition in partitions.into_values() {
-            let segments = partition.upgrade().map(|it| it.closed_segments()).unwrap_or_default();
-            for (segment, bytes) in segments {
-                let Some(partition) = partition.upgrade() else { break };
-                partition.check_at_rest(segment);
-                drop(partition);
-                tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / PACE as f64)).await;
-                if node.strong_count() == 0 {
-                    return;
-                }
-            }
-        }
+        repair.mend().await;
+        let image = repair.context.metadata();
+        let dispensable = repair.dispensable_on_full_disk(&image).await;
+        repair.context.replicas.delete_replaced(image, dispensable).await;
+        repair
+            .membership
+            .report_fault(NodeFault::UnclaimedFiles, repair.context.replicas.has_unclaimed().await);
     }
 }
 

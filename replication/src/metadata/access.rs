@@ -10,8 +10,7 @@ use std::{fmt, sync::Arc};
 use imbl::OrdMap;
 
 use self::acl::{Acl, Acls};
-use super::{MetadataError, MetadataRecord};
-use crate::Node;
+use super::{MetadataError, MetadataRecord, controller::Controller};
 
 /// The feature that a cluster has once it stores users, ACLs or quotas.
 pub const FEATURE: &str = "security.version";
@@ -210,19 +209,19 @@ impl Access {
     }
 }
 
-impl Node {
+impl Controller {
     /// Commits all changes that `plan` makes of the newest state, or none, and returns the plan's result.
     ///
     /// # Errors
     /// This node does not decide, there are too many changes, or a node's program is too old.
-    pub async fn change_access<T: Send + 'static>(
+    pub(crate) async fn change_access<T: Send + 'static>(
         self: &Arc<Self>,
         plan: impl FnOnce(&Access) -> (Vec<AccessChange>, T) + Send + 'static,
     ) -> Result<T, MetadataError> {
-        let node = Arc::clone(self);
+        let controller = Arc::clone(self);
         self.see_through(async move {
-            let turn = node.turn().await?;
-            let image = node.metadata();
+            let turn = controller.turn().await?;
+            let image = controller.context.metadata();
             let (changes, result) = plan(&image.access);
             if changes.is_empty() {
                 return Ok(result);
@@ -233,8 +232,8 @@ impl Node {
                     "one request makes at most {MOST_CHANGES} changes of {MOST_BYTES} bytes together: split it"
                 )));
             }
-            records.splice(..0, node.first_use(FEATURE)?);
-            node.make_so(&turn, &records).await?;
+            records.splice(..0, controller.first_use(FEATURE)?);
+            controller.make_so(&turn, &records).await?;
             Ok(result)
         })
         .await

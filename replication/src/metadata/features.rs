@@ -9,8 +9,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{MetadataError, MetadataImage, MetadataRecord};
-use crate::Node;
+use super::{MetadataError, MetadataImage, MetadataRecord, controller::Controller};
 
 /// Levels by the features' names. What is missing has level 0: the cluster does not have it.
 pub type Levels = BTreeMap<String, i16>;
@@ -133,23 +132,23 @@ impl FeatureLevels {
     }
 }
 
-impl Node {
+impl Controller {
     /// Changes all of these levels, or none; with `validate_only` none.
     ///
     /// # Errors
     /// [`MetadataError::Feature`] says why not.
-    pub async fn change_features(
+    pub(crate) async fn change_features(
         self: &Arc<Self>,
         changes: Vec<FeatureChange>,
         validate_only: bool,
     ) -> Result<(), MetadataError> {
-        let node = Arc::clone(self);
+        let controller = Arc::clone(self);
         self.see_through(async move {
-            let turn = node.turn().await?;
-            let planned = node.plan_features(&node.metadata(), &changes)?;
+            let turn = controller.turn().await?;
+            let planned = controller.plan_features(&controller.context.metadata(), &changes)?;
             let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
             tracing::info!(levels = ?after.levels, "feature levels changed");
-            node.make_so(&turn, &[MetadataRecord::Features(after)]).await?;
+            controller.make_so(&turn, &[MetadataRecord::Features(after)]).await?;
             Ok(())
         })
         .await
@@ -157,7 +156,7 @@ impl Node {
 
     /// The record that gives a feature its first level, unless it has one.
     pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
-        let image = self.metadata();
+        let image = self.context.metadata();
         if image.features.levels.contains_key(name) {
             return Ok(None);
         }
@@ -186,10 +185,10 @@ impl Node {
     /// The levels that each node of the cluster knew at its last greeting, even if it is down now; nothing for those that were not met.
     fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
         let known_to = |node: i32| {
-            if node == self.options.broker.id {
+            if node == self.context.node_id() {
                 return Some(known());
             }
-            self.cluster.as_ref()?.wire.book.levels_of(node)
+            self.context.wire.as_ref()?.book.levels_of(node)
         };
         image.brokers.keys().map(|node| (*node, known_to(*node))).collect()
     }

@@ -1,6 +1,6 @@
 //! Starts a node: recovers its data directory, finds its place in the cluster, and opens its replicas.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use log_store::{
     LogStoreError, ReplicaId,
@@ -12,15 +12,29 @@ use log_store::{
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::{Node, NodeOptions};
+use super::Node;
 use crate::{
     ClusterOptions, ReplicationError,
-    cleaner::compact_logs,
-    cluster::{Cluster, Founding, NO_REPLICA, progress::watch_progress, repair::read_through},
-    metadata::{
-        BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo,
-        controller::Controller, features,
+    cleaner::{Cleaner, compact_logs},
+    cluster::{
+        bootstrap::{Bootstrap, Founding},
+        dispatch::Dispatcher,
+        elections::{Elections, balance_leaders, unclean::UncleanElections, watch_leaders},
+        isr::{IsrTracker, watch_replicas},
+        local_replicas::{follow, rest_followers, revive_groups},
+        placement::{Placement, place},
+        reconfiguration::Reconfiguration,
+        registration::Registration,
+        repair::{Repair, mend_replicas},
+        scrub::read_through,
     },
+    context::{NodeContext, events::Events},
+    membership::{Membership, heartbeat::take_pulses, liveness::watch_nodes, progress::watch_progress},
+    metadata::{
+        BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
+        controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
+    },
+    options::NodeOptions,
     partition::replicas::{Fate, Replicas, end_cores},
     peers::{
         Wire, cannot_return,
@@ -30,6 +44,7 @@ use crate::{
     },
     raft::transport::{NoPeers, Transport},
     recover,
+    retention::Retention,
     storage::{
         flusher::{Faults, Flusher, FlusherSetup},
         space::Space,
@@ -44,7 +59,7 @@ pub(crate) struct Unopened {
     pub(crate) flusher: Arc<Flusher>,
     space: Arc<Space>,
     pub(crate) replicas: Arc<Replicas>,
-    cluster: Option<Cluster>,
+    wire: Option<Arc<Wire>>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
     /// The replica of the metadata that another survivor's replaces. It is not among `groups`.
@@ -87,7 +102,7 @@ impl Unopened {
             (None, Some(_)) => NO_REPLICA,
             (None, None) => METADATA_REPLICA,
         };
-        let cluster = options.cluster.as_ref().map(|cluster| {
+        let wire = options.cluster.as_ref().map(|cluster| {
             let hello = Hello {
                 cluster: directory.meta().cluster_id.clone(),
                 node: options.broker.id,
@@ -102,9 +117,9 @@ impl Unopened {
             };
             let promises = Promises::read(&*options.disk, &options.data_dir);
             let (net, runtime) = (Arc::clone(&cluster.net), options.runtimes[0].clone());
-            Cluster::new(Wire::new(hello, options.cluster_id.clone(), promises, net, runtime))
+            Wire::new(hello, options.cluster_id.clone(), promises, net, runtime)
         });
-        let transport = cluster.as_ref().map_or(transport, |cluster| Arc::clone(&cluster.wire) as _);
+        let transport = wire.as_ref().map_or(transport, |wire| Arc::clone(wire) as _);
         let space = Arc::new(Space::new(
             Arc::clone(&options.disk),
             options.data_dir.clone(),
@@ -134,7 +149,7 @@ impl Unopened {
             Arc::clone(&space),
             transport,
             revive,
-            cluster.as_ref().map(|it| it.wire.book.promises.saved_commits()).unwrap_or_default(),
+            wire.as_ref().map(|it| it.book.promises.saved_commits()).unwrap_or_default(),
         )?;
         let (groups, lost) = (recovered.groups, recovered.lost);
         Ok(Self {
@@ -143,7 +158,7 @@ impl Unopened {
             flusher,
             space,
             replicas,
-            cluster,
+            wire,
             groups,
             lost,
             superseded,
@@ -159,15 +174,15 @@ impl Unopened {
     async fn greet(&mut self) -> Result<(), ReplicationError> {
         let is_new = self.groups.iter().find(is_metadata).is_none_or(|it| it.state.end.last.is_none());
         let has_partitions = self.groups.iter().any(|group| !is_metadata(&group));
-        let (Some(cluster), Some(ClusterOptions { seeds, founds_with_all, .. })) =
-            (&self.cluster, &self.options.cluster)
+        let (Some(wire), Some(ClusterOptions { seeds, founds_with_all, .. })) =
+            (&self.wire, &self.options.cluster)
         else {
             return if is_new && has_partitions { Err(needs_peers(&self.options)) } else { Ok(()) };
         };
-        cluster.wire.book.learn(&self.known);
-        cluster.wire.book.shun_former_addresses(seeds);
-        cluster.wire.expect_founders();
-        cluster.wire.listen(&self.replicas);
+        wire.book.learn(&self.known);
+        wire.book.shun_former_addresses(seeds);
+        wire.expect_founders();
+        wire.listen(&self.replicas);
         let founding = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
             Founding::Never
         } else if *founds_with_all || self.options.cluster_id.is_some() {
@@ -175,21 +190,22 @@ impl Unopened {
         } else {
             Founding::Majority
         };
-        let greeted = if is_new { cluster.meet(founding).await } else { cluster.greet_seeds().await };
+        let bootstrap = Bootstrap { wire };
+        let greeted = if is_new { bootstrap.meet(founding).await } else { bootstrap.greet_seeds().await };
         let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
         let greeted = greeted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
-        let greeted = cluster.wire.book.why_disowned().map_or(greeted, Err);
+        let greeted = wire.book.why_disowned().map_or(greeted, Err);
         if let Err(ReplicationError::Suspect(loss)) = greeted {
             tracing::warn!("{loss}. It rejoins, and gets its records from the others");
             known_loss::write(&self.options, self.own, &loss);
-            self.own = cluster.rejoin(&self.replicas, &mut self.groups).await?;
+            self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
             recover::remove(&self.options, REJOINING)?;
             self.joins = true;
-        } else if greeted.map(|()| is_new)? && cluster.wire.book.has_met_cluster() {
-            let Hello { address, directory, .. } = cluster.wire.book.own();
+        } else if greeted.map(|()| is_new)? && wire.book.has_met_cluster() {
+            let Hello { address, directory, .. } = wire.book.own();
             let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
-            let own = cluster.enlist(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
-            cluster.wire.book.tell(|hello| hello.replica = own);
+            let own = bootstrap.enlist(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
+            wire.book.tell(|hello| hello.replica = own);
             (self.own, self.joins) = (own, true);
         }
         self.drop_superseded().await
@@ -212,8 +228,8 @@ impl Unopened {
 
     /// Ends a start that was rejected. A directory that it created is removed again.
     pub(crate) async fn close(self) {
-        if let Some(cluster) = &self.cluster {
-            cluster.wire.stop();
+        if let Some(wire) = &self.wire {
+            wire.stop();
         }
         let flusher = self.flusher;
         // a panic was logged where it happened
@@ -233,7 +249,7 @@ impl Unopened {
             flusher,
             space,
             replicas,
-            cluster,
+            wire,
             groups,
             lost,
             own,
@@ -255,7 +271,7 @@ impl Unopened {
                 end_cores(&[partition]).await;
             }
         }
-        let controller = Controller::new(Arc::clone(&metadata), options.settings.clone()).map_err(|error| {
+        let store = MetadataStore::new(Arc::clone(&metadata), options.settings.clone()).map_err(|error| {
             ReplicationError::Storage(format!(
                 "the cluster's metadata cannot be read, and without it nothing can be served ({error}). Nothing was removed: \
                  if a majority of the cluster's nodes is healthy, keep the data directory elsewhere and start this node with a new one. \
@@ -263,25 +279,10 @@ impl Unopened {
                 recovery::doctor(&options.data_dir)
             ))
         })?;
-        let node = Node {
-            options,
-            directory,
-            flusher,
-            space,
-            metadata,
-            controller,
-            replicas,
-            cluster,
-            changing: Default::default(),
-            deciding: Default::default(),
-            asked_to_renew: Mutex::default(),
-            repairs: Default::default(),
-            unclean_elections: Default::default(),
-            events: Default::default(),
-            compactions: Default::default(),
-            trimming: Default::default(),
-        };
-        Ok((Arc::new(node), revived))
+        let events = Events::default();
+        let context =
+            NodeContext { options, directory, flusher, space, metadata, store, replicas, wire, events };
+        Ok((Arc::new(Node::new(Arc::new(context))), revived))
     }
 }
 
@@ -342,71 +343,121 @@ impl Node {
             return Err(error);
         }
         if left_in_rounds {
-            node.flusher.cover_recovered();
+            node.context.flusher.cover_recovered();
         }
-        let (weak, requests) = (Arc::downgrade(&node), Arc::new(tokio::sync::Mutex::new(revived)));
+        let (weak, requests) = (Arc::downgrade(&node.context), Arc::new(tokio::sync::Mutex::new(revived)));
         let restarts = move || revive_groups(Weak::clone(&weak), Arc::clone(&requests));
-        node.replicas.lanes()[0].runtime().spawn(supervise("partition restarts", restarts));
-        node.spawn_loop("progress checks", watch_progress);
-        node.spawn_loop("segment checks", read_through);
-        node.spawn_loop("log cleaner", compact_logs);
+        node.context.replicas.lanes()[0].runtime().spawn(supervise("partition restarts", restarts));
+        node.context.spawn_loop("progress checks", &node.membership, watch_progress);
+        node.context.spawn_loop("segment checks", &node.context, read_through);
+        node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
         Ok(node)
     }
 
-    /// Registers the node. `own` is its replica of the metadata.
-    async fn enter(self: &Arc<Self>, own: ReplicaId) -> Result<(), ReplicationError> {
-        let (image, directory) = (self.metadata(), self.directory.meta().directory_id);
-        if image.gone.contains_key(&directory) {
-            return Err(ReplicationError::Refused(cannot_return(self.options.broker.id)));
+    /// Creates the components. Each depends only on earlier ones, so there is no reference cycle.
+    fn new(context: Arc<NodeContext>) -> Self {
+        let membership = Membership::new(&context);
+        let controller = Controller::new(&context, &membership);
+        let controller_client = ControllerClient::new(&context, &membership);
+        let elections = Elections::new(&context, &membership, &controller);
+        let unclean = UncleanElections::new(&context, &membership, &controller);
+        let reconfiguration =
+            Reconfiguration::new(&context, &membership, &controller, &controller_client, &elections);
+        let placement = Placement::new(&context, &membership, &controller, &reconfiguration);
+        let repair = Repair::new(&context, &membership, &controller, &controller_client, &elections);
+        let registration = Registration::new(&context, &membership, &controller, &controller_client, &repair);
+        let isr = IsrTracker::new(&context, &membership, &reconfiguration);
+        let dispatcher = Arc::new(Dispatcher {
+            context: Arc::clone(&context),
+            membership: Arc::clone(&membership),
+            controller_client: Arc::clone(&controller_client),
+            elections: Arc::clone(&elections),
+            unclean: Arc::clone(&unclean),
+            reconfiguration: Arc::clone(&reconfiguration),
+            repair: Arc::clone(&repair),
+            registration: Arc::clone(&registration),
+            clients: Default::default(),
+            registering: Default::default(),
+        });
+        let cleaner = Cleaner::new(&context, &membership);
+        let retention = Retention::new(&context, &membership);
+        Self {
+            context,
+            membership,
+            controller,
+            controller_client,
+            elections,
+            unclean,
+            reconfiguration,
+            placement,
+            repair,
+            registration,
+            isr,
+            dispatcher,
+            cleaner,
+            retention,
         }
-        let (Some(cluster), Some(ClusterOptions { address, .. })) = (&self.cluster, &self.options.cluster)
+    }
+
+    /// Starts the loops that only a registered member of a cluster runs.
+    fn start_control_loops(&self) {
+        self.context.spawn_loop("metadata updates", &self.context, follow);
+        self.context.spawn_loop("heartbeats", &self.membership, take_pulses);
+        self.context.spawn_loop("liveness", &self.membership, watch_nodes);
+        self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
+        self.context.spawn_loop("elections", &self.elections, watch_leaders);
+        self.context.spawn_loop("leader balance", &self.elections, balance_leaders);
+        self.context.spawn_loop("hibernation", &self.context, rest_followers);
+        self.context.spawn_loop("replica placement", &self.placement, place);
+        self.context.spawn_loop("replica repair", &self.repair, mend_replicas);
+    }
+
+    /// Registers the node. `own` is its replica of the metadata.
+    async fn enter(&self, own: ReplicaId) -> Result<(), ReplicationError> {
+        let (image, directory) = (self.metadata(), self.context.directory.meta().directory_id);
+        if image.gone.contains_key(&directory) {
+            return Err(ReplicationError::Refused(cannot_return(self.context.node_id())));
+        }
+        let (Some(wire), Some(ClusterOptions { address, .. })) =
+            (&self.context.wire, &self.context.options.cluster)
         else {
-            let has_peers = image.brokers.len() > 1 || !self.metadata.is_alone() && self.metadata.is_online();
-            return if has_peers { Err(needs_peers(&self.options)) } else { self.settle().await };
+            let has_peers = image.brokers.len() > 1
+                || !self.context.metadata.is_alone() && self.context.metadata.is_online();
+            return if has_peers { Err(needs_peers(&self.context.options)) } else { self.settle().await };
         };
-        cluster.wire.answer_for(self);
+        wire.answer_for(Arc::downgrade(&self.dispatcher) as _);
         let peer = Some(PeerInfo { address: address.clone(), replica: own, directory });
         let joined = tokio::select! {
             biased;
-            why = cluster.wire.book.disowned() => Err(why),
-            () = cluster.wire.book.taken_out() => Err(ReplicationError::Refused(cannot_return(self.options.broker.id))),
-            joined = self.join(cluster, BrokerInfo { peer, ..self.options.broker.clone() }) => joined,
+            why = wire.book.disowned() => Err(why),
+            () = wire.book.taken_out() => Err(ReplicationError::Refused(cannot_return(self.context.node_id()))),
+            joined = self.registration.join(wire, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
+                joined.map(|()| self.start_control_loops())
+            }
         };
-        cluster.wire.book.why_disowned().map_or(joined, Err)
+        wire.book.why_disowned().map_or(joined, Err)
     }
 
     /// Writes this broker into the metadata if its entry is missing or different, and reconciles the recovered replicas
     /// with the metadata.
     async fn settle(&self) -> Result<(), ReplicationError> {
-        let turn = self.controller.turn().await;
+        let turn = self.context.store.turn().await;
         let image = self.metadata();
         let mut records = Vec::new();
         if image.cluster_id.is_empty() {
-            records.push(MetadataRecord::Cluster { id: self.directory.meta().cluster_id.clone() });
+            records.push(MetadataRecord::Cluster { id: self.context.directory.meta().cluster_id.clone() });
         }
-        if image.brokers.get(&self.options.broker.id) != Some(&self.options.broker) {
-            records.push(MetadataRecord::Broker(self.options.broker.clone()));
+        if image.brokers.get(&self.context.node_id()) != Some(&self.context.options.broker) {
+            records.push(MetadataRecord::Broker(self.context.options.broker.clone()));
         }
         if !records.is_empty() {
-            self.controller.commit(&turn, &records).await?;
+            self.context.store.commit(&turn, &records).await?;
         }
         // a topic may be in the metadata although the node stopped before its groups were created
-        if let Err(error) = self.replicas.reconcile(&self.metadata()).await.serve().await {
+        if let Err(error) = self.context.replicas.reconcile(&self.metadata()).await.serve().await {
             tracing::error!(%error, "a topic that was half created is made at the next start, unless it is deleted");
         }
         Ok(())
-    }
-}
-
-/// Restarts the groups that ask for it, as long as the node exists.
-async fn revive_groups(
-    node: Weak<Node>,
-    requests: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaId>>>,
-) {
-    let mut requests = requests.lock().await;
-    while let Some(replica) = requests.recv().await {
-        let Some(node) = node.upgrade() else { return };
-        node.revive(replica).await;
     }
 }
 

@@ -45,9 +45,8 @@ use self::{
 };
 use super::PartitionSetup;
 use crate::{
-    NodeOptions, Partition, ReplicationError,
-    cluster::progress::NodeProgress,
-    lock,
+    NodeOptions, Partition, ReplicationError, lock,
+    membership::progress::NodeProgress,
     metadata::{METADATA_REPLICAS, METADATA_TOPIC, METADATA_TOPIC_ID, MetadataImage, TopicInfo},
     peers::lost_writes::LastCommits,
     raft::transport::{Peers, Throttle, Transport},

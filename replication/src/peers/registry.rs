@@ -22,10 +22,8 @@ use super::{
     lost_writes::{Promises, former_life},
 };
 use crate::{
-    Partition, ReplicationError,
-    cluster::NO_REPLICA,
-    lock,
-    metadata::{Gone, METADATA_TOPIC_ID, MetadataImage, PeerInfo, features::Levels},
+    Partition, ReplicationError, lock,
+    metadata::{Gone, METADATA_TOPIC_ID, MetadataImage, NO_REPLICA, PeerInfo, features::Levels},
     raft::transport::Target,
     recover::UNKNOWN_DIRECTORIES,
 };

@@ -296,7 +296,7 @@ impl Cluster {
         }));
         let wire = Wire { node: member.id, network: Arc::clone(&self.network) };
         let node = Node::start_with(options, faults, Arc::new(wire)).await?;
-        self.network.join(member.id, &node.replicas);
+        self.network.join(member.id, &node.context.replicas);
         lock(&self.running).insert(member.id, Arc::downgrade(&node));
         tracing::info!(node = at + 1, "started");
         if self.whole {
@@ -314,15 +314,15 @@ impl Cluster {
         let Some(node) = member.node.take() else { return };
         tracing::info!(node = member.id, ?fall, "ends");
         self.network.leave(member.id);
-        let mut partitions = node.replicas.partitions();
-        partitions.push(Arc::clone(&node.metadata));
-        if let Some(cluster) = &node.cluster {
-            cluster.wire.stop();
+        let mut partitions = node.context.replicas.partitions();
+        partitions.push(Arc::clone(&node.context.metadata));
+        if let Some(wire) = &node.context.wire {
+            wire.stop();
         }
         // nothing more reaches the disk from here on
         node.abandon();
         crate::partition::replicas::end_cores(&partitions).await;
-        let gone = Arc::downgrade(&node);
+        let gone = Arc::downgrade(&node.context);
         drop((partitions, node));
         // tasks that talk to other nodes notice the end when they get no answer
         while gone.strong_count() > 0 {
@@ -395,7 +395,7 @@ impl Cluster {
 
     /// The position of the living node with this replica.
     fn node_of(&self, replica: &Partition) -> usize {
-        let has = |node: &Arc<Node>| node.replicas.by_replica(replica.replica()).is_some();
+        let has = |node: &Arc<Node>| node.context.replicas.by_replica(replica.replica()).is_some();
         self.members.iter().position(|member| member.node.as_ref().is_some_and(has)).unwrap()
     }
 
@@ -556,11 +556,11 @@ fn copy(from: &Path, to: &Path) {
 impl Node {
     /// Takes records into this node's own metadata, as if its cluster had decided them.
     async fn adopt(&self, records: Vec<MetadataRecord>) {
-        let turn = self.controller.turn().await;
+        let turn = self.context.store.turn().await;
         if !records.is_empty() {
-            self.controller.commit(&turn, &records).await.unwrap();
+            self.context.store.commit(&turn, &records).await.unwrap();
         }
-        self.replicas.reconcile(&self.metadata()).await.serve().await.unwrap();
+        self.context.replicas.reconcile(&self.metadata()).await.serve().await.unwrap();
     }
 }
 

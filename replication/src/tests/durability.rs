@@ -240,9 +240,9 @@ async fn answers_come_in_order(mutation: Mutation) -> Seen {
     let orders = partition(&bench.node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
     for token in 0..2 {
-        let rounds = bench.node.flusher.stats().rounds;
+        let rounds = bench.node.context.flusher.stats().rounds;
         orders.append(one_record_batch(), Acks::Leader, Completion::Queue(Arc::clone(&queue), token));
-        while bench.node.flusher.stats().rounds == rounds {
+        while bench.node.context.flusher.stats().rounds == rounds {
             settle().await;
         }
     }
@@ -284,7 +284,8 @@ async fn no_round_overtakes_another(mutation: Mutation) -> Seen {
     for token in 1..TOPICS.len() {
         send(token, &large(token));
     }
-    until("they are queued", || bench.node.flusher.stats().queued_bytes > 3 * LARGE_BATCH as u64).await;
+    until("they are queued", || bench.node.context.flusher.stats().queued_bytes > 3 * LARGE_BATCH as u64)
+        .await;
     let disk = bench.disk.clone();
     tokio::task::spawn_blocking(move || disk.let_one_pass()).await.unwrap();
     bench.held_sync().await;
@@ -308,7 +309,7 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
     partitions[0].append_committed(batch(&["first"])).await.unwrap();
     let queue = Arc::new(CompletionQueue::default());
     bench.disk.hold_syncs(".wal");
-    let before = bench.node.flusher.stats().bytes;
+    let before = bench.node.context.flusher.stats().bytes;
     partitions[0].append(batch(&["small"]), Acks::All, Completion::Queue(Arc::clone(&queue), 9));
     bench.held_sync().await;
     let mut acknowledged = vec![("orders", "first".to_owned()), ("orders", "small".to_owned())];
@@ -321,7 +322,7 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
     }
     // What is still queued when the held sync ends may be split into two rounds. Less than 64 KiB wakes no thread before that, and
     // rounds of such batches hold them in any case.
-    let flusher = &bench.node.flusher;
+    let flusher = &bench.node.context.flusher;
     let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
     let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
     until("they are in the next round", is_gathered).await;
@@ -336,7 +337,7 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         let token = value.split(' ').next().and_then(|token| token.parse().ok()).unwrap_or(9);
         value == "first" || finished.iter().any(|(finished, result)| *finished == token && result.is_ok())
     });
-    (acknowledged, bench.node.flusher.stats().bytes - before)
+    (acknowledged, bench.node.context.flusher.stats().bytes - before)
 }
 
 /// 1: batches that a round refers to are durable in their segments before the round is, and are not written twice.
@@ -458,7 +459,7 @@ async fn append_until_checkpoint(
     orders: &Arc<Partition>,
 ) -> Result<Vec<(&'static str, String)>, String> {
     let mut acknowledged = Vec::new();
-    while !bench.node.flusher.is_checkpointing() {
+    while !bench.node.context.flusher.is_checkpointing() {
         let value = large(acknowledged.len());
         orders.append_committed(batch(&[&value])).await.map_err(|error| error.to_string())?;
         acknowledged.push(("orders", value));
@@ -498,7 +499,7 @@ async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Se
     until("the ring is full, or all are acknowledged", || {
         queue.drain(&mut finished);
         let whole = bench.ring().len() == RING_FILES;
-        finished.len() == OTHERS.len() || whole && bench.node.flusher.is_full(LARGE_BATCH)
+        finished.len() == OTHERS.len() || whole && bench.node.context.flusher.is_full(LARGE_BATCH)
     })
     .await;
     for (number, result) in &finished {
@@ -634,7 +635,7 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> Seen {
     }
     // the failed batch is not visible, and the partition restarts at its durable end
     bench.disk.heal_writes();
-    bench.node.space.forget();
+    bench.node.context.space.forget();
     for attempt in 0.. {
         match orders.append_committed(batch(&["again"])).await {
             Ok(appended) if appended.base_offset == 1 => break,
@@ -705,9 +706,9 @@ async fn small_rounds_hold_their_batches() {
         let (_, written) = append_in_one_round(&bench, bytes).await;
         assert_eq!(written > 8 * bytes as u64, is_held, "{written} of 8 x {bytes} bytes");
         let orders = reopened(&bench.node, "orders");
-        let before = bench.node.flusher.stats().bytes;
+        let before = bench.node.context.flusher.stats().bytes;
         orders.append_committed(batch(&[&"v".repeat(200 << 10)])).await.unwrap();
-        assert!(bench.node.flusher.stats().bytes - before > 200 << 10, "a batch alone is held");
+        assert!(bench.node.context.flusher.stats().bytes - before > 200 << 10, "a batch alone is held");
         bench.node.shutdown().await;
     }
 }
@@ -868,10 +869,10 @@ async fn segments_go_to_the_disk_in_pieces() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     let value = "v".repeat(HELD);
-    while !bench.node.flusher.is_checkpointing() {
+    while !bench.node.context.flusher.is_checkpointing() {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
-    until("there is a checkpoint", || !bench.node.flusher.is_checkpointing()).await;
+    until("there is a checkpoint", || !bench.node.context.flusher.is_checkpointing()).await;
     let pieces = bench.disk.take_events().into_iter().filter_map(|event| match event {
         Event::WroteBack(path, range) if is_log_of_orders(&path) => Some(range),
         _ => None,
@@ -946,7 +947,7 @@ async fn a_nearly_full_disk_refuses_produce_and_resumes() {
     orders.append_committed(one_record_batch()).await.unwrap();
     let reserve = (4 << 20) * 8 * 9 / 8;
     bench.disk.set_free(reserve - 1);
-    bench.node.space.forget();
+    bench.node.context.space.forget();
     let refused = orders.append_committed(one_record_batch()).await;
     assert!(matches!(refused, Err(ReplicationError::DiskFull { .. })), "{refused:?}");
     assert_eq!(crate::tests::values(&orders, 0).len(), 1, "reading goes on");
@@ -956,10 +957,10 @@ async fn a_nearly_full_disk_refuses_produce_and_resumes() {
     let refused = disguised.append_committed(one_record_batch()).await;
     assert!(matches!(refused, Err(ReplicationError::DiskFull { .. })), "{refused:?}");
     bench.disk.set_free(reserve + 1);
-    bench.node.space.forget();
+    bench.node.context.space.forget();
     assert!(orders.append_committed(one_record_batch()).await.is_err(), "a little more does not flutter");
     bench.disk.set_free(reserve * 2);
-    bench.node.space.forget();
+    bench.node.context.space.forget();
     assert_eq!(orders.append_committed(one_record_batch()).await.unwrap().base_offset, 1);
     bench.node.shutdown().await;
 }
@@ -974,7 +975,8 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
         orders.append(batch(&[&large(token)]), Acks::All, Completion::Queue(Arc::clone(queue), token as u64));
     }
     // wait until the flusher knows it, too, and has read the clock that is changed next
-    let refused = |count| bench.disk.refused_writes() == count && !bench.node.flusher.is_checkpointing();
+    let refused =
+        |count| bench.disk.refused_writes() == count && !bench.node.context.flusher.is_checkpointing();
     until("a checkpoint finds no room", || refused(1)).await;
     bench.seconds.store(1, Ordering::SeqCst);
     until("the next one, too", || refused(2)).await;
@@ -1151,7 +1153,7 @@ async fn metadata_outlives_a_full_disk() {
         bench.disk.fail_writes(".log", io::ErrorKind::StorageFull);
         assert!(bench.node.create_topics(vec![topic("during")], false).await[0].is_err());
         bench.disk.heal_writes();
-        bench.node.space.forget();
+        bench.node.context.space.forget();
         if by_timer {
             until("it has restarted", || bench.node.leads_metadata()).await;
         }
@@ -1184,14 +1186,14 @@ async fn a_metadata_log_that_cannot_be_rewritten_gives_no_number_twice() {
     let known = MetadataRecord::Broker(bench.node.metadata().brokers[&1].clone());
     for _ in 0..REWRITE_RECORDS.div_ceil(REWRITE_BATCH) {
         let records = vec![known.clone(); REWRITE_BATCH];
-        bench.node.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
+        bench.node.context.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
     }
     let log = "__cluster_metadata-0/00000000000000000000.log";
     bench.disk.fail_writes_behind(1, log, io::ErrorKind::StorageFull);
     assert!(bench.node.create_topics(vec![topic("b")], false).await[0].is_ok());
-    assert!(bench.node.metadata.offsets().is_err(), "the rewrite was to fail");
+    assert!(bench.node.context.metadata.offsets().is_err(), "the rewrite was to fail");
     bench.disk.heal_writes();
-    bench.node.space.forget();
+    bench.node.context.space.forget();
     for attempt in 0.. {
         match &bench.node.create_topics(vec![topic("a")], false).await[0] {
             Ok(_) => break,
@@ -1228,13 +1230,13 @@ async fn what_is_committed_counts_whatever_was_told() {
         moves: Default::default(),
     };
     let record = MetadataRecord::Topic(told_failed);
-    bench.node.metadata.append_committed(MetadataRecord::batch(&[record], 0)).await.unwrap();
+    bench.node.context.metadata.append_committed(MetadataRecord::batch(&[record], 0)).await.unwrap();
     let orders = partition(&bench.node, "a").await;
     let found = reopened(&bench.node, "b");
     assert_ne!(orders.replica(), found.replica());
     found.append_committed(batch(&["b"])).await.unwrap();
     let gone = MetadataRecord::TopicDeleted { id: uuid::Uuid::from_u128(7) };
-    bench.node.metadata.append_committed(MetadataRecord::batch(&[gone], 0)).await.unwrap();
+    bench.node.context.metadata.append_committed(MetadataRecord::batch(&[gone], 0)).await.unwrap();
     partition(&bench.node, "c").await;
     assert!(matches!(found.offsets(), Err(ReplicationError::TopicDeleted)));
     bench.node.shutdown().await;

@@ -22,7 +22,8 @@ use uuid::Uuid;
 use super::{Clock, options};
 use crate::{
     Partition,
-    node::{NodeOptions, Opened},
+    node::Opened,
+    options::NodeOptions,
     partition::PartitionSetup,
     raft::{
         entry::{Payload, RaftEntry, from_raft, to_raft, vote_from_raft, vote_to_raft},

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::{LEADERLESS, LOOK};
 use crate::{
     Partition,
-    cluster::NO_REPLICA,
+    metadata::NO_REPLICA,
     raft::{
         entry::{to_raft, vote_to_raft},
         transport::{Target, Transport},

@@ -14,7 +14,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -22,17 +25,19 @@ use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use futures_util::{FutureExt, future::join_all};
 use log_store::{LogId, ReplicaId, Vote};
 use openraft::{
-    EmptyNode, Membership,
+    EmptyNode,
     raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
 use uuid::Uuid;
 
 use crate::{
-    Node, Partition, ReplicationError,
-    cluster::{NO_REPLICA, PATIENCE, placement::Plan},
-    metadata::{MetadataError, TopicInfo},
+    Partition, ReplicationError,
+    cluster::placement::Plan,
+    context::NodeContext,
+    membership::Membership,
+    metadata::{MetadataError, NO_REPLICA, TopicInfo, controller::Controller},
     partition::Health,
-    peers::{Failure, Question},
+    peers::{Failure, PATIENCE, Question, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
 };
 
@@ -160,7 +165,8 @@ impl Partition {
         }
         let log_id = to_raft(LogId { term, index: last.map_or(0, |last| last.index + 1) });
         let own = self.replica().0;
-        let voters = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode {})]));
+        let voters =
+            openraft::Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, EmptyNode {})]));
         let payload = Payload::Membership(voters.map_err(|error| failed(error.to_string()))?);
         let request = AppendEntriesRequest {
             vote: vote_to_raft(Vote { term, node: NO_REPLICA.0, committed: true }),
@@ -180,12 +186,39 @@ impl Partition {
     }
 }
 
-impl Node {
+/// Runs unclean elections, both as the controller and as the node of a candidate.
+pub(crate) struct UncleanElections {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    controller: Arc<Controller>,
+    /// How many unclean elections this node has held as the controller.
+    held: AtomicU64,
+}
+
+impl UncleanElections {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        controller: &Arc<Controller>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            controller: Arc::clone(controller),
+            held: Default::default(),
+        })
+    }
+
+    pub(crate) fn held_count(&self) -> u64 {
+        self.held.load(Ordering::Relaxed)
+    }
+
     /// Responds to [`Question::LogEnds`]. Replicas that are offline are left out.
     pub(crate) fn log_ends(&self, mut replicas: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
-            let Some(partition) = self.replicas.by_replica(replica).filter(|it| it.is_online()) else {
+            let Some(partition) = self.context.replicas.by_replica(replica).filter(|it| it.is_online())
+            else {
                 continue;
             };
             let (log, is_corrupt) = (partition.log(), partition.health() == Health::Damaged);
@@ -203,14 +236,14 @@ impl Node {
     /// Responds to [`Question::LeadAlone`].
     pub(crate) async fn lead_alone(&self, mut request: Bytes) -> Result<(), ReplicationError> {
         let offset = request.try_get_i64().map_err(|error| ReplicationError::Storage(error.to_string()))?;
-        self.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
+        self.context.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
         // whoever has the turn is still applying that image
-        drop(self.controller.turn().await);
-        let image = self.metadata();
+        drop(self.context.store.turn().await);
+        let image = self.context.metadata();
         let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();
         let led = replicas.into_iter().map(async |replica| {
             let partition =
-                self.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
+                self.context.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
             let topic =
                 image.topics_by_id.get(&partition.topic_id()).ok_or(ReplicationError::TopicDeleted)?;
             // a request that comes late must not drop voters that were added since
@@ -234,11 +267,16 @@ impl Node {
         replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
         let timeout = if question == Question::LeadAlone { LEAD_TIMEOUT } else { PATIENCE };
         let ask = async |node: i32, body: Bytes| {
-            let Some(cluster) = self.cluster.as_ref().filter(|_| node != self.options.broker.id) else {
-                return Box::pin(self.answer(question, body)).await;
+            let Some(wire) = self.context.wire.as_ref().filter(|_| node != self.context.node_id()) else {
+                return match question {
+                    Question::LeadAlone => {
+                        self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
+                    }
+                    _ => Ok(self.log_ends(body)),
+                };
             };
-            let address = cluster.wire.book.address_of_node(node).ok_or(Failure::Down)?;
-            cluster.wire.ask(&address, question, body, timeout).await
+            let address = wire.book.address_of_node(node).ok_or(Failure::Down)?;
+            wire.ask(&address, question, body, timeout).await
         };
         join_all(bodies.into_iter().map(|(node, body)| ask(node, body.freeze()).map(move |it| (node, it))))
             .await
@@ -247,14 +285,16 @@ impl Node {
     }
 
     /// Holds unclean elections for those of these partitions that have lost their majority. A `preview` changes nothing.
-    pub async fn elect_unclean(
+    pub(crate) async fn elect_unclean(
         self: &Arc<Self>,
         partitions: Vec<(Uuid, i32)>,
         preview: bool,
     ) -> Vec<Result<UncleanElection, NotElected>> {
-        let (node, count) = (Arc::clone(self), partitions.len());
-        let held =
-            self.see_through(async move { node.hold_unclean_elections(partitions, preview).await }).await;
+        let (unclean, count) = (Arc::clone(self), partitions.len());
+        let held = self
+            .controller
+            .see_through(async move { unclean.hold_unclean_elections(partitions, preview).await })
+            .await;
         held.unwrap_or_else(|error| vec![Err(error.into()); count])
     }
 
@@ -263,8 +303,8 @@ impl Node {
         partitions: Vec<(Uuid, i32)>,
         preview: bool,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
-        let turn = self.turn().await?;
-        let (image, down) = (self.metadata(), BTreeSet::clone(&self.down_nodes()));
+        let turn = self.controller.turn().await?;
+        let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
             let topic = image.topics_by_id.get(&topic).filter(|it| it.indexes().contains(&index));
             let topic = topic.ok_or(MetadataError::UnknownTopic)?;
@@ -275,7 +315,7 @@ impl Node {
             topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
         };
         let asked = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
-        let asked: Vec<_> = asked.filter(|(node, _)| self.is_alive(*node)).collect();
+        let asked: Vec<_> = asked.filter(|(node, _)| self.membership.is_alive(*node)).collect();
         let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
         for (node, response) in self.ask_about(Question::LogEnds, &[], asked.into_iter()).await {
             if let Some(told) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
@@ -283,8 +323,10 @@ impl Node {
                 responding.insert(node);
             }
         }
-        let mut plan =
-            Plan::among(&image, image.brokers.keys().copied().filter(|it| self.is_alive(*it)).collect());
+        let mut plan = Plan::among(
+            &image,
+            image.brokers.keys().copied().filter(|it| self.membership.is_alive(*it)).collect(),
+        );
         let (mut winners, mut names) = (BTreeSet::new(), Vec::new());
         let mut elect = |(topic, index): (&Arc<TopicInfo>, i32)| {
             let silent: Vec<i32> =
@@ -312,12 +354,16 @@ impl Node {
         if preview || winners.is_empty() {
             return Ok(results);
         }
-        self.make_so(&turn, &plan.into_records()).await?;
+        self.controller.make_so(&turn, &plan.into_records()).await?;
         drop(turn);
-        self.unclean_elections.fetch_add(names.len() as u64, Ordering::Relaxed);
-        self.note("unclean leader election: acknowledged records may be lost", names);
+        self.held.fetch_add(names.len() as u64, Ordering::Relaxed);
+        self.context.note("unclean leader election: acknowledged records may be lost", names);
         let led = self
-            .ask_about(Question::LeadAlone, &self.metadata().next_offset.to_be_bytes(), winners.into_iter())
+            .ask_about(
+                Question::LeadAlone,
+                &self.context.metadata().next_offset.to_be_bytes(),
+                winners.into_iter(),
+            )
             .await;
         let confirm = |election: UncleanElection| match led.get(&election.node) {
             Some(Err(failure)) => Err(NotElected::Unavailable(format!(

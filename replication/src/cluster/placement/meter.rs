@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    cluster::replica_stats::Survey,
+    membership::replica_stats::Survey,
     metadata::{MetadataImage, TopicInfo},
 };
 

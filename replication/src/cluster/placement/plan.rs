@@ -10,10 +10,10 @@ use std::{
 use log_store::ReplicaId;
 use uuid::Uuid;
 
-use super::{Move, NodeState, Pinning, USUAL_REPLICAS, meter::Meter};
+use super::{Move, NodeState, Pinning, meter::Meter};
 use crate::{
-    cluster::replica_stats::Survey,
-    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, TopicInfo},
+    membership::replica_stats::Survey,
+    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, TopicInfo, USUAL_REPLICAS},
     raft::transport::FAR_BEHIND,
 };
 
@@ -439,7 +439,7 @@ fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::replica_stats::Holding, metadata::BrokerInfo};
+    use crate::{membership::replica_stats::Holding, metadata::BrokerInfo};
 
     /// Five nodes, and a partition with replicas on the first three.
     fn image() -> MetadataImage {

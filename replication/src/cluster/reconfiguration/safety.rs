@@ -8,19 +8,23 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::is_majority;
-use crate::{Node, Partition, cluster::replica_stats::Survey, lock, partition::Health};
+use super::{Reconfiguration, is_majority};
+use crate::{Partition, lock, membership::replica_stats::Survey, partition::Health};
 
 /// How long the result of reading a replica waits for its one use.
 const VERIFIED_FOR: Duration = Duration::from_secs(30);
 
-impl Node {
+impl Reconfiguration {
     async fn survey_members(
         &self,
         partition: &Partition,
         replicas: impl Iterator<Item = ReplicaId>,
     ) -> Survey {
-        self.survey(replicas.filter_map(|it| Some((self.place_of(partition, it)?, vec![it]))).collect()).await
+        self.membership
+            .survey(
+                replicas.filter_map(|it| Some((self.context.place_of(partition, it)?, vec![it]))).collect(),
+            )
+            .await
     }
 
     /// The first of these replicas that may take over from a leader that leaves, with its node.
@@ -31,7 +35,7 @@ impl Node {
     ) -> Option<(i32, ReplicaId)> {
         let survey = self.survey_members(partition, heirs.iter().copied()).await;
         let heir = heirs.into_iter().find(|it| survey.is_intact(*it))?;
-        Some((self.place_of(partition, heir)?, heir))
+        Some((self.context.place_of(partition, heir)?, heir))
     }
 
     /// Whether a group can do with these voters, its leader among them: most confirm that they are online, and one is intact. A replica can be
@@ -45,7 +49,7 @@ impl Node {
         if !is_majority(voters, |it| *it == own || survey.replicas.contains_key(&ReplicaId(*it))) {
             return false;
         }
-        let image = self.metadata();
+        let image = self.context.metadata();
         // the metadata's records are read at each start
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else {
             return voters.iter().any(is_intact);
@@ -58,7 +62,7 @@ impl Node {
     /// voters are wanted by then.
     async fn is_verified(&self, partition: &Arc<Partition>) -> bool {
         {
-            let mut verified = lock(&self.changing.verified);
+            let mut verified = lock(&self.verified);
             verified.retain(|_, at| at.elapsed() < VERIFIED_FOR);
             if verified.remove(&partition.replica()).is_some() {
                 return true;
@@ -66,7 +70,7 @@ impl Node {
         }
         let leader = Arc::clone(partition);
         if tokio::task::spawn_blocking(move || read_as_leader(&leader)).await.unwrap_or(false) {
-            lock(&self.changing.verified).insert(partition.replica(), Instant::now());
+            lock(&self.verified).insert(partition.replica(), Instant::now());
         }
         false
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Members, NodeState};
-use crate::metadata::MetadataImage;
+use super::Members;
+use crate::{cluster::placement::NodeState, metadata::MetadataImage};
 
 /// The voters that the metadata should have. `lost` nodes lose their votes if enough others can take them.
 pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {

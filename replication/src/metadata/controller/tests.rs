@@ -188,7 +188,7 @@ async fn a_deletion_holds_up_nothing() {
     }
     // a directory that cannot be renamed yet
     let (release, released) = mpsc::channel::<()>();
-    node.flusher.files().add(Job::Run(Box::new(move |_| _ = released.recv())));
+    node.context.flusher.files().add(Job::Run(Box::new(move |_| _ = released.recv())));
     let deleting = tokio::spawn({
         let (node, topic) = (Arc::clone(&node), topics[2].id);
         async move { node.delete_topic(topic).await }
@@ -252,7 +252,7 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
         configs: Configs::new(),
         moves: Default::default(),
     }));
-    node.replicas.reconcile(&Arc::new(image)).await.serve().await.unwrap();
+    node.context.replicas.reconcile(&Arc::new(image)).await.serve().await.unwrap();
     let later = node.partition(Uuid::from_u128(9), 0).unwrap();
     later.append_committed(batch(&["b"])).await.unwrap();
     node.shutdown().await;
@@ -290,9 +290,9 @@ async fn a_deletion_that_a_kill_interrupts_is_finished_at_the_next_start() {
     let node = Node::start_with(options(dir.path(), &clock), faults, Arc::new(NoPeers)).await.unwrap();
     let orders = partition(&node, "orders").await;
     orders.append_committed(batch(&["old"])).await.unwrap();
-    let turn = node.turn().await.unwrap();
+    let turn = node.controller.turn().await.unwrap();
     let deleted = MetadataRecord::TopicDeleted { id: orders.topic_id() };
-    node.controller.commit(&turn, &[deleted]).await.unwrap();
+    node.context.store.commit(&turn, &[deleted]).await.unwrap();
     drop(turn);
     node.abandon();
     drop((orders, node));

@@ -98,14 +98,14 @@ impl Cluster {
     pub(super) fn set_free_bytes(&self, at: usize, bytes: u64) {
         if let (Some(disk), Some(node)) = (&*lock(&self.members[at].limited), &self.members[at].node) {
             disk.set_free(bytes);
-            node.space.forget();
+            node.context.space.forget();
         }
     }
 
     fn drop_metadata(&self, at: usize, drops: bool) {
-        if let Some(cluster) = self.members[at].node.as_ref().and_then(|node| node.cluster.as_ref()) {
-            let replica = if drops { cluster.wire.book.own().replica.0 } else { 0 };
-            cluster.wire.rejects_entries_of.store(replica, std::sync::atomic::Ordering::Relaxed);
+        if let Some(wire) = self.members[at].node.as_ref().and_then(|node| node.context.wire.as_ref()) {
+            let replica = if drops { wire.book.own().replica.0 } else { 0 };
+            wire.rejects_entries_of.store(replica, std::sync::atomic::Ordering::Relaxed);
         }
     }
 
@@ -116,7 +116,7 @@ impl Cluster {
 
     /// Has a node read its closed segments, as it does once a week.
     pub(super) fn scrub(&self, at: usize) {
-        for partition in self.node(at).replicas.partitions() {
+        for partition in self.node(at).context.replicas.partitions() {
             partition
                 .closed_segments()
                 .into_iter()
@@ -181,8 +181,13 @@ impl Cluster {
             }
             Fault::RaftTasksCrash => {
                 let node = self.node(at);
-                for core in
-                    node.replicas.partitions().iter().chain([&node.metadata]).filter_map(|it| it.core())
+                for core in node
+                    .context
+                    .replicas
+                    .partitions()
+                    .iter()
+                    .chain([&node.context.metadata])
+                    .filter_map(|it| it.core())
                 {
                     core.shutdown().await.unwrap();
                 }
@@ -217,7 +222,7 @@ impl Cluster {
         assert!(gap <= RESUME_WITHIN, "seed {seed}: no write for {gap:?} with {fault:?} on node {id}");
         let serving = (1..self.members.len()).map(|step| (at + step) % self.members.len());
         let healthy = serving.filter(|at| self.stays(*at)).map(|at| self.node(at)).next().unwrap();
-        let committed = healthy.ask_for_producer_ids().await;
+        let committed = healthy.controller_client.ask_for_producer_ids().await;
         assert!(committed.is_ok(), "seed {seed}: no controller with {fault:?} on node {id}");
         drop(healthy);
         if restarted.is_some() {
@@ -264,9 +269,10 @@ impl Cluster {
                         && partition.health() == Health::Well
                         && in_sync == topic.partitions[0].len()
                 };
-                let voters = node.metadata.voters();
-                let is_current =
-                    |voter: &u64| node.place_of(&node.metadata, log_store::ReplicaId(*voter)).is_some();
+                let voters = node.context.metadata.voters();
+                let is_current = |voter: &u64| {
+                    node.context.place_of(&node.context.metadata, log_store::ReplicaId(*voter)).is_some()
+                };
                 node.disk_stall().is_none()
                     && voters.iter().all(is_current)
                     && node.partitions().iter().all(is_in_sync)

@@ -32,7 +32,7 @@ impl Cluster {
     async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
         let mut cluster = Self::unstarted(seed, 3, Mutation::None);
         cluster.heal().await;
-        let first = cluster.elected().await.options.broker.id as usize - 1;
+        let first = cluster.elected().await.context.options.broker.id as usize - 1;
         let order = [first, (first + 1) % 3, (first + 2) % 3];
         cluster.create_topics(order.map(|at| at as i32 + 1).into()).await;
         cluster.longest_gap(usize::MAX, 3 * SECOND).await;
@@ -41,8 +41,8 @@ impl Cluster {
     }
 
     async fn move_controller(&self, from: usize, to: usize) {
-        let successor = (self.members[to].id, self.node(to).metadata.replica());
-        self.node(from).hand_over(Arc::clone(&self.node(from).metadata), successor).await;
+        let successor = (self.members[to].id, self.node(to).context.metadata.replica());
+        self.node(from).elections.hand_over(Arc::clone(&self.node(from).context.metadata), successor).await;
         pass(500).await;
     }
 
@@ -106,7 +106,7 @@ fn a_busy_leader_that_no_node_reaches_hands_over() {
         cluster.network.corrupt_no_frames();
         for other in [second, third] {
             cluster.network.block_calls(cluster.members[other].id, id);
-            cluster.node(other).cluster.as_ref().unwrap().wire.delays_votes.store(true, Ordering::Relaxed);
+            cluster.node(other).context.wire.as_ref().unwrap().delays_votes.store(true, Ordering::Relaxed);
         }
         let busy = async {
             loop {
@@ -193,10 +193,10 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
                     let id = if is_on { replica(at).replica().0 } else { 0 };
                     cluster
                         .node(at)
-                        .cluster
+                        .context
+                        .wire
                         .as_ref()
                         .unwrap()
-                        .wire
                         .rejects_entries_of
                         .store(id, Ordering::Relaxed);
                 }
@@ -205,7 +205,7 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
             timeout(SECOND / 10, replica(ahead).append_committed(batch(&["uncommitted"]))).await.unwrap_err();
             cluster.slow_down(&[cluster.members[slow].id], round_time);
             for _ in 0..3 {
-                cluster.node(behind).take_over(replica(behind).replica()).await;
+                cluster.node(behind).elections.take_over(replica(behind).replica()).await;
                 pass(20).await;
             }
             reject_entries(false);
@@ -253,7 +253,7 @@ fn a_new_leader_with_a_long_log_is_not_deposed() {
         cluster.network.delay_transfers(Duration::from_millis(60));
         let new = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
         let (epoch, begun) = (old.offsets().unwrap().epoch, Instant::now());
-        cluster.node(leader).hand_over(old, (cluster.members[other].id, new.replica())).await;
+        cluster.node(leader).elections.hand_over(old, (cluster.members[other].id, new.replica())).await;
         assert_eq!(cluster.led(0).await.offsets().unwrap().epoch, epoch + 1);
         assert!(begun.elapsed() > SECOND, "the probes took only {:?}", begun.elapsed());
         drop(new);
@@ -353,7 +353,7 @@ fn a_cut_link_is_bridged() {
     on_virtual_time(async {
         let (cluster, [controller, far, _]) = Cluster::led_by_controller(72).await;
         let (controller, far) = (cluster.node(controller), cluster.node(far));
-        let ids = [&controller, &far].map(|node| node.options.broker.id);
+        let ids = [&controller, &far].map(|node| node.context.options.broker.id);
         cluster.network.sever(ids[0], ids[1]);
         let new = NewTopic {
             name: "new".to_owned(),
@@ -366,7 +366,7 @@ fn a_cut_link_is_bridged() {
         assert!(far.confirmed_metadata().await.unwrap().topics.contains_key("new"));
         assert_eq!(far.leader(&topic, 0).map(|leader| leader.node), Some(ids[0]));
         assert!(controller.is_alive(ids[1]) && controller.leads_metadata());
-        let relay = || far.cluster.as_ref().unwrap().wire.relay_of(&super::address(ids[0]));
+        let relay = || far.context.wire.as_ref().unwrap().relay_of(&super::address(ids[0]));
         assert!(relay().is_some());
         cluster.network.mend();
         pass(8000).await;
@@ -397,9 +397,9 @@ fn stale_names_split_no_cluster() {
         pass(8000).await;
         for at in 0..3 {
             let node = cluster.node(at);
-            assert_eq!(node.life_signs().len(), 2);
+            assert_eq!(node.membership.life_signs().len(), 2);
             assert!(
-                (1..=3).all(|id| node.cluster.as_ref().unwrap().wire.relay_of(&super::address(id)).is_none())
+                (1..=3).all(|id| node.context.wire.as_ref().unwrap().relay_of(&super::address(id)).is_none())
             );
         }
         cluster.end().await;
@@ -412,7 +412,7 @@ fn only_a_quorum_confirms_the_metadata() {
     on_virtual_time(async {
         let (cluster, [old, a, b]) = Cluster::led_by_controller(74).await;
         let (old, others) = (cluster.node(old), [a, b].map(|at| cluster.members[at].id));
-        others.iter().for_each(|other| cluster.network.sever(old.options.broker.id, *other));
+        others.iter().for_each(|other| cluster.network.sever(old.context.options.broker.id, *other));
         pass(5000).await;
         let new = NewTopic {
             name: "new".to_owned(),
@@ -448,7 +448,7 @@ fn a_controller_that_commits_nothing_is_replaced() {
             is_pinned: true,
         };
         assert!(timeout(SECOND, old.create_topics(vec![large], false)).await.is_err());
-        while cluster.node(other).ask_for_producer_ids().await.is_err() {
+        while cluster.node(other).controller_client.ask_for_producer_ids().await.is_err() {
             assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
         }
         assert!(!old.leads_metadata());
@@ -472,9 +472,9 @@ fn a_controller_that_cannot_begin_is_replaced() {
         cluster.node(at).create_topics(vec![large], false).await.remove(0).unwrap();
         cluster.network.drop_large_frames(cluster.members[next].id);
         cluster.move_controller(at, next).await;
-        assert!(cluster.node(next).metadata.is_elected() && !cluster.node(next).leads_metadata());
+        assert!(cluster.node(next).context.metadata.is_elected() && !cluster.node(next).leads_metadata());
         let begun = Instant::now();
-        while cluster.node(other).ask_for_producer_ids().await.is_err() {
+        while cluster.node(other).controller_client.ask_for_producer_ids().await.is_err() {
             assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
         }
         cluster.end().await;
@@ -485,7 +485,7 @@ fn a_controller_that_cannot_begin_is_replaced() {
 fn a_demoted_controller_is_replaced() {
     on_virtual_time(async {
         let (cluster, [at, other, _]) = Cluster::led_by_controller(75).await;
-        let metadata = Arc::clone(&cluster.node(at).metadata);
+        let metadata = Arc::clone(&cluster.node(at).context.metadata);
         let mut voters: BTreeSet<u64> = metadata.voters();
         voters.remove(&metadata.replica().0);
         metadata
@@ -494,7 +494,7 @@ fn a_demoted_controller_is_replaced() {
             .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
             .await
             .unwrap();
-        assert!(cluster.node(other).ask_for_producer_ids().await.is_ok());
+        assert!(cluster.node(other).controller_client.ask_for_producer_ids().await.is_ok());
         cluster.end().await;
     });
 }
@@ -546,7 +546,7 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
         cluster.end_node(dead, Fall::Killed).await;
         for _ in 0..2 {
             cluster.longest_gap(dead, SECOND).await;
-            let run = timeout(2 * SECOND, node.retention((node.options.now)() + 1000, i64::MAX));
+            let run = timeout(2 * SECOND, node.retention((node.context.options.now)() + 1000, i64::MAX));
             run.await.expect("a run ends");
             let offsets = cluster.led(0).await.offsets().unwrap();
             assert_eq!(offsets.log_start, offsets.high_watermark);
@@ -576,10 +576,10 @@ fn a_follower_catches_up_although_retention_runs_often() {
             let rejects = |it| {
                 cluster
                     .node(away)
-                    .cluster
+                    .context
+                    .wire
                     .as_ref()
                     .unwrap()
-                    .wire
                     .rejects_entries_of
                     .store(it, Ordering::Relaxed)
             };
@@ -647,7 +647,7 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
         let (mut cluster, [first, second, _]) = Cluster::led_by_controller(80).await;
         // a checkpoint writes the segments to the disk, and keeps recovery from restoring them
         for (at, segment) in [(first, 0), (second, 2)] {
-            cluster.node(at).flusher.checkpoint_now();
+            cluster.node(at).context.flusher.checkpoint_now();
             corrupt(&segments(&cluster.members[at].dir.path().join("orders-0"))[segment]);
         }
         let replicas = cluster.topics[0].replicas[0].clone();
@@ -682,7 +682,7 @@ fn a_reassignment_keeps_an_intact_replica() {
             pass(10_000).await;
         };
         reassign(&cluster, &ids).await;
-        cluster.node(first).flusher.checkpoint_now();
+        cluster.node(first).context.flusher.checkpoint_now();
         corrupt(&segments(&cluster.members[first].dir.path().join("orders-0"))[0]);
         reassign(&cluster, &ids[..1]).await;
         cluster.end_node(first, Fall::Killed).await;
@@ -716,11 +716,11 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
             cluster.longest_gap(at, 3 * SECOND).await;
             cluster.slow_down(&[], Duration::ZERO);
             cluster.longest_gap(at, 7 * SECOND).await;
-            assert!(cluster.node(at).replicas.progress().is_on_probation());
+            assert!(cluster.node(at).context.replicas.progress().is_on_probation());
         }
         cluster.fill_disk(leader);
         pass(2000).await;
-        assert!(cluster.node(leader).replicas.partitions().iter().all(|it| it.offsets().is_err()));
+        assert!(cluster.node(leader).context.replicas.partitions().iter().all(|it| it.offsets().is_err()));
         cluster.assert_serves(leader).await;
         let partitions = vec![order.map(|at| cluster.members[at].id).into()];
         for name in ["new", "newer"] {
@@ -742,7 +742,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
 fn a_replaced_replica_makes_room_for_its_successor() {
     on_virtual_time(async {
         let (mut cluster, [_, second, _]) = Cluster::led_by_controller(84).await;
-        cluster.node(second).flusher.checkpoint_now();
+        cluster.node(second).context.flusher.checkpoint_now();
         corrupt(&segments(&cluster.members[second].dir.path().join("orders-0"))[0]);
         let old = cluster.topics[0].replicas[0][1];
         cluster.fill_disk(second);
@@ -797,13 +797,13 @@ fn a_leader_that_forgot_is_noticed() {
 fn a_replica_that_diverged_keeps_its_files() {
     on_virtual_time(async {
         let (mut cluster, order @ [leader, witness, lagging]) = Cluster::led_by_controller(82).await;
-        cluster.node(witness).flusher.checkpoint_now();
+        cluster.node(witness).context.flusher.checkpoint_now();
         let kept = cluster.snapshot(leader);
         cluster.end_node(lagging, Fall::Killed).await;
         cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
         pass(500).await;
         // the checkpoint has the commit index
-        cluster.node(witness).flusher.checkpoint_now();
+        cluster.node(witness).context.flusher.checkpoint_now();
         for at in order {
             cluster.end_node(at, Fall::PowerCut).await;
             _ = fs::remove_file(cluster.members[at].dir.path().join(PROMISES));
@@ -870,7 +870,7 @@ fn rejoining_keeps_the_last_copy() {
         let (mut cluster, [leader, forgetful, lagging]) = Cluster::led_by_controller(83).await;
         cluster.end_node(lagging, Fall::Killed).await;
         cluster.led(0).await.append_committed(batch(&["precious"])).await.unwrap();
-        cluster.node(forgetful).flusher.checkpoint_now();
+        cluster.node(forgetful).context.flusher.checkpoint_now();
         let kept = cluster.snapshot(forgetful);
         cluster.longest_gap(lagging, 2 * SECOND).await;
         cluster.put_back(forgetful, &kept).await;

@@ -275,7 +275,7 @@ fn impossible_requests_end_no_group() {
         let too_high = u64::from(i32::MAX.unsigned_abs()) + 1;
         let request = || VoteRequest::new(vote(too_high), None);
         for before in [true, false] {
-            assert!(node.replicas.vote(replica, request(), before).await.is_err());
+            assert!(node.context.replicas.vote(replica, request(), before).await.is_err());
         }
         let heartbeat = |term| AppendEntriesRequest {
             vote: vote(term),
@@ -283,11 +283,11 @@ fn impossible_requests_end_no_group() {
             entries: Vec::new(),
             leader_commit: None,
         };
-        assert!(node.replicas.append(replica, heartbeat(too_high), |_| false).await.is_err());
-        assert!(node.replicas.append(ReplicaId(5), heartbeat(1), |_| false).await.is_err());
+        assert!(node.context.replicas.append(replica, heartbeat(too_high), |_| false).await.is_err());
+        assert!(node.context.replicas.append(ReplicaId(5), heartbeat(1), |_| false).await.is_err());
         let offline = node.partition(cluster.topics[1].id, 0).unwrap();
         offline.fail("planted");
-        assert!(node.replicas.append(offline.replica(), heartbeat(1), |_| false).await.is_err());
+        assert!(node.context.replicas.append(offline.replica(), heartbeat(1), |_| false).await.is_err());
         leader.append_committed(batch(&["x"])).await.unwrap();
         cluster.end().await;
     });
@@ -334,7 +334,7 @@ fn a_node_alone_is_joined() {
         }
         cluster.agree().await;
         cluster.agree_on_metadata().await;
-        assert_eq!(cluster.members[2].node.as_ref().unwrap().metadata.members().len(), 3);
+        assert_eq!(cluster.members[2].node.as_ref().unwrap().context.metadata.members().len(), 3);
         pass(2000).await;
         cluster.end_node(0, Fall::PowerCut).await;
         let leader = cluster.led(0).await;
@@ -362,19 +362,19 @@ fn a_full_disk_holds_up_nobody() {
         let follower = followers.iter().find(|it| it.replica() != first.replica()).unwrap();
         let full = node(follower);
         for sequence in 3..13 {
-            full.space.met_full_disk();
+            full.context.space.met_full_disk();
             append(&first, 7, sequence..sequence + 1).await;
             pass(100).await;
         }
         assert_eq!(follower.log().next_offset(), 3);
-        full.space.forget();
+        full.context.space.forget();
         cluster.agree().await;
         drop(full);
 
         let full = node(&first);
         let mut leader = cluster.led(0).await;
         for _ in 0..100 {
-            full.space.met_full_disk();
+            full.context.space.met_full_disk();
             pass(100).await;
             leader = cluster.led(0).await;
             if leader.replica() != first.replica() {
@@ -382,7 +382,7 @@ fn a_full_disk_holds_up_nobody() {
             }
         }
         append(&leader, 7, 13..14).await;
-        full.space.forget();
+        full.context.space.forget();
         for _ in 0..200 {
             pass(100).await;
             if cluster.led(0).await.replica() == first.replica() {
@@ -511,7 +511,7 @@ fn a_cluster_moves_to_other_nodes() {
         }
         let node = cluster.elected().await;
         assert_eq!(node.metadata().brokers.keys().copied().collect::<Vec<_>>(), [4, 5, 6]);
-        assert_eq!(node.metadata.voters().len(), 3);
+        assert_eq!(node.context.metadata.voters().len(), 3);
         drop(node);
         let found = contents(&*cluster.led(0).await);
         assert_eq!(found[..expected.len()], expected[..]);
@@ -558,7 +558,7 @@ fn a_node_that_comes_late_begins_no_group() {
 
         let node = cluster.boot(2).await;
         for _ in 0..1000 {
-            let here = node.replicas.partition(created.id, 0);
+            let here = node.context.replicas.partition(created.id, 0);
             assert!(here.is_none_or(|here| here.offsets().is_err()), "it leads a group of its own");
             pass(1).await;
         }
@@ -582,7 +582,11 @@ fn a_long_log_does_not_delay_a_new_leader() {
             leader.append_committed(batch(&[&"x".repeat(60_000)])).await.unwrap();
         }
         pass(1000).await;
-        cluster.members.iter().flat_map(|it| &it.node).for_each(|node| node.replicas.throttle().set(1000));
+        cluster
+            .members
+            .iter()
+            .flat_map(|it| &it.node)
+            .for_each(|node| node.context.replicas.throttle().set(1000));
         let at = cluster.node_of(&leader);
         drop(leader);
         cluster.end_node(at, Fall::Killed).await;
@@ -626,7 +630,8 @@ fn a_late_report_ends_no_later_move() {
             .remove(0)
             .unwrap();
         let voters = node.metadata().topics_by_id[&topic].wanted(0).map(|it| it.0).collect();
-        node.forget_moves(crate::cluster::reconfiguration::report(vec![(topic, 0, voters)], before))
+        node.reconfiguration
+            .forget_moves(crate::cluster::reconfiguration::report(vec![(topic, 0, voters)], before))
             .await
             .unwrap();
         assert_eq!(node.metadata().topics_by_id[&topic].partitions[0].len(), 3);
@@ -656,7 +661,7 @@ fn a_move_keeps_its_rate_and_can_be_paused() {
             node.alter_broker(None, move |_| Ok::<_, MetadataError>(settings)).await.unwrap();
         };
         let new = cluster.members[3].node.clone().unwrap();
-        let copied = || new.replicas.partition(topic, 0).unwrap().size();
+        let copied = || new.context.replicas.partition(topic, 0).unwrap().size();
         set("false").await;
         node.reassign(vec![Move { topic, partition: 0, to: Some(vec![1, 2, 4]), pinning: Pinning::Pin }])
             .await
@@ -692,7 +697,7 @@ fn a_wrong_clock_deletes_nothing() {
         let set_ahead = async |members: &[&Member]| {
             members.iter().for_each(|member| member.ahead_ms.store(MONTH_MS, Ordering::Relaxed));
             pass(3000).await;
-            node.retention((node.options.now)(), i64::MAX).await;
+            node.retention((node.context.options.now)(), i64::MAX).await;
             leader.offsets().unwrap().log_start
         };
         assert_eq!(set_ahead(&[&cluster.members[cluster.node_of(&leader)]]).await, 0);
@@ -787,8 +792,8 @@ fn a_node_that_forgot_rejoins() {
             pass(5000).await;
             let brokers = image.brokers.values().map(|it| it.peer.as_ref().unwrap().replica.0);
             let leader = cluster.elected().await;
-            assert_eq!(leader.metadata.voters(), brokers.collect(), "seed {seed}");
-            assert_eq!(leader.metadata.members().len(), 3, "seed {seed}");
+            assert_eq!(leader.context.metadata.voters(), brokers.collect(), "seed {seed}");
+            assert_eq!(leader.context.metadata.members().len(), 3, "seed {seed}");
             drop(leader);
             cluster.end().await;
         });

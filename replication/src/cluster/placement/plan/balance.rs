@@ -313,7 +313,7 @@ mod tests {
 
     use super::super::tests::{cluster, presence};
     use super::*;
-    use crate::cluster::replica_stats::{Holding, Survey};
+    use crate::membership::replica_stats::{Holding, Survey};
 
     /// A topic whose partitions have written so many MiB within a minute. Returns the assignment at rest, and the replicas that were copied.
     fn at_rest(

@@ -18,12 +18,16 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use log_store::{ReplicaId, recovery::RecoveredGroup};
 
-use super::{Cluster, PATIENCE, RETRY, placement::Plan, registration::say, unreachable};
+use super::Registration;
 use crate::{
-    Node, ReplicationError,
+    ReplicationError,
+    cluster::{
+        bootstrap::{Bootstrap, say},
+        placement::Plan,
+    },
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo},
     partition::replicas::{Fate, Replicas},
-    peers::{Failure, Question, lost_writes::former_life},
+    peers::{Failure, PATIENCE, Question, RETRY, lost_writes::former_life, unreachable},
 };
 
 /// A node's replica of the metadata and some of its other replicas. In the question these are the ones that take themselves for their
@@ -56,7 +60,7 @@ impl Holding {
     }
 }
 
-impl Cluster {
+impl Bootstrap<'_> {
     /// Has this node's replicas replaced, removes the old ones from `groups`, and sets their files aside. Returns the new replica of the
     /// metadata.
     pub(crate) async fn rejoin(
@@ -111,14 +115,14 @@ impl Cluster {
     }
 }
 
-impl Node {
+impl Registration {
     /// Writes down new replicas for a node that lost what it had promised.
-    pub(super) async fn let_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
+    pub(crate) async fn let_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
         let Holding { node, metadata, others: alone, .. } = Holding::decode(question)?;
         // the node that asks is starting, so a heartbeat comes from another process
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
-        let turn = self.turn().await.map_err(unreachable)?;
-        let image = self.metadata();
+        let turn = self.controller.turn().await.map_err(unreachable)?;
+        let image = self.context.metadata();
         let known = image.brokers.get(&node).and_then(|broker| Some((broker, broker.peer.as_ref()?)));
         let (broker, peer) = known.ok_or_else(|| unreachable(format!("the cluster has no node {node}")))?;
         if peer.replica != metadata {
@@ -134,7 +138,7 @@ impl Node {
         for topic in image.topics.values() {
             placed.extend(topic.placed_on(node).map(|(partition, _)| (&**topic, partition)));
         }
-        let survey = self.survey_partitions(&placed).await;
+        let survey = self.membership.survey_partitions(&placed).await;
         let (mut replaced, mut only) = (Vec::new(), Vec::new());
         for topic in image.topics.values() {
             for (partition, replica) in topic.placed_on(node) {
@@ -143,7 +147,7 @@ impl Node {
                 if count == 1 || count == 2 && !topic.is_moving(partition) && !alone.contains(&replica) {
                     kept.insert(replica);
                     only.extend((count == 1).then_some(name));
-                } else if self.can_do_without(&survey, topic, partition, replica) {
+                } else if self.repair.can_do_without(&survey, topic, partition, replica) {
                     plan.renew(topic, partition, replica);
                     replaced.push(name);
                 } else {
@@ -154,7 +158,7 @@ impl Node {
                 }
             }
         }
-        let replica = self.next_metadata_replica(&image, "");
+        let replica = self.context.next_metadata_replica(&image, "");
         let mut records = vec![
             MetadataRecord::BrokerGone {
                 directory: former_life(peer.directory, peer.replica),
@@ -166,13 +170,13 @@ impl Node {
             }),
         ];
         records.extend(plan.into_records());
-        self.make_so(&turn, &records).await.map_err(unreachable)?;
-        self.note(
+        self.controller.make_so(&turn, &records).await.map_err(unreachable)?;
+        self.context.note(
             &format!("replicas move: node {node} lost what it had confirmed, and gets new ones"),
             replaced,
         );
         if !only.is_empty() {
-            self.note(&format!("records may be lost: node {node} has the only replica"), only);
+            self.context.note(&format!("records may be lost: node {node} has the only replica"), only);
         }
         Ok(Holding { node, metadata: replica, others: kept, is_new: true }.encode())
     }

@@ -13,11 +13,11 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use log_store::ReplicaId;
 
-use super::{NO_REPLICA, placement::Plan, unreachable};
+use super::Registration;
 use crate::{
-    Node,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, PeerInfo, controller::Turn},
-    peers::{Failure, Question, id_in_use},
+    cluster::placement::Plan,
+    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, store::Turn},
+    peers::{Failure, Question, id_in_use, unreachable},
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,17 +26,17 @@ fn too_early(node: i32) -> Failure {
     unreachable(format!("the previous node {node} has not been down long enough"))
 }
 
-impl Node {
+impl Registration {
     /// Checks a registration that would take a node ID from another directory or address.
     pub(super) async fn check_claim(&self, broker: &BrokerInfo) -> Result<(), Failure> {
-        let image = self.metadata();
-        let (Some(cluster), Some(known), Some(new)) = (&self.cluster, image.peer(broker.id), &broker.peer)
+        let image = self.context.metadata();
+        let (Some(wire), Some(known), Some(new)) = (&self.context.wire, image.peer(broker.id), &broker.peer)
         else {
             return Ok(());
         };
-        let is_accepted = broker.id == self.options.broker.id
+        let is_accepted = broker.id == self.context.node_id()
             || known.address == new.address
-            || cluster.wire.book.address_of_node(broker.id).is_some_and(|at| *at == *new.address);
+            || wire.book.address_of_node(broker.id).is_some_and(|at| *at == *new.address);
         if known.directory == new.directory && is_accepted {
             return Ok(());
         }
@@ -45,7 +45,7 @@ impl Node {
         }
         // other nodes may hear it at the new address, which they accepted while there was no controller
         self.probe_holder(broker.id, |_| true).await?;
-        cluster.liveness.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
+        self.membership.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
     }
 
     /// Succeeds if no node has heard a node for a while, and it gives no response now that `is_holder` accepts.
@@ -55,22 +55,20 @@ impl Node {
         is_holder: fn(&Bytes) -> bool,
     ) -> Result<(), Failure> {
         self.probe_holder(node, is_holder).await?;
-        self.down_nodes().contains(&node).then_some(()).ok_or_else(|| too_early(node))
+        self.membership.down_nodes().contains(&node).then_some(()).ok_or_else(|| too_early(node))
     }
 
     /// Fails if a node's registered address gives a response that `is_holder` accepts.
     async fn probe_holder(&self, node: i32, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
-        if !self.leads_metadata() {
+        if !self.context.leads_metadata() {
             return Err(unreachable("the node that was asked is not the controller"));
         }
-        if let Some(cluster) = &self.cluster
-            && let Some(known) = self.metadata().peer(node).filter(|it| !it.address.is_empty())
+        if let Some(wire) = &self.context.wire
+            && let Some(known) = self.context.metadata().peer(node).filter(|it| !it.address.is_empty())
         {
-            let response = cluster
-                .wire
-                .ask(&Arc::from(&*known.address), Question::Pulse, Bytes::new(), PROBE_TIMEOUT)
-                .await;
-            if node == self.options.broker.id || response.is_ok_and(|it| is_holder(&it)) {
+            let response =
+                wire.ask(&Arc::from(&*known.address), Question::Pulse, Bytes::new(), PROBE_TIMEOUT).await;
+            if node == self.context.node_id() || response.is_ok_and(|it| is_holder(&it)) {
                 return Err(Failure::Refused(id_in_use(node, &known.address)));
             }
         }
@@ -84,7 +82,7 @@ impl Node {
         mut broker: BrokerInfo,
         replaced: &PeerInfo,
     ) -> Result<(i64, ReplicaId), Failure> {
-        let (image, node) = (self.metadata(), broker.id);
+        let (image, node) = (self.context.metadata(), broker.id);
         let Some(peer) = broker.peer.as_mut().filter(|peer| peer.replica == NO_REPLICA) else {
             return Err(Failure::Refused(format!(
                 "node {node} of cluster {} has another data directory: start it on that one",
@@ -94,7 +92,7 @@ impl Node {
         if image.moves_are_paused() {
             return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
-        let replica = self.next_metadata_replica(&image, "");
+        let replica = self.context.next_metadata_replica(&image, "");
         peer.replica = replica;
         let mut plan = Plan::of_all(&image);
         plan.renew_node(node);
@@ -110,7 +108,7 @@ impl Node {
             },
         ];
         records.extend(plan.into_records());
-        self.make_so(turn, &records).await.map_err(unreachable)?;
+        self.controller.make_so(turn, &records).await.map_err(unreachable)?;
         let names = image
             .topics
             .values()
@@ -118,19 +116,19 @@ impl Node {
         let what = format!(
             "node {node} has an empty data directory: its old one is fenced, and its replicas are replaced"
         );
-        self.note(&what, names.collect());
-        Ok((self.metadata().next_offset, replica))
+        self.context.note(&what, names.collect());
+        Ok((self.context.metadata().next_offset, replica))
     }
 
     /// In a cluster that was restored at new addresses: records that drop the addresses of the nodes that have not registered since. They may
     /// lead to the cluster that the backup came from.
     pub(super) fn forget_former_addresses(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
-        let Some(cluster) = &self.cluster else { return Vec::new() };
+        let Some(wire) = &self.context.wire else { return Vec::new() };
         let forget = |broker: &BrokerInfo| {
             let peer = broker
                 .peer
                 .clone()
-                .filter(|it| !it.address.is_empty() && cluster.wire.book.is_shunned(&it.address))?;
+                .filter(|it| !it.address.is_empty() && wire.book.is_shunned(&it.address))?;
             let peer = Some(PeerInfo { address: String::new(), ..peer });
             Some(MetadataRecord::Broker(BrokerInfo { peer, endpoints: Vec::new(), ..broker.clone() }))
         };

@@ -17,7 +17,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
 use log_store::ReplicaId;
 
-use crate::{Node, metadata::TopicInfo, partition::Health, peers::Question};
+use super::Membership;
+use crate::{metadata::TopicInfo, partition::Health, peers::Question};
 
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -61,13 +62,13 @@ impl Survey {
     }
 }
 
-impl Node {
+impl Membership {
     /// Asks each of these nodes, which may be this one, about some of its replicas.
     pub(crate) async fn survey(&self, asked: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
         let answers =
             asked.into_iter().filter(|(node, _)| self.is_alive(*node)).map(|(node, replicas)| async move {
                 let question: Bytes = replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
-                if node == self.options.broker.id {
+                if node == self.context.node_id() {
                     return Some((node, self.holdings(question)));
                 }
                 let wire = &self.cluster.as_ref()?.wire;
@@ -96,9 +97,9 @@ impl Node {
     pub(crate) fn holdings(&self, mut question: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         // if the disk does not answer, writes will report the error
-        out.put_u8(self.options.disk.used_percent(&self.options.data_dir).unwrap_or(0));
+        out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
         while let Ok(replica) = question.try_get_u64() {
-            let Some(partition) = self.replicas.by_replica(ReplicaId(replica)) else { continue };
+            let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica)) else { continue };
             let (Ok(Some(offsets)), Some(log)) = (partition.applied_offsets(), partition.open_log()) else {
                 continue;
             };
@@ -117,7 +118,10 @@ impl Node {
     }
 
     /// The committed offsets of partitions, as their leaders have them; `None` for one whose leader does not answer.
-    pub async fn offsets_at_leaders(&self, partitions: &[(&TopicInfo, i32)]) -> Vec<Option<Range<i64>>> {
+    pub(crate) async fn offsets_at_leaders(
+        &self,
+        partitions: &[(&TopicInfo, i32)],
+    ) -> Vec<Option<Range<i64>>> {
         let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         let leaders = partitions.iter().map(|(topic, partition)| {
             let node = self.leader(topic, *partition)?.node;

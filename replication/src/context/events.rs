@@ -1,11 +1,9 @@
 //! What moved lately, and why: for whoever asks in the morning what happened at night.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, atomic::Ordering},
-};
+use std::{collections::VecDeque, sync::Mutex};
 
-use crate::{Node, lock};
+use super::NodeContext;
+use crate::lock;
 
 /// How many events a node remembers.
 const KEPT: usize = 500;
@@ -44,7 +42,7 @@ pub struct GroupStats {
 #[derive(Debug, Default)]
 pub(crate) struct Events(Mutex<VecDeque<Event>>);
 
-impl Node {
+impl NodeContext {
     /// Logs what happens to partitions, and remembers it.
     pub(crate) fn note(&self, what: &str, partitions: Vec<String>) {
         let count = partitions.len();
@@ -61,23 +59,8 @@ impl Node {
         events.push_back(event);
     }
 
-    /// Counts what moves now.
-    pub fn group_stats(&self) -> GroupStats {
-        let [repaired, unclean_elections] =
-            [&self.repairs, &self.unclean_elections].map(|it| it.load(Ordering::Relaxed));
-        let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
-        for (topic, index, partition) in self.partitions() {
-            stats.resting += u64::from(partition.is_waiting() && partition.core().is_none());
-            if partition.offsets().is_ok() && topic.is_moving(index) {
-                stats.moving += 1;
-                stats.joint += u64::from(partition.electorates().len() > 1);
-            }
-        }
-        stats
-    }
-
     /// The last moves of leaders and replicas that this node decided or made, oldest first.
-    pub fn events(&self) -> Vec<Event> {
+    pub(crate) fn events(&self) -> Vec<Event> {
         lock(&self.events.0).iter().cloned().collect()
     }
 }

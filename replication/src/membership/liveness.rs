@@ -14,8 +14,8 @@ use arc_swap::{ArcSwap, Guard};
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{Cluster, heartbeat::GONE};
-use crate::{Node, NodeFault, Partition, lock};
+use super::{ClusterView, Membership, heartbeat::GONE};
+use crate::{NodeFault, lock};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for so long is down, and a partition that needs an election for so long has no leader.
@@ -46,48 +46,56 @@ impl Liveness {
         self.faults.load(Ordering::Relaxed) & 1 << fault as u8 != 0
     }
 
-    /// Whether this node has not heard another one for the time of an election, even through a third.
-    pub(super) fn is_silent(&self, node: i32) -> bool {
-        lock(&self.silent).contains(&node)
-    }
-
     pub(super) fn is_leaderless(&self, replica: ReplicaId) -> bool {
         lock(&self.leaderless).get(&replica).is_some_and(|since| since.elapsed() >= ELECTION_TIME)
     }
 }
 
-impl Cluster {
+impl Membership {
     /// Notes which replicas need an election now.
     pub(crate) fn set_leaderless(&self, replicas: impl Iterator<Item = ReplicaId>) {
-        let mut leaderless = lock(&self.liveness.leaderless);
+        let Some(cluster) = &self.cluster else { return };
+        let mut leaderless = lock(&cluster.liveness.leaderless);
         *leaderless =
             replicas.map(|it| (it, leaderless.get(&it).copied().unwrap_or_else(Instant::now))).collect();
     }
-}
 
-impl Node {
+    /// Whether this node has not heard another one for the time of an election, even through a third.
+    pub(crate) fn is_silent(&self, node: i32) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| lock(&cluster.liveness.silent).contains(&node))
+    }
+
+    /// Sets or clears a fault in this node's heartbeats.
+    pub(crate) fn report_fault(&self, fault: NodeFault, is_set: bool) {
+        if let Some(cluster) = &self.cluster {
+            cluster.liveness.set_fault(fault, is_set);
+        }
+    }
+
     /// The nodes that neither this one nor any that it hears has heard for the time of an election.
     pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<i32>>> {
         static NONE: std::sync::LazyLock<ArcSwap<BTreeSet<i32>>> = std::sync::LazyLock::new(ArcSwap::default);
         self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
     }
 
-    /// [`Node::controller`], unless it is down or has lost its quorum.
-    pub fn active_controller(&self) -> Option<i32> {
-        let (controller, down) = (self.controller()?, self.down_nodes());
-        if controller == self.options.broker.id && !self.metadata.is_elected() {
+    /// [`NodeContext::controller`], unless it is down or has lost its quorum.
+    pub(crate) fn active_controller(&self) -> Option<i32> {
+        let (controller, down) = (self.context.controller()?, self.down_nodes());
+        if controller == self.context.node_id() && !self.context.metadata.is_elected() {
             return None;
         }
-        let voters = if down.is_empty() { return Some(controller) } else { self.metadata.voters() };
-        let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
-        let has_quorum =
-            self.metadata.is_alone() || 2 * nodes.filter(|it| !down.contains(it)).count() > voters.len();
+        let voters = if down.is_empty() { return Some(controller) } else { self.context.metadata.voters() };
+        let nodes = voters
+            .iter()
+            .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
+        let has_quorum = self.context.metadata.is_alone()
+            || 2 * nodes.filter(|it| !down.contains(it)).count() > voters.len();
         (has_quorum && !down.contains(&controller)).then_some(controller)
     }
 
     /// Whether this node is the controller, and has its quorum.
-    pub fn is_active_controller(&self) -> bool {
-        self.leads_metadata() && self.active_controller().is_some()
+    pub(crate) fn is_active_controller(&self) -> bool {
+        self.context.leads_metadata() && self.active_controller().is_some()
     }
 }
 
@@ -104,16 +112,16 @@ struct Watch {
 }
 
 impl Watch {
-    fn check_nodes(&mut self, node: &Node, cluster: &Cluster) {
-        let image = node.metadata();
+    fn check_nodes(&mut self, membership: &Membership, cluster: &ClusterView) {
+        let image = membership.context.metadata();
         self.silent.retain(|id, (since, is_logged)| {
-            let is_up = node.is_alive(*id);
+            let is_up = membership.is_alive(*id);
             if is_up && *is_logged {
                 tracing::info!("node {id} is up again after {:.0?}", since.elapsed());
             }
             !is_up && image.brokers.contains_key(id)
         });
-        for id in image.brokers.keys().filter(|id| !node.is_alive(**id)) {
+        for id in image.brokers.keys().filter(|id| !membership.is_alive(**id)) {
             let (since, is_logged) = self.silent.entry(*id).or_insert_with(|| (Instant::now(), false));
             // at a start nobody is heard yet
             if !*is_logged && (since.elapsed() >= 2 * GONE || cluster.has_heard(*id)) {
@@ -122,7 +130,7 @@ impl Watch {
                 tracing::warn!(address, "node {id} is down: it sends no heartbeats");
             }
         }
-        let is_heard_by_others = |id: &i32| node.views().values().any(|hears| hears.contains(id));
+        let is_heard_by_others = |id: &i32| membership.views().values().any(|hears| hears.contains(id));
         let silent = self.silent.iter().filter(|(_, (since, _))| since.elapsed() >= ELECTION_TIME);
         let silent: BTreeSet<i32> = silent.map(|(id, _)| *id).collect();
         let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_heard_by_others(id)).collect();
@@ -133,10 +141,10 @@ impl Watch {
         }
     }
 
-    fn check_controller(&mut self, node: &Node, cluster: &Cluster) {
-        let controller = node.active_controller();
+    fn check_controller(&mut self, membership: &Membership, cluster: &ClusterView) {
+        let controller = membership.active_controller();
         cluster.wire.book.set_has_controller(controller.is_some());
-        let down = node.down_nodes();
+        let down = membership.down_nodes();
         // an ordinary election ends before any node counts as down
         if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
         {
@@ -151,17 +159,26 @@ impl Watch {
         }
     }
 
-    fn check_faults(&mut self, node: &Node, cluster: &Cluster) {
-        let changes = Some(node.replicas.changes().load(Ordering::Relaxed));
+    fn check_faults(&mut self, membership: &Membership, cluster: &ClusterView) {
+        let changes = Some(membership.context.replicas.changes().load(Ordering::Relaxed));
         if std::mem::replace(&mut self.changes, changes) != changes {
-            cluster.liveness.set_fault(NodeFault::OfflineReplicas, node.has_offline_replicas());
+            cluster.liveness.set_fault(NodeFault::OfflineReplicas, membership.has_offline_replicas());
         }
-        cluster.liveness.set_fault(NodeFault::StalledDisk, node.disk_stall().is_some());
-        cluster.liveness.set_fault(NodeFault::CutOff, node.is_out_of_touch());
+        cluster.liveness.set_fault(NodeFault::StalledDisk, membership.disk_stall().is_some());
+        cluster.liveness.set_fault(NodeFault::CutOff, membership.is_out_of_touch());
         cluster.liveness.set_fault(NodeFault::RecoveredApart, cluster.wire.book.split().is_some());
-        let (progress, committed) =
-            node.metadata.progress().filter(|_| node.leads_metadata()).unwrap_or_default();
-        let is_up = |replica| node.place_of(&node.metadata, replica).is_some_and(|it| node.is_alive(it));
+        let (progress, committed) = membership
+            .context
+            .metadata
+            .progress()
+            .filter(|_| membership.context.leads_metadata())
+            .unwrap_or_default();
+        let is_up = |replica| {
+            membership
+                .context
+                .place_of(&membership.context.metadata, replica)
+                .is_some_and(|it| membership.is_alive(it))
+        };
         let lacks = |index: u64| progress.iter().any(|(replica, has)| *has < index && is_up(*replica));
         self.awaited = self.awaited.filter(|(index, _)| lacks(*index));
         self.awaited = self.awaited.or_else(|| lacks(committed).then(|| (committed, Instant::now())));
@@ -171,39 +188,15 @@ impl Watch {
 }
 
 /// Runs the checks as long as the node exists.
-pub(super) async fn watch_nodes(node: Weak<Node>) {
+pub(crate) async fn watch_nodes(membership: Weak<Membership>) {
     let mut watch = Watch::default();
-    while let Some(node) = node.upgrade() {
-        if let Some(cluster) = node.cluster.as_ref().filter(|it| !it.wire.is_stopped()) {
-            watch.check_nodes(&node, cluster);
-            watch.check_controller(&node, cluster);
-            watch.check_faults(&node, cluster);
+    while let Some(membership) = membership.upgrade() {
+        if let Some(cluster) = membership.cluster.as_ref().filter(|it| !it.wire.is_stopped()) {
+            watch.check_nodes(&membership, cluster);
+            watch.check_controller(&membership, cluster);
+            watch.check_faults(&membership, cluster);
         }
-        drop(node);
+        drop(membership);
         tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
-
-/// The ISR changes of one check, by node and by whether it is in sync now: how many partitions, and the first of them.
-#[derive(Default)]
-pub(super) struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
-
-impl IsrChanges {
-    /// `in_sync` has a bit for each of the partition's `nodes`.
-    pub(super) fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
-        let changed = in_sync ^ partition.in_sync();
-        for (place, node) in nodes.iter().enumerate().filter(|(place, _)| changed >> place & 1 == 1) {
-            let key = (*node, in_sync >> place & 1 == 1);
-            self.0.entry(key).or_insert_with(|| (0, format!("{partition:?}"))).0 += 1;
-        }
-    }
-
-    pub(super) fn log(self) {
-        for ((node, is_in_sync), (partitions, first)) in self.0 {
-            match is_in_sync {
-                true => tracing::info!(partitions, first, "ISR expanded: node {node} is in sync again"),
-                false => tracing::info!(partitions, first, "ISR shrank: node {node} is out of sync"),
-            }
-        }
     }
 }

@@ -24,9 +24,10 @@ use futures_util::FutureExt;
 use log_store::{LogId, ReplicaId};
 use tokio::time::Instant;
 
-use super::NO_REPLICA;
+use super::Membership;
 use crate::{
-    Node, NodeFault, Partition, lock,
+    NodeFault, Partition, lock,
+    metadata::NO_REPLICA,
     partition::{Commits, Health},
 };
 
@@ -110,26 +111,26 @@ fn count_consecutive(checks: &AtomicU32, holds: bool) {
     checks.store(if holds { checks.load(Ordering::Relaxed).saturating_add(1) } else { 0 }, Ordering::Relaxed);
 }
 
-impl Node {
+impl Membership {
     /// For how long the disk has completed no write, if it is stalled.
-    pub fn disk_stall(&self) -> Option<Duration> {
-        let progress = self.replicas.progress();
+    pub(crate) fn disk_stall(&self) -> Option<Duration> {
+        let progress = self.context.replicas.progress();
         progress.is_disk_stalled().then(|| CHECK_INTERVAL * progress.disk_checks.load(Ordering::Relaxed))
     }
 
     /// Whether this node's disk is stalled and it has left its partitions to other nodes. It must accept no records then.
-    pub fn has_withdrawn(&self) -> bool {
-        self.replicas.progress().has_withdrawn()
+    pub(crate) fn has_withdrawn(&self) -> bool {
+        self.context.replicas.progress().has_withdrawn()
     }
 
     /// Whether this node has been cut off from the cluster for a while, or has withdrawn. Its metadata may be stale then.
-    pub fn is_out_of_touch(&self) -> bool {
+    pub(crate) fn is_out_of_touch(&self) -> bool {
         self.has_withdrawn()
-            || self.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
+            || self.context.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
     }
 
     fn check_disk(&self, has_waited: bool) {
-        let progress = self.replicas.progress();
+        let progress = self.context.replicas.progress();
         let checks = if has_waited { progress.disk_checks.load(Ordering::Relaxed) + 1 } else { 0 };
         let before = progress.disk_checks.swap(checks, Ordering::Relaxed);
         if checks == STALLED_CHECKS {
@@ -143,20 +144,20 @@ impl Node {
             progress.begin_probation();
         }
         if !progress.has_withdrawn.swap(withdraws, Ordering::Relaxed) && withdraws {
-            self.note("leaders move: the disk of this node is stalled", Vec::new());
+            self.context.note("leaders move: the disk of this node is stalled", Vec::new());
         }
     }
 
     /// Returns the leaders that have uncommitted entries now.
     fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
-        let progress = self.replicas.progress();
+        let progress = self.context.replicas.progress();
         let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
         if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.is_led_elsewhere()) {
             progress.begin_probation();
             progress.was_replaced.store(true, Ordering::Relaxed);
         }
         let (mut now, mut stuck) = (HashMap::new(), Vec::new());
-        for partition in self.replicas.partitions() {
+        for partition in self.context.replicas.partitions() {
             // one that does not serve yet is in no list of leaders anyway
             let Some(applied) = partition.awaits_commit_after().filter(|_| !partition.is_waiting()) else {
                 partition.set_commits(Commits::Timely);
@@ -179,7 +180,7 @@ impl Node {
         }
         progress.has_stuck_leaders.store(now.values().any(|it| it.checks >= STUCK_CHECKS), Ordering::Relaxed);
         if !stuck.is_empty() {
-            self.note(
+            self.context.note(
                 "leaders commit nothing although their followers' nodes respond: others may take over",
                 stuck,
             );
@@ -190,31 +191,36 @@ impl Node {
     /// Transfers the metadata group's leadership if this node holds it and cannot act as the controller. openraft lets a leader that was
     /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if it names nobody.
     fn check_controller(&self, is_stalled: bool) {
-        let (own, core) = (self.metadata.replica(), self.metadata.core());
+        let (own, core) = (self.context.metadata.replica(), self.context.metadata.core());
         let is_intact = |replica| {
-            let node =
-                self.place_of(&self.metadata, replica).filter(|it| replica != own && self.is_alive(*it));
+            let node = self
+                .context
+                .place_of(&self.context.metadata, replica)
+                .filter(|it| replica != own && self.is_alive(*it));
             node.is_some_and(|it| !self.faults_of(it).contains(&NodeFault::OfflineReplicas))
         };
         // it cannot give the metadata to a new node
-        let is_corrupt = self.metadata.health() == Health::Damaged
-            && self.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
+        let is_corrupt = self.context.metadata.health() == Health::Damaged
+            && self.context.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
         let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
-        if self.leads_metadata() && !is_unfit {
+        if self.context.leads_metadata() && !is_unfit {
             return;
         }
-        let (Some(core), Some((progress, _))) = (core, self.metadata.progress()) else { return };
-        let voters = self.metadata.voters();
+        let (Some(core), Some((progress, _))) = (core, self.context.metadata.progress()) else { return };
+        let voters = self.context.metadata.voters();
         if !is_unfit && voters.contains(&own.0) {
             return;
         }
         let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
-        let is_alive = |replica| self.place_of(&self.metadata, replica).is_some_and(|it| self.is_alive(it));
+        let is_alive = |replica| {
+            self.context.place_of(&self.context.metadata, replica).is_some_and(|it| self.is_alive(it))
+        };
         if let Some((best, index)) = candidates
             .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
         {
             // A target that lacks entries would wait for them, and reject other candidates meanwhile.
-            let is_caught_up = self.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
+            let is_caught_up =
+                self.context.metadata.log().last_log_id().is_none_or(|last| last.index <= index);
             let to = if is_caught_up { best } else { NO_REPLICA };
             // If the Raft task's queue is full, the next check tries again.
             let _ = core.trigger().transfer_leader(to.0).now_or_never();
@@ -223,7 +229,7 @@ impl Node {
 }
 
 /// Runs the checks as long as the node exists. It never waits for a disk, a peer or a Raft task.
-pub(crate) async fn watch_progress(node: Weak<Node>) {
+pub(crate) async fn watch_progress(membership: Weak<Membership>) {
     // the flusher's count of rounds at the last check, and whether it had work then
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
@@ -231,24 +237,25 @@ pub(crate) async fn watch_progress(node: Weak<Node>) {
     let mut undecided = (None, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        let queue = node.flusher.queue();
+        let Some(membership) = membership.upgrade() else { return };
+        let queue = membership.context.flusher.queue();
         let now = (queue.completed_rounds(), queue.queued_bytes() > 0);
         let is_unchanged = std::mem::replace(&mut last, now) == now;
-        node.check_disk(is_unchanged && now.1);
-        if node.cluster.is_some() {
+        membership.check_disk(is_unchanged && now.1);
+        if membership.cluster.is_some() {
             // without a round nothing was appended
             if !is_unchanged || now.1 || !uncommitted.is_empty() {
-                uncommitted = node.check_commits(uncommitted);
+                uncommitted = membership.check_commits(uncommitted);
             }
-            let (progress, is_unreachable) = (node.replicas.progress(), node.is_unreachable());
+            let (progress, is_unreachable) =
+                (membership.context.replicas.progress(), membership.is_unreachable());
             count_consecutive(&progress.unreachable_checks, is_unreachable);
-            count_consecutive(&progress.cut_off_checks, is_unreachable || node.is_cut_off());
-            let applied = node.metadata.awaits_commit_after();
+            count_consecutive(&progress.cut_off_checks, is_unreachable || membership.is_cut_off());
+            let applied = membership.context.metadata.awaits_commit_after();
             let is_unchanged = applied.is_some() && applied == undecided.0;
             undecided =
-                (applied, if is_unchanged { count(undecided.1, node.other_voters_work()) } else { 0 });
-            node.check_controller(progress.stays_unreachable() || undecided.1 >= STUCK_CHECKS);
+                (applied, if is_unchanged { count(undecided.1, membership.other_voters_work()) } else { 0 });
+            membership.check_controller(progress.stays_unreachable() || undecided.1 >= STUCK_CHECKS);
         }
     }
 }

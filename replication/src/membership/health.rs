@@ -4,8 +4,8 @@ use std::{fmt, sync::Arc};
 
 use log_store::{ReplicaId, unclaimed::unclaimed};
 
+use super::Membership;
 use crate::{
-    Node,
     metadata::TopicInfo,
     partition::{Health, replicas::log_config},
 };
@@ -88,23 +88,29 @@ impl TopicInfo {
     }
 }
 
-impl Node {
+impl Membership {
     /// Assesses the cluster. It looks at every partition, and lists a directory.
-    pub fn assess(&self) -> Assessment {
-        let (image, own) = (self.metadata(), self.options.broker.id);
+    pub(crate) fn assess(&self) -> Assessment {
+        let (image, own) = (self.context.metadata(), self.context.node_id());
         let mut found = Assessment { controller: self.active_controller(), ..Assessment::default() };
         for node in image.brokers.keys().copied() {
             found.down_nodes.extend((!self.is_alive(node)).then_some(node));
             let faults = if node == own { self.own_faults() } else { self.faults_of(node) };
             found.faults.extend(faults.into_iter().map(|fault| (node, fault)));
         }
-        let others = self.metadata.voters().into_iter().filter(|voter| *voter != self.metadata.replica().0);
-        let nodes = others.map(|voter| self.place_of(&self.metadata, ReplicaId(voter)));
+        let others = self
+            .context
+            .metadata
+            .voters()
+            .into_iter()
+            .filter(|voter| *voter != self.context.metadata.replica().0);
+        let nodes = others.map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(voter)));
         found.down_voters =
             nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
         for topic in image.topics.values() {
-            let min_in_sync =
-                || log_config(topic, &self.replicas.log_defaults(&image)).min_insync_replicas as usize;
+            let min_in_sync = || {
+                log_config(topic, &self.context.replicas.log_defaults(&image)).min_insync_replicas as usize
+            };
             for index in topic.indexes() {
                 let leader = self.leader(topic, index).filter(|it| !found.down_nodes.contains(&it.node));
                 let in_sync = leader.map_or(0, |leader| leader.in_sync.len());
@@ -125,12 +131,13 @@ impl Node {
         let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
         let faults = [
             // a stalled disk might never respond
-            (NodeFault::FullDisk, !is_stalled && !self.disk_space().is_ok_and(|space| !space.full)),
+            (NodeFault::FullDisk, !is_stalled && !self.context.disk_space().is_ok_and(|space| !space.full)),
             (NodeFault::StalledDisk, is_stalled),
             (NodeFault::OfflineReplicas, self.has_offline_replicas()),
             (
                 NodeFault::UnclaimedFiles,
-                !is_stalled && !unclaimed(&*self.options.disk, &self.options.data_dir).is_empty(),
+                !is_stalled
+                    && !unclaimed(&*self.context.options.disk, &self.context.options.data_dir).is_empty(),
             ),
             (NodeFault::MetadataLags, reports(NodeFault::MetadataLags)),
             (NodeFault::CutOff, !is_stalled && self.is_out_of_touch()),
@@ -140,6 +147,11 @@ impl Node {
     }
 
     pub(crate) fn has_offline_replicas(&self) -> bool {
-        self.replicas.partitions().iter().chain([&self.metadata]).any(|it| it.health() != Health::Well)
+        self.context
+            .replicas
+            .partitions()
+            .iter()
+            .chain([&self.context.metadata])
+            .any(|it| it.health() != Health::Well)
     }
 }

@@ -11,20 +11,20 @@ use futures_util::FutureExt;
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{Cluster, PATIENCE, routing::Router, unreachable};
+use super::{ClusterView, Membership, routing::Router};
 use crate::{
-    Node, NodeFault, Partition,
+    NodeFault, Partition,
     metadata::TopicInfo,
     partition::replicas::CHANGES_APART,
-    peers::{Failure, Question},
+    peers::{Failure, PATIENCE, Question, unreachable},
     storage::background::Job,
     supervise,
 };
 
 /// How often a node asks another one for its pulse.
-pub(super) const PULSE: Duration = Duration::from_millis(100);
+pub(crate) const PULSE: Duration = Duration::from_millis(100);
 /// A node that was silent for so long counts as gone.
-pub(super) const GONE: Duration = Duration::from_millis(700);
+pub(crate) const GONE: Duration = Duration::from_millis(700);
 // A heartbeat has these flags among the IDs of the nodes that its sender hears, where older versions ignore them.
 /// The node wants no leadership: its disk is full, it stops, or it is on probation (`progress`).
 const TAKES_NO_RECORDS: i32 = -1;
@@ -74,18 +74,18 @@ pub(super) struct Heard {
 type Leads = HashMap<ReplicaId, (i32, u32)>;
 
 impl Heard {
-    fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.at.is_some_and(|at| at.elapsed() < GONE)
     }
 }
 
-impl Cluster {
+impl ClusterView {
     /// Readers exclude each other, so that code that locks twice hangs in every test, not only when a writer comes between.
     fn heard(&self) -> std::sync::MutexGuard<'_, HashMap<i32, Heard>> {
         crate::lock(&self.heard)
     }
 
-    fn is_alive(&self, node: i32) -> bool {
+    pub(crate) fn is_alive(&self, node: i32) -> bool {
         self.heard().get(&node).is_some_and(Heard::is_alive)
     }
 
@@ -107,17 +107,17 @@ impl Cluster {
     }
 }
 
-impl Node {
+impl Membership {
     /// What others hear of this node. An empty heartbeat, as from a node that is starting, counts as none.
-    pub(super) fn pulse(&self) -> Bytes {
+    pub(crate) fn pulse(&self) -> Bytes {
         if self.has_withdrawn() {
             return Bytes::new();
         }
         let mut out = BytesMut::with_capacity(32);
-        out.put_i32(self.options.broker.id);
-        out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
-        out.put_i64((self.options.now)());
-        let (is_full, progress) = (self.space.admit().is_err(), self.replicas.progress());
+        out.put_i32(self.context.node_id());
+        out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
+        out.put_i64((self.context.options.now)());
+        let (is_full, progress) = (self.context.space.admit().is_err(), self.context.replicas.progress());
         let (cannot_lead, is_on_probation) = (is_full || self.is_leaving(), progress.is_on_probation());
         let flags = [
             (cannot_lead || is_on_probation).then_some(TAKES_NO_RECORDS),
@@ -132,11 +132,13 @@ impl Node {
     }
 
     /// What this node leads: its count of changes, then replica, epoch and replicas in sync of each partition.
-    pub(super) fn leads(&self) -> Bytes {
+    pub(crate) fn leads(&self) -> Bytes {
         let mut out = BytesMut::new();
         // The count is read before the partitions: if one changes in between, the node sends the list again.
-        out.put_u64(self.replicas.changes().load(Ordering::Relaxed));
-        for partition in self.replicas.partitions().into_iter().chain([Arc::clone(&self.metadata)]) {
+        out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
+        for partition in
+            self.context.replicas.partitions().into_iter().chain([Arc::clone(&self.context.metadata)])
+        {
             if let Ok(offsets) = partition.offsets()
                 && !partition.is_stuck()
             {
@@ -149,10 +151,12 @@ impl Node {
     }
 
     /// Asks a node for its pulse, and for what it leads if that has changed.
-    async fn take_pulse(&self, cluster: &Cluster, address: &Arc<str>) -> Result<(), Failure> {
+    async fn take_pulse(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
         let asked = Instant::now();
-        let answer =
-            cluster.wire.ask(address, Question::Pulse, cluster.wire.promise(&self.replicas), GONE).await;
+        let answer = cluster
+            .wire
+            .ask(address, Question::Pulse, cluster.wire.promise(&self.context.replicas), GONE)
+            .await;
         if answer == Err(Failure::Down) {
             let mut heard = cluster.heard();
             heard
@@ -167,13 +171,13 @@ impl Node {
         }
         // a node that starts has no pulse yet
         let (Ok(node), Ok(version)) = (pulse.try_get_i32(), pulse.try_get_u64()) else { return Ok(()) };
-        let ahead_ms = pulse.try_get_i64().unwrap_or(0) - (self.options.now)();
+        let ahead_ms = pulse.try_get_i64().unwrap_or(0) - (self.context.options.now)();
         let at = Some(Instant::now());
         let mut hears = Vec::with_capacity(pulse.len() / 4);
         while let Ok(node) = pulse.try_get_i32() {
             hears.push(node);
         }
-        let heard = |cluster: &Cluster, told: Option<(u64, Leads)>| {
+        let heard = |cluster: &ClusterView, told: Option<(u64, Leads)>| {
             let mut heard = cluster.heard();
             let last = heard.entry(node).or_insert_with(|| Heard {
                 at,
@@ -219,22 +223,24 @@ impl Node {
     }
 
     /// Whether a node answers. This one always does.
-    pub fn is_alive(&self, node: i32) -> bool {
-        node == self.options.broker.id || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
+    pub(crate) fn is_alive(&self, node: i32) -> bool {
+        node == self.context.node_id() || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
     }
 
     /// How long ago a node's process ended. `None` if it runs, or its host is silent.
-    pub fn ended_ago(&self, node: i32) -> Option<Duration> {
+    pub(crate) fn ended_ago(&self, node: i32) -> Option<Duration> {
         Some(self.cluster.as_ref()?.heard().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
     }
 
     /// Whether this node hears neither most nodes nor most voters of the metadata: the others may go on without it.
-    pub fn is_cut_off(&self) -> bool {
-        let image = self.metadata();
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let image = self.context.metadata();
         let (heard, all) = self.heard_among(image.brokers.keys().copied());
         let hears_quorum = || {
-            let voters = self.metadata.voters();
-            let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
+            let voters = self.context.metadata.voters();
+            let nodes = voters
+                .iter()
+                .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
             2 * self.heard_among(nodes).0 > voters.len()
         };
         self.cluster.is_some() && 2 * heard <= all && !hears_quorum()
@@ -242,9 +248,9 @@ impl Node {
 
     /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority,
     /// one of them says that it leads in a later epoch, or this node has withdrawn.
-    pub fn may_be_replaced(&self, partition: &Partition) -> bool {
+    pub(crate) fn may_be_replaced(&self, partition: &Partition) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !partition.is_alone()) else { return false };
-        let image = self.metadata();
+        let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         topic.is_some_and(|topic| {
             let (heard, all) = self.heard_among(topic.counted_nodes(partition.index()));
@@ -265,7 +271,7 @@ impl Node {
 
     /// Whether another node may be given leadership: it responds, can connect to this one, and has not asked for none.
     pub(crate) fn accepts_leadership(&self, node: i32) -> bool {
-        let own = self.options.broker.id;
+        let own = self.context.node_id();
         self.is_willing_to_lead(node) && self.says(node, |hears| hears.contains(&own))
     }
 
@@ -276,7 +282,7 @@ impl Node {
 
     /// Whether another node would accept leadership but for its probation.
     pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
-        self.says(node, |hears| hears.contains(&ONLY_ON_PROBATION) && hears.contains(&self.options.broker.id))
+        self.says(node, |hears| hears.contains(&ONLY_ON_PROBATION) && hears.contains(&self.context.node_id()))
     }
 
     /// The faults that another node reports.
@@ -294,7 +300,7 @@ impl Node {
     /// Whether this node hears a majority of a partition's nodes, itself among them, and its links to them are not congested. Another leader
     /// would have no more bandwidth, and would truncate the records that were acknowledged with `acks=1`.
     pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
-        let image = self.metadata();
+        let image = self.context.metadata();
         let is_congested = |node| self.cluster.as_ref().is_some_and(|it| it.wire.is_congested(node));
         image.topics_by_id.get(&partition.topic_id()).is_some_and(|topic| {
             let nodes = || topic.counted_nodes(partition.index());
@@ -304,8 +310,10 @@ impl Node {
 
     /// Whether the other voters of the metadata could commit without this one: a majority responds, with working disks and without congestion.
     pub(crate) fn other_voters_work(&self) -> bool {
-        let (Some(cluster), voters) = (&self.cluster, self.metadata.voters()) else { return false };
-        let nodes = voters.iter().filter_map(|voter| self.place_of(&self.metadata, ReplicaId(*voter)));
+        let (Some(cluster), voters) = (&self.cluster, self.context.metadata.voters()) else { return false };
+        let nodes = voters
+            .iter()
+            .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
         let works = |node: &i32| {
             self.says(*node, |hears| !hears.contains(&DISK_IS_SLOW)) && !cluster.wire.is_congested(*node)
         };
@@ -322,7 +330,7 @@ impl Node {
 
     /// Whether this node hears at least two others, and they hear other nodes but not it. A node that is starting hears nobody yet.
     pub(crate) fn is_unreachable(&self) -> bool {
-        let (own, others) = (self.options.broker.id, self.life_signs());
+        let (own, others) = (self.context.node_id(), self.life_signs());
         let hears_only_others = |hears: &[i32]| !hears.contains(&own) && hears.iter().any(|node| *node >= 0);
         others.len() >= 2 && others.iter().all(|it| self.says(*it, hears_only_others))
     }
@@ -337,10 +345,10 @@ impl Node {
 
     /// Whether a partition's replicas that respond and have free space are no majority.
     pub(crate) fn needs_reserve(&self, partition: &Partition) -> bool {
-        let image = self.metadata();
+        let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
-        let has_space = |node: &i32| match *node == self.options.broker.id {
-            true => self.space.admit().is_ok(),
+        let has_space = |node: &i32| match *node == self.context.node_id() {
+            true => self.context.space.admit().is_ok(),
             false => self.says(*node, |hears| !hears.contains(&DISK_IS_FULL)),
         };
         let nodes = || topic.counted_nodes(partition.index());
@@ -348,13 +356,13 @@ impl Node {
     }
 
     /// Whether a leader has to reject records because a follower with a full disk would have to store them.
-    pub fn followers_are_full(&self, partition: &Partition) -> bool {
+    pub(crate) fn followers_are_full(&self, partition: &Partition) -> bool {
         if partition.is_internal()
             || !self.cluster.as_ref().is_some_and(|it| it.has_full_peers.load(Ordering::Relaxed))
         {
             return false;
         }
-        let image = self.metadata();
+        let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         let mut nodes = topic.into_iter().flat_map(|topic| topic.counted_nodes(partition.index()));
         nodes.any(|node| self.says(node, |hears| hears.contains(&DISK_IS_FULL)))
@@ -381,7 +389,7 @@ impl Node {
         ahead[(ahead.len() - 1) / 2]
     }
 
-    /// The other nodes that this one hears, each with those that it hears. Changes whenever [`Node::is_gone`] may.
+    /// The other nodes that this one hears, each with those that it hears. Changes whenever [`Membership::is_gone`] may.
     pub(crate) fn views(&self) -> BTreeMap<i32, Vec<i32>> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let heard = cluster.heard();
@@ -392,7 +400,7 @@ impl Node {
     /// Whether no majority of these nodes hears one of them. Those that this node does not hear itself are not asked.
     pub(crate) fn is_gone(&self, node: i32, nodes: &[i32]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        let own = self.options.broker.id;
+        let own = self.context.node_id();
         let heard = cluster.heard();
         let hears = |by: &&i32| {
             let by = **by;
@@ -412,13 +420,13 @@ impl Node {
     }
 
     /// Changes whenever another leader of a partition, or other replicas in sync, may be known.
-    pub fn leaders_version(&self) -> u64 {
+    pub(crate) fn leaders_version(&self) -> u64 {
         let told = self.cluster.as_ref().map_or(0, |cluster| cluster.told.load(Ordering::Relaxed));
-        self.replicas.changes().load(Ordering::Relaxed).wrapping_add(told)
+        self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(told)
     }
 
     /// The leader of a partition. One that has failed is still named during the time of an election, so that clients retry.
-    pub fn leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
+    pub(crate) fn leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let leader = self.last_leader(topic, partition)?;
         let down = self.down_nodes();
         let nodes = || topic.counted_nodes(partition);
@@ -427,7 +435,7 @@ impl Node {
     }
 
     fn last_leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
-        let here = self.replicas.partition(topic.id, partition);
+        let here = self.context.replicas.partition(topic.id, partition);
         let nodes = topic.partitions.get(usize::try_from(partition).ok()?)?;
         // the leader's last check may be older than a replica that is being added
         let votes = |node: i32| {
@@ -443,8 +451,8 @@ impl Node {
             && !self.may_be_replaced(here)
             && !here.is_stuck()
         {
-            let in_sync = among(self.options.broker.id, here.in_sync());
-            return Some(Leader { node: self.options.broker.id, epoch: offsets.epoch, in_sync });
+            let in_sync = among(self.context.node_id(), here.in_sync());
+            return Some(Leader { node: self.context.node_id(), epoch: offsets.epoch, in_sync });
         }
         let cluster = self.cluster.as_ref()?;
         let heard = cluster.heard();
@@ -463,7 +471,7 @@ impl Node {
                     return None;
                 }
                 let node =
-                    topic.node_of(partition, replica).filter(|node| *node != self.options.broker.id)?;
+                    topic.node_of(partition, replica).filter(|node| *node != self.context.node_id())?;
                 let in_sync = nodes
                     .iter()
                     .copied()
@@ -476,7 +484,7 @@ impl Node {
     }
 
     /// For a partition that is led here: about how many bytes of batches the replica on each other node lacks.
-    pub fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
+    pub(crate) fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
         if partition.is_alone() || partition.offsets().is_err() {
             return Vec::new();
         }
@@ -493,13 +501,13 @@ impl Node {
                 for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
                     // a follower here knows of a new leader before that one has committed its first entry
                     let serves = |Leader { node, epoch, .. }| {
-                        node == self.options.broker.id
+                        node == self.context.node_id()
                             || topic
                                 .replica(partition, node)
                                 .is_some_and(|it| self.is_said_to_lead(node, it, epoch))
                     };
                     while !self.leader(topic, partition).is_some_and(serves)
-                        && self.metadata().topics_by_id.contains_key(&topic.id)
+                        && self.context.metadata().topics_by_id.contains_key(&topic.id)
                     {
                         tokio::time::sleep(Duration::from_millis(5)).await;
                     }
@@ -522,16 +530,19 @@ impl Drop for AbortOnDrop {
 }
 
 /// Asks all other nodes for their pulse, as long as the node exists.
-pub(super) async fn take_pulses(node: Weak<Node>) {
+pub(crate) async fn take_pulses(membership: Weak<Membership>) {
     let mut asked: HashMap<Arc<str>, AbortOnDrop> = HashMap::new();
     loop {
-        let others = match node.upgrade() {
-            Some(node) => {
-                let Some(cluster) = &node.cluster else { return };
+        let others = match membership.upgrade() {
+            Some(membership) => {
+                let Some(cluster) = &membership.cluster else { return };
                 // on the worker, so that a disk that stands still does not stop the thread that serves clients
-                let (book, data) = (Arc::clone(&cluster.wire.book), node.options.data_dir.clone());
-                let commits = node.replicas.last_commits();
-                node.flusher
+                let (book, data) =
+                    (Arc::clone(&cluster.wire.book), membership.context.options.data_dir.clone());
+                let commits = membership.context.replicas.last_commits();
+                membership
+                    .context
+                    .flusher
                     .files()
                     .add(Job::Run(Box::new(move |disk| book.promises.save(disk, &data, commits))));
                 cluster.wire.book.others()
@@ -541,8 +552,8 @@ pub(super) async fn take_pulses(node: Weak<Node>) {
         asked.retain(|address, _| others.contains(address));
         for address in others {
             asked.entry(Arc::clone(&address)).or_insert_with(|| {
-                let node = Weak::clone(&node);
-                let run = move || take_pulses_of(Weak::clone(&node), Arc::clone(&address));
+                let membership = Weak::clone(&membership);
+                let run = move || take_pulses_of(Weak::clone(&membership), Arc::clone(&address));
                 AbortOnDrop(tokio::spawn(supervise("heartbeats of a node", run)))
             });
         }
@@ -550,14 +561,14 @@ pub(super) async fn take_pulses(node: Weak<Node>) {
     }
 }
 
-async fn take_pulses_of(node: Weak<Node>, address: Arc<str>) {
+async fn take_pulses_of(membership: Weak<Membership>, address: Arc<str>) {
     let mut router = Router::new(Arc::clone(&address));
-    while let Some(node) = node.upgrade() {
-        if let Some(cluster) = &node.cluster {
-            let result = node.take_pulse(cluster, &address).boxed().await;
+    while let Some(membership) = membership.upgrade() {
+        if let Some(cluster) = &membership.cluster {
+            let result = membership.take_pulse(cluster, &address).boxed().await;
             router.update(cluster, matches!(result, Ok(()) | Err(Failure::Refused(_))));
         }
-        drop(node);
+        drop(membership);
         tokio::time::sleep(PULSE).await;
     }
 }

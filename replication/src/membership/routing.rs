@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::ClusterView;
 
 /// How long heartbeats must fail, while other nodes get theirs, before the next route is tried.
 const REROUTE_AFTER: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ impl Router {
     }
 
     /// Called after each heartbeat.
-    pub(super) fn update(&mut self, cluster: &Cluster, has_responded: bool) {
+    pub(super) fn update(&mut self, cluster: &ClusterView, has_responded: bool) {
         let (wire, now) = (&cluster.wire, Instant::now());
         let relay = wire.relay_of(&self.address);
         if has_responded {

@@ -1,0 +1,189 @@
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use log_store::{LogId, ReplicaId};
+use tokio::time::Instant;
+
+use super::reconfiguration::Reconfiguration;
+use crate::{Partition, context::NodeContext, membership::Membership, metadata::TopicInfo};
+
+/// How often the leader looks at which replicas are in sync.
+const SYNC_CHECK: Duration = Duration::from_millis(500);
+
+/// After so many of these looks it also compares groups without moves with the metadata.
+const COMPARED_EVERY: u64 = 20;
+
+/// Tracks the followers of the partitions that this node leads.
+pub(crate) struct IsrTracker {
+    context: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    reconfiguration: Arc<Reconfiguration>,
+}
+
+impl IsrTracker {
+    pub(crate) fn new(
+        context: &Arc<NodeContext>,
+        membership: &Arc<Membership>,
+        reconfiguration: &Arc<Reconfiguration>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(context),
+            membership: Arc::clone(membership),
+            reconfiguration: Arc::clone(reconfiguration),
+        })
+    }
+
+    /// Tells the replicas of a group what is committed, if one of them may not have heard of it: the message with that comes only once,
+    /// and a follower that missed it would keep the last records from its readers until there are more. `since` then it is committed.
+    /// Returns whether one was told.
+    fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
+        let silent = partition.silent_for(since.elapsed()).into_iter();
+        let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
+        let is_needed = nodes.any(|node| self.membership.is_alive(node));
+        if is_needed && let Some(core) = partition.core() {
+            // If the Raft task has ended or its queue is full, the other groups do not wait: the next check tries again.
+            let _ = tokio::task::unconstrained(core.trigger().heartbeat()).now_or_never();
+        }
+        is_needed
+    }
+}
+
+/// Tends the groups whose replicas come or go, and notes for each partition led here which replicas are in sync: those on living nodes that
+/// have everything that was committed at the last look.
+pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
+    // the last committed entry of each group, and when it was first seen
+    let mut committed: HashMap<ReplicaId, (u64, Instant)> = HashMap::new();
+    // groups whose living replicas had everything at their last look, with their last entry then
+    let mut calm: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
+    let mut seen = None;
+    let mut led = Vec::new();
+    // the flusher's counters at the last look, if all groups were calm then: until these change, no log has
+    let mut all_calm = None;
+    let mut starts = None;
+    for round in 0_u64.. {
+        tokio::time::sleep(SYNC_CHECK).await;
+        let Some(isr) = isr.upgrade() else { return };
+        let image = isr.context.metadata();
+        let started = isr.membership.peer_starts();
+        if std::mem::replace(&mut starts, started) != started {
+            // A follower keeps its commit index only in checkpoints, so a restart may set it back. `remind` sends the index again.
+            committed.values_mut().for_each(|(_, since)| *since = Instant::now());
+            seen = None;
+        }
+        let now = Some((image.next_offset, isr.membership.leaders_version(), isr.membership.life_signs()));
+        if seen != now || round.is_multiple_of(COMPARED_EVERY) {
+            seen = now;
+            calm.clear();
+            all_calm = None;
+            let all = isr.context.replicas.partitions();
+            led = all.iter().filter(|partition| partition.offsets().is_ok()).map(Arc::downgrade).collect();
+            committed.retain(|replica, _| {
+                isr.context.replicas.by_replica(*replica).is_some_and(|it| it.offsets().is_ok())
+            });
+        }
+        if isr.context.leads_metadata()
+            && let Some((_, upto)) = isr.context.metadata.progress()
+        {
+            let expected = committed.get(&isr.context.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
+            isr.reconfiguration.tend_metadata(&image, expected);
+            isr.context.metadata.forget_unsent(expected);
+            committed.insert(isr.context.metadata.replica(), (upto, Instant::now()));
+        }
+        let written = Some(isr.context.flusher.stats());
+        if std::mem::replace(&mut all_calm, written) == written {
+            continue;
+        }
+        let (mut settled, mut isr_changes) = (Vec::new(), IsrChanges::default());
+        for partition in led.iter().filter_map(Weak::upgrade) {
+            let end = partition.log().last_log_id();
+            if calm.get(&partition.replica()) == Some(&end) {
+                continue;
+            }
+            let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
+            let moves = topic.is_moving(partition.index());
+            let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
+            // a move that is taken back while it ends can leave a group that is not what the metadata says
+            let is_compared = moves || !has_one && round.is_multiple_of(COMPARED_EVERY);
+            if has_one && !moves || partition.offsets().is_err() {
+                continue;
+            }
+            all_calm = None;
+            let Some((progress, upto)) = partition.progress() else { continue };
+            let last = committed.get(&partition.replica()).copied();
+            let expected = last.map(|(upto, _)| upto);
+            let since = last.filter(|(before, _)| *before == upto).map(|(_, since)| since);
+            committed.insert(partition.replica(), (upto, since.unwrap_or_else(Instant::now)));
+            let has_all = |(replica, index): &(ReplicaId, u64)| {
+                end.is_some_and(|end| end.index == upto && upto == *index)
+                    || topic
+                        .node_of(partition.index(), *replica)
+                        .is_some_and(|it| !isr.membership.is_alive(it))
+            };
+            if let Some(since) = since
+                && !isr.remind(&partition, topic, since)
+                && !moves
+                && progress.iter().all(has_all)
+            {
+                calm.insert(partition.replica(), end);
+            }
+            // a pause lets only a change of voters end that has begun
+            if is_compared && !(image.moves_are_paused() && partition.electorates().len() == 1) {
+                let wanted = topic.wanted(partition.index());
+                let voters =
+                    isr.reconfiguration.tend_partition(&partition, wanted, expected.unwrap_or(u64::MAX));
+                settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));
+            }
+            partition.forget_unsent(expected.unwrap_or(0));
+            let index = usize::try_from(partition.index()).unwrap_or(usize::MAX);
+            let (Some(nodes), Some(replicas)) = (topic.partitions.get(index), topic.replicas.get(index))
+            else {
+                continue;
+            };
+            let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
+                let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
+                // Readers leave a joining replica out. It has its bit early, so that no node sees it out of sync when the move ends.
+                let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
+                **replica == partition.replica()
+                    || has >= expected.unwrap_or(unknown) && isr.membership.is_alive(**it)
+            });
+            let in_sync = in_sync.fold(0, |bits, (place, _)| bits | 1 << place);
+            if !moves && in_sync != partition.in_sync() {
+                isr_changes.add(&partition, nodes, in_sync);
+            }
+            partition.set_in_sync(in_sync);
+        }
+        isr_changes.log();
+        if !settled.is_empty() {
+            let isr = Arc::clone(&isr);
+            tokio::spawn(async move { isr.reconfiguration.tell_settled(settled, image.next_offset).await });
+        }
+    }
+}
+
+/// The ISR changes of one check, by node and by whether it is in sync now: how many partitions, and the first of them.
+#[derive(Default)]
+struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
+
+impl IsrChanges {
+    /// `in_sync` has a bit for each of the partition's `nodes`.
+    fn add(&mut self, partition: &Partition, nodes: &[i32], in_sync: u32) {
+        let changed = in_sync ^ partition.in_sync();
+        for (place, node) in nodes.iter().enumerate().filter(|(place, _)| changed >> place & 1 == 1) {
+            let key = (*node, in_sync >> place & 1 == 1);
+            self.0.entry(key).or_insert_with(|| (0, format!("{partition:?}"))).0 += 1;
+        }
+    }
+
+    fn log(self) {
+        for ((node, is_in_sync), (partitions, first)) in self.0 {
+            match is_in_sync {
+                true => tracing::info!(partitions, first, "ISR expanded: node {node} is in sync again"),
+                false => tracing::info!(partitions, first, "ISR shrank: node {node} is out of sync"),
+            }
+        }
+    }
+}

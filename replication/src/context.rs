@@ -1,0 +1,151 @@
+pub(crate) mod events;
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use log_store::{ReplicaId, data_directory::DataDirectory};
+use uuid::Uuid;
+
+use self::events::Events;
+use crate::{
+    NodeOptions, Partition,
+    metadata::{BrokerInfo, MetadataImage, TopicInfo, store::MetadataStore},
+    partition::replicas::Replicas,
+    peers::Wire,
+    storage::{
+        flusher::Flusher,
+        space::{DiskSpace, Space},
+    },
+    supervise,
+};
+
+/// How long a client's answer waits until this node knows of the change that another one made for it.
+pub(crate) const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// The state that all components of a node share. The data directory stays locked until it is dropped.
+pub(crate) struct NodeContext {
+    pub(crate) options: NodeOptions,
+    pub(crate) directory: DataDirectory,
+    pub(crate) flusher: Arc<Flusher>,
+    pub(crate) space: Arc<Space>,
+    /// The local replica of the metadata log.
+    pub(crate) metadata: Arc<Partition>,
+    pub(crate) store: MetadataStore,
+    pub(crate) replicas: Arc<Replicas>,
+    /// The connections to the other nodes; `None` on a standalone node.
+    pub(crate) wire: Option<Arc<Wire>>,
+    pub(crate) events: Events,
+}
+
+impl NodeContext {
+    pub(crate) fn node_id(&self) -> i32 {
+        self.options.broker.id
+    }
+
+    /// The current metadata.
+    pub(crate) fn metadata(&self) -> Arc<MetadataImage> {
+        self.store.image()
+    }
+
+    /// [`ControllerClient::confirmed_metadata`] without waiting, which is possible only on the metadata's sole voter. Any other controller may have been
+    /// deposed without knowing it.
+    pub(crate) fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
+        let image = self.metadata();
+        let committed = self.metadata.offsets().ok()?.high_watermark;
+        (self.metadata.is_alone() && image.next_offset >= committed).then_some(image)
+    }
+
+    /// The partition, if this node has a replica of it.
+    pub(crate) fn partition(&self, topic_id: Uuid, partition: i32) -> Option<Arc<Partition>> {
+        self.replicas.partition(topic_id, partition)
+    }
+
+    /// All partitions with a replica on this node, except the metadata group.
+    pub(crate) fn partitions(&self) -> Vec<(Arc<TopicInfo>, i32, Arc<Partition>)> {
+        let image = self.metadata();
+        let partitions = self.replicas.partitions().into_iter();
+        partitions
+            .filter_map(|partition| {
+                Some((
+                    Arc::clone(image.topics_by_id.get(&partition.topic_id())?),
+                    partition.index(),
+                    partition,
+                ))
+            })
+            .collect()
+    }
+
+    /// The free space of the data disk.
+    ///
+    /// # Errors
+    /// Those of the system.
+    pub(crate) fn disk_space(&self) -> std::io::Result<DiskSpace> {
+        self.space.state()
+    }
+
+    /// Whether this node decides about topics, settings and ids.
+    pub(crate) fn leads_metadata(&self) -> bool {
+        self.metadata.offsets().is_ok()
+    }
+
+    /// The node that decides about topics, settings and ids, if one is known.
+    pub(crate) fn controller(&self) -> Option<i32> {
+        if self.leads_metadata() {
+            return Some(self.options.broker.id);
+        }
+        let (replica, _) = self.metadata.leader()?;
+        let image = self.metadata();
+        let mut brokers = image.brokers.values();
+        brokers
+            .find(|broker| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica))
+            .map(|it| it.id)
+    }
+
+    /// Waits for an image that includes all records below an offset, at most for [`CATCH_UP`].
+    pub(crate) async fn metadata_upto(&self, offset: i64) -> Option<Arc<MetadataImage>> {
+        let caught_up = async {
+            while self.metadata().next_offset < offset {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            self.metadata()
+        };
+        tokio::time::timeout(CATCH_UP, caught_up).await.ok()
+    }
+
+    /// The node of a replica of a partition's group.
+    pub(crate) fn place_of(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
+        let image = self.metadata();
+        if let Some(topic) = image.topics_by_id.get(&partition.topic_id()) {
+            return topic.node_of(partition.index(), replica);
+        }
+        let has = |broker: &&BrokerInfo| broker.peer.as_ref().is_some_and(|peer| peer.replica == replica);
+        image.brokers.values().find(has).map(|broker| broker.id)
+    }
+
+    /// The replica of the metadata for a node that has none: that of a founder who comes late, or a new one.
+    pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
+        let founders = self.wire.as_ref().map(|wire| wire.book.own().founders).unwrap_or_default();
+        let taken: Vec<u64> =
+            image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0)).collect();
+        let members = self.metadata.members();
+        let place = founders.iter().position(|founder| founder == address).map(|place| place as u64 + 1);
+        let gone: Vec<u64> = image.gone.values().map(|gone| gone.replica.0).collect();
+        let is_used = |id: &u64| taken.contains(id) || *id == self.metadata.replica().0 || gone.contains(id);
+        let late = place.filter(|place| members.contains(place) && !is_used(place));
+        let all = members.into_iter().chain(taken).chain(gone).chain([self.metadata.replica().0]);
+        let last = all.max().unwrap_or(0);
+        ReplicaId(late.unwrap_or(last + 1))
+    }
+
+    /// Runs one of the node's loops, and restarts it after a panic.
+    pub(crate) fn spawn_loop<T, F>(&self, name: &'static str, owner: &Arc<T>, run: fn(Weak<T>) -> F)
+    where
+        T: Send + Sync + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let owner = Arc::downgrade(owner);
+        self.replicas.lanes()[0].runtime().spawn(supervise(name, move || run(Weak::clone(&owner))));
+    }
+}

@@ -1,0 +1,83 @@
+pub(crate) mod health;
+pub(crate) mod heartbeat;
+pub(crate) mod liveness;
+pub(crate) mod progress;
+pub(crate) mod replica_stats;
+mod routing;
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use self::{heartbeat::Heard, liveness::Liveness};
+use crate::{context::NodeContext, peers::Wire};
+
+/// This node's view of which nodes are alive and which replicas lead.
+pub(crate) struct Membership {
+    context: Arc<NodeContext>,
+    /// `None` on a standalone node.
+    cluster: Option<ClusterView>,
+}
+
+impl Membership {
+    pub(crate) fn new(context: &Arc<NodeContext>) -> Arc<Self> {
+        Arc::new(Self { context: Arc::clone(context), cluster: context.wire.clone().map(ClusterView::new) })
+    }
+
+    /// How many restarts of other nodes were seen. `None` on a standalone node.
+    pub(crate) fn peer_starts(&self) -> Option<u64> {
+        self.cluster.as_ref().map(|cluster| cluster.starts.load(Ordering::Relaxed))
+    }
+
+    /// Makes this node's heartbeats decline leadership, because it is shutting down.
+    pub(crate) fn begin_leaving(&self) {
+        if let Some(cluster) = &self.cluster {
+            cluster.is_leaving.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this node has begun to hand its leaders over, in order to stop.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
+    }
+}
+
+/// What this node knows of the others.
+struct ClusterView {
+    wire: Arc<Wire>,
+    heard: Mutex<HashMap<i32, Heard>>,
+    liveness: Liveness,
+    /// Counts what other nodes told of their leaders.
+    told: AtomicU64,
+    /// Whether any other node said last that its disk is full.
+    has_full_peers: AtomicBool,
+    /// Counts the starts of other nodes.
+    starts: AtomicU64,
+    /// Whether this node is about to stop.
+    is_leaving: AtomicBool,
+}
+
+impl fmt::Debug for ClusterView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").field("wire", &self.wire).finish_non_exhaustive()
+    }
+}
+
+impl ClusterView {
+    fn new(wire: Arc<Wire>) -> Self {
+        Self {
+            wire,
+            heard: Mutex::default(),
+            liveness: Liveness::default(),
+            told: AtomicU64::new(0),
+            has_full_peers: AtomicBool::new(false),
+            starts: AtomicU64::new(0),
+            is_leaving: AtomicBool::new(false),
+        }
+    }
+}
