@@ -18,34 +18,38 @@
 //! Invariants: indexes are dense, terms never fall, base offsets are contiguous; nothing applied is truncated; a slice that
 //! was handed out of a map is below the committed end, and no cut goes below that.
 
+mod append;
 mod clean;
+mod entry;
 mod open;
 mod read;
+mod roll;
 #[cfg(test)]
 mod tests;
+mod truncate;
+mod write;
 
 use std::{
     collections::VecDeque,
-    io::IoSlice,
     ops::Range,
-    path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    },
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
 
 pub(crate) use self::clean::CLEANED;
 pub use self::clean::{Cleaned, Cleaning, Compacted, Dirt};
+pub use self::{
+    entry::{Entry, EntryHead},
+    write::{QueuedWrite, write_to_segments},
+};
 pub use crate::disk::Waiting;
 use crate::{
-    BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, RecordBatch, TermStart,
+    BatchHeader, ControlEntry, GroupState, LogEnd, LogId, LogStoreError, TermStart,
     config::LogConfig,
-    disk::{DiskFile, write_cache_file},
-    leader_epochs,
-    partition_files::{remove_file, write_partition_metadata},
+    disk::DiskFile,
+    partition_files::write_partition_metadata,
     segment::{
         Segment, SegmentIndex, SegmentPool, SegmentSummary,
         offset_index::OFFSET_ENTRY_BYTES,
@@ -53,135 +57,6 @@ use crate::{
         time_index::TIME_ENTRY_BYTES,
     },
 };
-
-/// An entry of the Raft log.
-#[derive(Clone, Debug)]
-pub enum Entry {
-    /// No records: blank, membership or trim.
-    Control {
-        /// Which entry.
-        log_id: LogId,
-        /// The entry's bytes; this crate does not interpret them.
-        payload: Bytes,
-    },
-    /// One record batch.
-    Batch {
-        /// Which entry.
-        log_id: LogId,
-        /// The batch; `append` writes base offset and leader epoch into it.
-        batch: RecordBatch,
-    },
-    /// One record batch of another replica's log.
-    Copy {
-        /// Which entry.
-        log_id: LogId,
-        /// The batch.
-        batch: RecordBatch,
-        /// When it was appended there. A replica that is copied must not keep its records for another retention period.
-        appended_ms: i64,
-    },
-}
-
-/// An entry without its records, as the state machine needs it for applying.
-#[derive(Clone, Debug)]
-pub enum EntryHead {
-    /// No records: blank, membership or trim.
-    Control {
-        /// Which entry.
-        log_id: LogId,
-        /// The log's end offset when the entry was appended.
-        offset: i64,
-        /// The entry's bytes; this crate does not interpret them.
-        payload: Bytes,
-    },
-    /// One record batch.
-    Batch {
-        /// Which entry.
-        log_id: LogId,
-        /// Its header, with the offsets and the epoch that `append` gave it.
-        header: BatchHeader,
-    },
-}
-
-/// An appended entry that the flusher has to write, with all that the segment and the round need.
-#[derive(Clone, Debug)]
-pub enum QueuedWrite {
-    /// Is written to the round only.
-    Control {
-        /// Which entry.
-        log_id: LogId,
-        /// The log's end offset when the entry was appended.
-        offset: i64,
-        /// The entry's bytes; this crate does not interpret them.
-        payload: Bytes,
-    },
-    /// Is written to its segment and to the round.
-    Batch {
-        /// Which entry.
-        log_id: LogId,
-        /// The segment it belongs to.
-        segment: Arc<Segment>,
-        /// The byte of the segment at which it begins.
-        position: u64,
-        /// The batch as it is stored.
-        batch: RecordBatch,
-    },
-}
-
-/// Writes batches of one log into their segments (page cache only), in the order of `writes`; skips control entries. Adds
-/// segments that were clean before to `dirty`, so that the caller can sync them ([`Segment::sync`]). Files are created when
-/// they are first written.
-///
-/// # Errors
-/// The system's. The written part is then cut off again as far as possible, and the log has to be opened again at its
-/// durable end.
-pub fn write_to_segments(writes: &[QueuedWrite], dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
-    let mut run = Run::default();
-    for write in writes {
-        let QueuedWrite::Batch { log_id, segment, position, batch } = write else { continue };
-        if !run.takes(segment, *position) {
-            run.write(dirty)?;
-            run.begin(segment, *position, *log_id);
-        }
-        run.slices.push(IoSlice::new(&batch.head));
-        run.slices.push(IoSlice::new(&batch.records));
-        run.end += batch.size() as u64;
-    }
-    run.write(dirty)
-}
-
-/// Batches that follow each other in one segment, so that one system call can write them.
-#[derive(Default)]
-struct Run<'a> {
-    segment: Option<&'a Arc<Segment>>,
-    first: Option<LogId>,
-    start: u64,
-    end: u64,
-    slices: Vec<IoSlice<'a>>,
-}
-
-impl<'a> Run<'a> {
-    fn takes(&self, segment: &Arc<Segment>, position: u64) -> bool {
-        position == self.end && self.segment.is_some_and(|mine| Arc::ptr_eq(mine, segment))
-    }
-
-    fn begin(&mut self, segment: &'a Arc<Segment>, position: u64, first: LogId) {
-        self.segment = Some(segment);
-        self.first = (position == 0).then_some(first);
-        (self.start, self.end) = (position, position);
-    }
-
-    fn write(&mut self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
-        if let Some(segment) = self.segment
-            && !self.slices.is_empty()
-            && segment.write(self.first, &self.slices, self.start)?
-        {
-            dirty.push(Arc::clone(segment));
-        }
-        self.slices.clear();
-        Ok(())
-    }
-}
 
 /// Bytes of the log for a reader, never copied.
 #[derive(Clone, Debug)]
@@ -481,146 +356,6 @@ impl Log {
         Segment::new(&self.pool, &self.dir, self.owner, base_offset)
     }
 
-    /// Appends entries, which are readable at once: writes base offset and leader epoch into each batch, assigns its place,
-    /// and closes segments as the settings require. Adds what the flusher has to write to `queue`, in order.
-    ///
-    /// # Panics
-    /// If indexes are not dense or a term falls.
-    pub fn append(
-        &self,
-        entries: impl IntoIterator<Item = Entry>,
-        now_ms: i64,
-        queue: &mut Vec<QueuedWrite>,
-    ) {
-        // The log's lock is taken last. The iterator may take locks under which other threads read the log.
-        let entries = Vec::from_iter(entries);
-        let mut state = self.state();
-        for entry in entries {
-            let log_id = entry.log_id();
-            if let Some(last) = state.last {
-                // openraft's storage suite leaves gaps between control entries
-                let is_next = match entry {
-                    Entry::Control { .. } => log_id.index > last.index,
-                    Entry::Batch { .. } | Entry::Copy { .. } => log_id.index == last.index + 1,
-                };
-                assert!(is_next && log_id.term >= last.term, "entry {log_id:?} was appended after {last:?}");
-            }
-            state.begin_term(log_id);
-            match entry {
-                Entry::Control { log_id, payload } => {
-                    let offset = state.next_offset;
-                    state.controls.push_back(ControlEntry { log_id, offset, payload: payload.clone() });
-                    queue.push(QueuedWrite::Control { log_id, offset, payload });
-                }
-                Entry::Batch { log_id, batch } => {
-                    queue.push(self.append_batch(&mut state, log_id, batch, now_ms))
-                }
-                Entry::Copy { log_id, batch, appended_ms } => {
-                    queue.push(self.append_batch(&mut state, log_id, batch, appended_ms))
-                }
-            }
-            state.last = Some(log_id);
-        }
-    }
-
-    fn append_batch(
-        &self,
-        state: &mut State,
-        log_id: LogId,
-        mut batch: RecordBatch,
-        now_ms: i64,
-    ) -> QueuedWrite {
-        let epoch =
-            i32::try_from(log_id.term).expect("a term above i32::MAX is refused when it is voted for");
-        batch.set_base_offset(state.next_offset);
-        batch.set_leader_epoch(epoch);
-        let header = batch.header();
-        assert!(header.last_offset_delta >= 0, "a batch without offsets was appended: {header:?}");
-        if state.is_full_for(&header, now_ms) {
-            self.roll_active(state);
-        }
-        let interval = state.interval();
-        let next_offset = header.next_offset();
-        let slot = state.segments.back_mut().expect("a log has an active segment");
-        if slot.is_empty() {
-            slot.first = Some(log_id);
-            slot.anchor = (0, log_id.index);
-        }
-        let before = slot.stats;
-        let index = Arc::make_mut(slot.index.get_or_insert_with(Arc::default));
-        index.add(&mut slot.stats, slot.segment.base_offset(), &batch.head, &header, interval, now_ms);
-        let (segment, position) = (Arc::clone(&slot.segment), before.bytes);
-        state.tail.push_back(TailBatch {
-            log_id,
-            segment: segment.base_offset(),
-            position,
-            head: batch.head,
-            records: Some(batch.records.clone()),
-            size: header.size() as u64,
-            next_offset,
-            before,
-        });
-        state.place = (segment.base_offset(), position + header.size() as u64);
-        state.next_offset = next_offset;
-        QueuedWrite::Batch { log_id, segment, position, batch }
-    }
-
-    /// Closes the active segment and starts the next one, which has no files yet.
-    fn roll_active(&self, state: &mut State) {
-        let next_offset = state.next_offset;
-        let slot = state.active();
-        let (stats, base_offset) = (slot.stats, slot.base_offset());
-        Arc::make_mut(slot.index.get_or_insert_with(Arc::default)).close(&stats, base_offset);
-        state.segments.push_back(Slot::new(self.segment(next_offset)));
-        self.rolled.store(true, Ordering::SeqCst);
-    }
-
-    /// Notes that all entries up to `index` are in their segments: their records can be dropped from memory.
-    pub fn written(&self, index: u64) {
-        let mut state = self.state();
-        let Some(last) = state.last else { return };
-        let (from, to) = (state.written, index.min(last.index) + 1);
-        if to <= from {
-            return;
-        }
-        state.written = to;
-        let begin = state.tail.partition_point(|batch| batch.log_id.index < from);
-        let end = state.tail.partition_point(|batch| batch.log_id.index < to);
-        for batch in state.tail.range_mut(begin..end) {
-            batch.records = None;
-        }
-        state.shorten_tail();
-    }
-
-    /// Notes that all entries up to `log_id` are durable.
-    pub fn durable(&self, log_id: LogId) {
-        let mut state = self.state();
-        // entries that were truncated meanwhile still show that those before them are durable
-        let Some(log_id) = state.last.map(|last| if last.index < log_id.index { last } else { log_id })
-        else {
-            return;
-        };
-        if state.durable.is_some_and(|durable| durable.index >= log_id.index) {
-            return;
-        }
-        state.durable = Some(log_id);
-        let behind = state.tail.partition_point(|batch| batch.log_id.index <= log_id.index);
-        if let Some(batch) = behind.checked_sub(1).and_then(|at| state.tail.get(at)) {
-            state.durable_offset = state.durable_offset.max(batch.next_offset);
-        }
-        state.shorten_tail();
-    }
-
-    /// Notes that all entries up to `log_id` are committed and applied: their headers can be dropped from memory, and they
-    /// can no longer be truncated.
-    pub fn applied(&self, log_id: LogId) {
-        let mut state = self.state();
-        if state.applied.is_none_or(|applied| applied.index < log_id.index) {
-            state.applied = Some(log_id);
-            state.shorten_tail();
-        }
-    }
-
     /// The last entry; the floor if there is none above it.
     pub fn last_log_id(&self) -> Option<LogId> {
         self.state().last
@@ -680,100 +415,6 @@ impl Log {
         self.state().segments.iter().map(|slot| slot.stats.bytes).sum()
     }
 
-    /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned end into a
-    /// `Cut` record. Once that is durable, and before anything is appended, it calls [`Log::cut_files`].
-    ///
-    /// # Errors
-    /// Where files have to be read to find the place of the cut: the system's, [`LogStoreError::Corrupt`].
-    ///
-    /// # Panics
-    /// Where that would remove an applied entry.
-    pub fn truncate_after(&self, last: Option<LogId>) -> Result<LogEnd, LogStoreError> {
-        let mut guard = self.state();
-        let state = &mut *guard;
-        let last = last.or(state.floor.map(|(floor, _)| floor));
-        let from = last.map_or(0, |last| last.index + 1);
-        if let Some(applied) = state.applied {
-            assert!(
-                applied.index < from,
-                "entries from {from} on were to be truncated, {applied:?} is applied"
-            );
-        }
-        if state.last.is_some_and(|end| end.index >= from) {
-            if let Some(first_gone) = self.first_batch_from(state, from)? {
-                self.truncate_batches(state, from, &first_gone)?;
-            }
-            let slot = state.active();
-            if slot.anchor.0 == slot.stats.batches {
-                slot.anchor.1 = slot.anchor.1.min(from);
-            }
-            let kept = state.controls.partition_point(|control| control.log_id.index < from);
-            state.controls.truncate(kept);
-            state.terms.retain(|row| row.first_index < from);
-            state.last = last;
-            state.written = state.written.min(from);
-            state.durable = state.durable.min(last);
-            state.durable_offset = state.durable_offset.min(state.next_offset);
-            state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
-        }
-        drop(guard);
-        Ok(self.end())
-    }
-
-    /// Removes the batch `first_gone` and all after it from memory.
-    fn truncate_batches(
-        &self,
-        state: &mut State,
-        from: u64,
-        first_gone: &Boundary,
-    ) -> Result<(), LogStoreError> {
-        while state.active().base_offset() > first_gone.segment {
-            let gone = state.segments.pop_back().expect("a batch lies in an older segment");
-            state.doomed.push(gone.segment);
-        }
-        let in_memory = state.tail.partition_point(|batch| batch.log_id.index < from);
-        let first_in_memory = state
-            .tail
-            .get(in_memory)
-            .filter(|batch| (batch.segment, batch.position) == (first_gone.segment, first_gone.position));
-        let before = first_in_memory.map(|batch| batch.before);
-        state.tail.truncate(in_memory);
-        let interval = state.interval();
-        let slot = state.active();
-        if first_gone.position == 0 {
-            // nothing is left of this segment: the same offset begins a new one
-            let base_offset = slot.base_offset();
-            let gone = std::mem::replace(slot, Slot::new(self.segment(base_offset)));
-            state.doomed.push(gone.segment);
-            let previous = state.segments.len().checked_sub(2).and_then(|at| state.segments.get(at));
-            state.place =
-                previous.map_or((base_offset, 0), |previous| (previous.base_offset(), previous.stats.bytes));
-        } else {
-            let base_offset = slot.base_offset();
-            match (before, &mut slot.index) {
-                (Some(before), Some(index)) => {
-                    let index = Arc::make_mut(index);
-                    index.offsets.truncate(first_gone.position);
-                    index.times.truncate(crate::segment::relative(first_gone.offset, base_offset));
-                    slot.stats = before;
-                }
-                // the batch is no longer in the tail, or the index no longer in memory: compute both again from the file
-                _ => {
-                    let open = slot.segment.handle()?;
-                    let append_ms = slot.stats.last_append_ms;
-                    let (stats, index) =
-                        slot.segment.rebuild(&open, first_gone.position, interval, append_ms)?;
-                    slot.stats = stats;
-                    slot.index = Some(Arc::new(index));
-                }
-            }
-            state.place = (base_offset, first_gone.position);
-            state.shortened = true;
-        }
-        state.next_offset = first_gone.offset;
-        Ok(())
-    }
-
     /// Marks batches that recovery found in a segment as unsynced. Returns the segment, unless the log no longer has it.
     pub(crate) fn mark_unsynced(&self, base_offset: i64, bytes: Range<u64>) -> Option<Arc<Segment>> {
         let state = self.state();
@@ -781,123 +422,6 @@ impl Log {
         let end = bytes.end.min(slot.stats.bytes);
         slot.segment.mark_found(bytes.start.min(end)..end);
         Some(Arc::clone(&slot.segment))
-    }
-
-    /// Cuts the files to the log's end and removes those after it. Adds segments with unsynced changes to `dirty`.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn cut_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
-        let (doomed, shortened) = {
-            let mut state = self.state();
-            let shortened = std::mem::take(&mut state.shortened);
-            let slot = state.active();
-            let shortened = shortened.then(|| (Arc::clone(&slot.segment), slot.stats.bytes));
-            (std::mem::take(&mut state.doomed), shortened)
-        };
-        for segment in doomed {
-            segment.forget();
-            segment.give_up_found();
-            // the producers' state before the segment is that of committed batches, and may be the only one
-            let files = segment.files();
-            for path in files.filter(|path| path.extension().is_none_or(|extension| extension != "snapshot"))
-            {
-                remove_file(&**self.pool.disk(), &path)?;
-            }
-            // syncing the segment also syncs its directory, and with it the removal
-            if segment.discard_indexes().is_ok() && segment.make_dirty() {
-                dirty.push(segment);
-            }
-        }
-        if let Some((segment, bytes)) = shortened {
-            segment.cut(bytes)?;
-            if segment.make_dirty() {
-                dirty.push(segment);
-            }
-        }
-        Ok(())
-    }
-
-    /// Raises the floor to `upto`, in memory. Returns the offset after it (for the `Purge` record) and the files that can
-    /// be removed once that record is durable. Reads nothing from the disk where `upto` is the last entry, in memory, or
-    /// the last one before a segment.
-    ///
-    /// # Errors
-    /// Where the floor is inside of a segment that has to be read, and cannot be.
-    pub fn purge(&self, upto: LogId) -> Result<(i64, Vec<PathBuf>), LogStoreError> {
-        let mut guard = self.state();
-        let state = &mut *guard;
-        if let Some((floor, offset)) = state.floor
-            && floor.index >= upto.index
-        {
-            return Ok((offset, Vec::new()));
-        }
-        let first_kept = match state.last {
-            Some(last) if last.index > upto.index => self.first_batch_from(state, upto.index + 1)?,
-            _ => None,
-        };
-        let offset = first_kept.as_ref().map_or(state.next_offset, |kept| kept.offset);
-        let kept_index = first_kept.as_ref().map_or(0, |kept| kept.index);
-        if state.last.is_none_or(|last| last.index < upto.index) {
-            (state.last, state.durable) = (Some(upto), Some(upto));
-            state.written = state.written.max(upto.index + 1);
-        }
-        state.raise_floor(upto, offset);
-        let mut needless = Vec::new();
-        while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
-            needless.extend(state.segments.pop_front());
-        }
-        let next_offset = state.next_offset;
-        let slot = state.segments.front_mut().expect("a log has an active segment");
-        if first_kept.is_none() && !slot.is_empty() {
-            needless.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
-        } else if let Some(kept) = first_kept {
-            slot.anchor = (kept.ordinal, kept_index);
-        }
-        state.log_start = state.log_start.max(slot.base_offset());
-        if state.applied.is_none_or(|applied| applied.index < upto.index) {
-            state.applied = Some(upto);
-        }
-        state.shorten_tail();
-        Ok((offset, files_of(&needless)))
-    }
-
-    /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is `next_offset`.
-    /// If the log already has the entry `last`, the entries after it are kept. Returns the files to remove, after the
-    /// `Installed` record is durable and before anything is appended.
-    ///
-    /// # Errors
-    /// Those of [`Log::purge`].
-    pub fn install(&self, last: LogId, next_offset: i64) -> Result<Vec<PathBuf>, LogStoreError> {
-        let mut guard = self.state();
-        let state = &mut *guard;
-        if state.term_at(last.index) == Some(last.term) {
-            drop(guard);
-            let (_, files) = self.purge(last)?;
-            self.set_log_start(next_offset);
-            return Ok(files);
-        }
-        let mut needless: Vec<Slot> = state.segments.drain(..).collect();
-        state.segments.push_back(Slot::new(self.segment(next_offset)));
-        state.terms.clear();
-        state.controls.clear();
-        state.tail.clear();
-        state.floor = Some((last, next_offset));
-        (state.last, state.durable, state.applied) = (Some(last), Some(last), Some(last));
-        state.written = last.index + 1;
-        state.place = (next_offset, 0);
-        (state.next_offset, state.durable_offset) = (next_offset, next_offset);
-        state.log_start = state.log_start.max(next_offset);
-        state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
-        needless.extend(state.doomed.drain(..).map(Slot::new));
-        state.shortened = false;
-        Ok(files_of(&needless))
-    }
-
-    /// Moves the start of the log; it never goes back.
-    pub fn set_log_start(&self, offset: i64) {
-        let mut state = self.state();
-        state.log_start = state.log_start.max(offset);
     }
 
     /// The segments, oldest first, for retention.
@@ -914,104 +438,6 @@ impl Log {
             active: number + 1 == count,
         };
         state.segments.iter().enumerate().map(summary).collect()
-    }
-
-    /// Closes the active segment if it has a batch, so that retention can remove it. The next append starts a new one.
-    pub fn roll(&self) {
-        let mut state = self.state();
-        if !state.active().is_empty() {
-            self.roll_active(&mut state);
-        }
-    }
-
-    /// Whether [`Log::finish_rolled`] has something to do.
-    pub fn has_rolled(&self) -> bool {
-        self.rolled.load(Ordering::SeqCst)
-    }
-
-    /// Writes the index files and the sealed part of `.raft` for segments that are closed and completely written. A worker
-    /// calls this.
-    ///
-    /// # Errors
-    /// The system's; the next call tries the rest again.
-    pub fn finish_rolled(&self) -> Result<(), LogStoreError> {
-        // cleared first: a segment that is closed meanwhile sets it again
-        self.rolled.store(false, Ordering::SeqCst);
-        let finished = self.finish_closed();
-        if !matches!(finished, Ok(0)) {
-            self.rolled.store(true, Ordering::SeqCst);
-        }
-        finished.map(|_| ())
-    }
-
-    /// Finishes the closed segments that are completely written; returns how many others still wait for their bytes.
-    fn finish_closed(&self) -> Result<usize, LogStoreError> {
-        let mut waiting = 0;
-        let closed: Vec<_> = {
-            let state = self.state();
-            let unwritten = state.unwritten_from();
-            let closed = state.segments.iter().take(state.segments.len() - 1);
-            closed
-                .filter_map(|slot| {
-                    let index = slot.index.as_ref()?;
-                    if slot.segment.lacks_its_name() {
-                        return None;
-                    }
-                    if unwritten.is_some_and(|(segment, _)| segment <= slot.base_offset()) {
-                        waiting += 1;
-                        return None;
-                    }
-                    Some((Arc::clone(&slot.segment), slot.stats, slot.first, Arc::clone(index)))
-                })
-                .collect()
-        };
-        for (segment, stats, first, index) in closed {
-            if let Some(first) = first {
-                segment.write_indexes(first, &stats, &index, true)?;
-                // from here on the index is read from its files when it is needed
-                let mut state = self.state();
-                let slot = state.segments.iter_mut().find(|slot| Arc::ptr_eq(&slot.segment, &segment));
-                if let Some(slot) = slot.filter(|slot| slot.stats == stats) {
-                    slot.index = None;
-                }
-            }
-            segment.unpin();
-        }
-        Ok(waiting)
-    }
-
-    /// Writes the indexes of the active segment, if all its bytes are written, and the log's derived file
-    /// `leader-epoch-checkpoint`: at a checkpoint and when the node stops. Nothing of it needs to be durable.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn write_indexes(&self) -> Result<(), LogStoreError> {
-        self.finish_rolled()?;
-        let (active, epochs) = {
-            let mut state = self.state();
-            let rows = leader_epochs::rows(&state.terms, state.log_start, state.next_offset);
-            let epochs = (state.epochs.as_ref() != Some(&rows)).then(|| rows.clone());
-            state.epochs = Some(rows);
-            // a summary covers whole batches: it cannot be written while some bytes are not yet in the file
-            let written = state.unwritten_from().is_none();
-            let slot = state.active();
-            let active = slot
-                .first
-                .filter(|_| written && !slot.is_empty())
-                .zip(slot.index.clone())
-                .map(|(first, index)| (Arc::clone(&slot.segment), first, slot.stats, index));
-            (active, epochs)
-        };
-        if let Some((segment, first, stats, index)) = active {
-            segment.write_indexes(first, &stats, &index, false)?;
-        }
-        if let Some(rows) = epochs {
-            let path = self.dir.join("leader-epoch-checkpoint");
-            let text = leader_epochs::to_checkpoint(&rows);
-            write_cache_file(&**self.pool.disk(), &path, text.as_bytes())
-                .map_err(LogStoreError::io("write", &path))?;
-        }
-        Ok(())
     }
 
     /// Closes all files of a dropped log, so that their disk space becomes free once they are removed, even if other code
@@ -1032,17 +458,6 @@ impl Log {
     }
 }
 
-/// Closes segments that are about to be removed, and returns the paths of their files.
-fn files_of(slots: &[Slot]) -> Vec<PathBuf> {
-    slots
-        .iter()
-        .flat_map(|slot| {
-            slot.segment.forget();
-            slot.segment.files()
-        })
-        .collect()
-}
-
 /// The start of a batch: its index, its offset, and its place in the files.
 #[derive(Clone, Copy, Debug)]
 struct Boundary {
@@ -1051,13 +466,4 @@ struct Boundary {
     segment: i64,
     position: u64,
     ordinal: u32,
-}
-
-impl Entry {
-    /// Which entry it is.
-    pub fn log_id(&self) -> LogId {
-        match self {
-            Self::Control { log_id, .. } | Self::Batch { log_id, .. } | Self::Copy { log_id, .. } => *log_id,
-        }
-    }
 }

@@ -8,10 +8,14 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Boundary, Entry, EntryHead, Hint, Log, LogRead, LogSlice, Slot, State, Waiting};
+use super::{
+    Boundary, Hint, Log, LogRead, LogSlice, Slot, State,
+    entry::{Entry, EntryHead},
+};
 use crate::{
     BatchHeader, ControlEntry, LogId, LogStoreError, RecordBatch,
     batch::HEADER_BYTES,
+    disk::Waiting,
     partition_files::is_missing,
     segment::{
         Found, HeaderWalk, OpenSegment, Segment, SegmentIndex, WalkError, raft_file::SegmentStats, relative,

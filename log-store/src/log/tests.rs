@@ -9,9 +9,10 @@ use uuid::Uuid;
 
 use super::*;
 use crate::{
-    ReplicaId, WalRecord,
+    RecordBatch, ReplicaId, WalRecord,
     batch::{BatchBuilder, compression::Codec},
     disk::{Disk, RealDisk},
+    partition_files::remove_file,
     segment::PoolLimits,
 };
 

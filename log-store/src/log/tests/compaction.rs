@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     compaction::Rules,
     disk::{Access, DirEntry, DiskFile},
-    log::{Cleaned, Cleaning},
+    log::clean::{Cleaned, Cleaning},
 };
 
 /// A disk on which only so many changes of names succeed: the process ends there.

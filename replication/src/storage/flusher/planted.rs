@@ -5,8 +5,8 @@ use std::sync::Arc;
 use log_store::LogStoreError;
 use tokio::sync::oneshot;
 
-use super::{AfterDurable, Finished, Flusher, Job, Round};
-use crate::{lock, wait};
+use super::{Flusher, commit::Finished, queue::AfterDurable, round::Round};
+use crate::{lock, storage::background::Job, wait};
 
 /// The planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

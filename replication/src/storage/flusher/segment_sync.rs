@@ -18,7 +18,7 @@ use std::{
 
 use log_store::{LogStoreError, Segment, WalRecord};
 
-use super::{Fatal, Indispensable};
+use super::faults::{Fatal, Indispensable};
 use crate::{lock, wait};
 
 /// A batch of this size or more is encoded only when its round is written, because the round may refer to it instead.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Flusher, Mutation, Round};
+use super::{Flusher, Mutation, round::Round};
 use crate::lock;
 
 impl Flusher {

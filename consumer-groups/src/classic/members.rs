@@ -1,0 +1,192 @@
+//! Heartbeat, LeaveGroup and session timeouts, and the bookkeeping of members.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{ClassicGroup, Member, Turn};
+use crate::{
+    GroupError, State,
+    deadlines::Deadline,
+    request::{Heartbeat, JoinGroup, LeaveGroup, LeavingMember, RebalanceCause, Token},
+};
+
+impl ClassicGroup {
+    /// Heartbeat.
+    pub(crate) fn heartbeat(&mut self, request: &Heartbeat, turn: &mut Turn<'_>) -> Result<(), GroupError> {
+        self.check_member(&request.member_id, request.instance_id.as_ref())?;
+        self.check_generation(request.generation)?;
+        self.restart_session(&request.member_id, turn);
+        match self.state {
+            State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
+            State::CompletingRebalance | State::Stable => Ok(()),
+            State::Empty | State::Dead | State::Assigning | State::Reconciling => {
+                Err(GroupError::UnknownMember)
+            }
+        }
+    }
+
+    /// LeaveGroup: a result for each member named.
+    pub(crate) fn leave(&mut self, request: &LeaveGroup, turn: &mut Turn<'_>) -> Vec<Result<(), GroupError>> {
+        let mut cause = None;
+        let mut results = Vec::with_capacity(request.members.len());
+        for leaving in &request.members {
+            let members = self.members.len();
+            results.push(self.leave_one(leaving, turn).map(|member_id| {
+                // A pending member was never in the generation, so its leaving does not end that.
+                if self.members.len() < members {
+                    cause = Some(RebalanceCause::MemberLeft { member_id, reason: leaving.reason.clone() });
+                }
+            }));
+        }
+        match cause {
+            Some(cause) if self.state != State::Empty => self.rebalance_or_complete(cause, turn),
+            _ => self.complete_join_if_ready(turn),
+        }
+        results
+    }
+
+    fn leave_one(&mut self, leaving: &LeavingMember, turn: &mut Turn<'_>) -> Result<Arc<str>, GroupError> {
+        let member_id = if leaving.member_id.is_empty() {
+            // An administrator removes static members by name.
+            let named =
+                leaving.instance_id.as_ref().and_then(|instance_id| self.static_members.get(instance_id));
+            named.cloned().ok_or(GroupError::UnknownMember)?
+        } else if self.pending_join.contains(&leaving.member_id) {
+            leaving.member_id.clone()
+        } else {
+            self.check_member(&leaving.member_id, leaving.instance_id.as_ref())?;
+            leaving.member_id.clone()
+        };
+        self.remove(&member_id, turn);
+        Ok(member_id)
+    }
+
+    /// A member, or a pending one, was silent for its session timeout.
+    pub(crate) fn session_expired(&mut self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+        if self.pending_join.contains(member_id) {
+            self.remove(member_id, turn);
+            self.complete_join_if_ready(turn);
+            return;
+        }
+        // A member that waits for our answer cannot send heartbeats; its session starts anew with that answer. New members are
+        // timed while they wait, because their client may have left long ago.
+        let expired = self.members.get(member_id).is_some_and(|member| {
+            member.is_new || (member.awaiting_join.is_none() && member.awaiting_sync.is_none())
+        });
+        if expired {
+            self.remove(member_id, turn);
+            self.rebalance_or_complete(RebalanceCause::SessionExpired { member_id: member_id.clone() }, turn);
+        }
+    }
+
+    pub(super) fn session(&self, member_id: &Arc<str>) -> Deadline {
+        Deadline::Session { group_id: self.group_id.clone(), member_id: member_id.clone() }
+    }
+
+    pub(super) fn restart_session(&self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+        if let Some(member) = self.members.get(member_id) {
+            turn.deadlines.set(self.session(member_id), turn.now_ms + i64::from(member.session_timeout_ms));
+        }
+    }
+
+    pub(super) fn add(&mut self, member: Member) {
+        let member_id = member.member_id.clone();
+        if let Some(instance_id) = &member.instance_id {
+            let earlier = self.static_members.insert(instance_id.clone(), member_id.clone());
+            assert!(earlier.is_none(), "static member {instance_id} is added twice to {}", self.group_id);
+        }
+        self.leader.get_or_insert_with(|| member_id.clone());
+        self.count_protocols(&member.protocols, true);
+        self.awaiting_join += usize::from(member.awaiting_join.is_some());
+        self.pending_join.remove(&member_id);
+        let earlier = self.members.insert(member_id, member);
+        assert!(earlier.is_none(), "a member is added twice to {}", self.group_id);
+    }
+
+    /// Removes a member or pending member, answers its waiting requests, and names another leader if it led.
+    pub(super) fn remove(&mut self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+        self.pending_join.remove(member_id);
+        self.pending_sync.remove(member_id);
+        turn.deadlines.cancel(&self.session(member_id));
+        let Some(member) = self.members.remove(member_id) else { return };
+        self.count_protocols(&member.protocols, false);
+        if let Some(instance_id) = &member.instance_id {
+            self.static_members.remove(instance_id);
+        }
+        if let Some(token) = member.awaiting_join {
+            self.awaiting_join -= 1;
+            turn.joined(token, Err(GroupError::UnknownMember));
+        }
+        if let Some(token) = member.awaiting_sync {
+            turn.synced(token, Err(GroupError::UnknownMember));
+        }
+        if self.leader.as_ref() == Some(member_id) {
+            self.leader = self.members.keys().next().cloned();
+        }
+    }
+
+    fn count_protocols(&mut self, protocols: &[(Arc<str>, Bytes)], more: bool) {
+        let names: BTreeSet<_> = protocols.iter().map(|(name, _)| name).collect();
+        for name in names {
+            let count = self.supported.entry(name.clone()).or_default();
+            *count = if more { *count + 1 } else { *count - 1 };
+            if *count == 0 {
+                self.supported.remove(name);
+            }
+        }
+    }
+
+    /// A member joins again, perhaps with other metadata.
+    pub(super) fn update(
+        &mut self,
+        member_id: &Arc<str>,
+        request: JoinGroup,
+        token: Token,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(member) = self.members.get_mut(member_id) else { return };
+        let earlier = std::mem::replace(&mut member.protocols, request.protocols);
+        let protocols = member.protocols.clone();
+        member.rebalance_timeout_ms = request.rebalance_timeout_ms;
+        member.session_timeout_ms = request.session_timeout_ms;
+        match member.awaiting_join.replace(token) {
+            // The same member asked before, on a connection that it has given up.
+            Some(superseded) => turn.joined(superseded, Err(GroupError::RebalanceInProgress)),
+            None => self.awaiting_join += 1,
+        }
+        self.count_protocols(&earlier, false);
+        self.count_protocols(&protocols, true);
+    }
+
+    /// Gives a static member's place to its successor; waiting requests of the old member are answered with "fenced".
+    pub(super) fn rename(&mut self, old_id: &Arc<str>, new_id: &Arc<str>, turn: &mut Turn<'_>) {
+        let Some(mut member) = self.members.remove(old_id) else { return };
+        if let Some(token) = member.awaiting_join.take() {
+            self.awaiting_join -= 1;
+            turn.joined(token, Err(GroupError::FencedInstance));
+        }
+        if let Some(token) = member.awaiting_sync.take() {
+            turn.synced(token, Err(GroupError::FencedInstance));
+        }
+        turn.deadlines.cancel(&self.session(old_id));
+        member.member_id = new_id.clone();
+        member.is_new = false;
+        if let Some(instance_id) = &member.instance_id {
+            self.static_members.insert(instance_id.clone(), new_id.clone());
+        }
+        if self.pending_sync.remove(old_id) {
+            self.pending_sync.insert(new_id.clone());
+        }
+        if self.leader.as_ref() == Some(old_id) {
+            self.leader = Some(new_id.clone());
+        }
+        self.members.insert(new_id.clone(), member);
+    }
+
+    pub(super) fn take_awaiting_join(&mut self, member_id: &Arc<str>) -> Option<Token> {
+        let token = self.members.get_mut(member_id)?.awaiting_join.take()?;
+        self.awaiting_join -= 1;
+        Some(token)
+    }
+}

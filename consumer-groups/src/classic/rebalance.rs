@@ -1,0 +1,159 @@
+//! The join phase of a rebalance: waits for the members, picks the leader and protocol, and starts a generation.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{ClassicGroup, InitialDelay, Member, SHORTEST_WAIT_MS, Turn};
+use crate::{
+    GroupError, State,
+    deadlines::Deadline,
+    request::{Rebalance, RebalanceCause},
+};
+
+impl ClassicGroup {
+    pub(super) fn rebalance_or_complete(&mut self, cause: RebalanceCause, turn: &mut Turn<'_>) {
+        match self.state {
+            State::PreparingRebalance => self.complete_join_if_ready(turn),
+            State::Empty | State::CompletingRebalance | State::Stable => self.prepare_rebalance(cause, turn),
+            State::Dead | State::Assigning | State::Reconciling => {
+                unreachable!("a group in memory is never dead")
+            }
+        }
+    }
+
+    pub(super) fn prepare_rebalance(&mut self, cause: RebalanceCause, turn: &mut Turn<'_>) {
+        if self.state == State::CompletingRebalance {
+            self.cancel_syncs(&GroupError::RebalanceInProgress, turn);
+        }
+        self.pending_sync.clear();
+        turn.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
+        Rebalance { started_ms: turn.now_ms, generation: self.generation, cause }
+            .keep_in(&mut self.rebalances);
+
+        let first = self.state == State::Empty;
+        self.transition(State::PreparingRebalance, turn);
+        let delay_ms = i64::from(turn.config.initial_rebalance_delay_ms);
+        if first && delay_ms > 0 {
+            let remaining_ms = (self.rebalance_timeout_ms() - delay_ms).max(0);
+            self.initial_delay = Some(InitialDelay { delay_ms, remaining_ms, member_added: false });
+            turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, turn.now_ms + delay_ms);
+        } else if first || self.all_joined() {
+            self.complete_join(turn);
+        } else {
+            self.wait_for_joins(0, turn);
+        }
+    }
+
+    fn all_joined(&self) -> bool {
+        self.members.len() == self.awaiting_join && self.pending_join.is_empty()
+    }
+
+    fn wait_for_joins(&self, at_least_ms: i64, turn: &mut Turn<'_>) {
+        let due_ms = turn.now_ms + self.rebalance_timeout_ms().max(at_least_ms);
+        turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, due_ms);
+    }
+
+    /// The longest rebalance timeout of any member.
+    fn rebalance_timeout_ms(&self) -> i64 {
+        self.members.values().map(|member| i64::from(member.rebalance_timeout_ms)).max().unwrap_or(0)
+    }
+
+    /// The time for members to join is over.
+    pub(crate) fn join_expired(&mut self, turn: &mut Turn<'_>) {
+        if self.state != State::PreparingRebalance {
+            return;
+        }
+        if let Some(initial) = &mut self.initial_delay
+            && initial.member_added
+            && initial.remaining_ms > 0
+        {
+            initial.member_added = false;
+            let next_ms = i64::from(turn.config.initial_rebalance_delay_ms).min(initial.remaining_ms);
+            initial.remaining_ms = (initial.remaining_ms - initial.delay_ms).max(0);
+            initial.delay_ms = next_ms;
+            turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, turn.now_ms + next_ms);
+            return;
+        }
+        self.complete_join(turn);
+    }
+
+    pub(super) fn complete_join_if_ready(&mut self, turn: &mut Turn<'_>) {
+        if self.state == State::PreparingRebalance && self.initial_delay.is_none() && self.all_joined() {
+            self.complete_join(turn);
+        }
+    }
+
+    /// Begins the next generation with the members that joined.
+    fn complete_join(&mut self, turn: &mut Turn<'_>) {
+        turn.deadlines.cancel(&Deadline::Join { group_id: self.group_id.clone() });
+        self.initial_delay = None;
+        let absent: Vec<_> = self
+            .members
+            .values()
+            .filter(|member| member.awaiting_join.is_none() && member.instance_id.is_none())
+            .map(|member| member.member_id.clone())
+            .collect();
+        for member_id in &absent {
+            self.remove(member_id, turn);
+        }
+        if self.members.is_empty() {
+            self.generation = self.generation.checked_add(1).unwrap_or(1);
+            self.protocol = None;
+            self.leader = None;
+            self.subscribed = self.subscribed_topics();
+            self.transition(State::Empty, turn);
+            let stored = self.metadata().encode();
+            self.store(stored, turn);
+        } else if self.elect_joined_leader() {
+            self.begin_generation(turn);
+        } else {
+            // Only static members are left, and none has come back: they keep their places until their sessions end.
+            self.wait_for_joins(SHORTEST_WAIT_MS, turn);
+        }
+    }
+
+    /// Makes sure that the leader is a member that joined; `false` if none has.
+    fn elect_joined_leader(&mut self) -> bool {
+        let joined = |member: &Member| member.awaiting_join.is_some();
+        if self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(joined) {
+            return true;
+        }
+        match self.members.values().find(|member| joined(member)) {
+            Some(member) => {
+                self.leader = Some(member.member_id.clone());
+                true
+            }
+            None => false,
+        }
+    }
+
+    fn begin_generation(&mut self, turn: &mut Turn<'_>) {
+        self.generation = self.generation.checked_add(1).unwrap_or(1);
+        self.protocol = self.select_protocol();
+        self.subscribed = self.subscribed_topics();
+        self.transition(State::CompletingRebalance, turn);
+        self.pending_sync = self.members.keys().cloned().collect();
+        for member_id in self.pending_sync.clone() {
+            if let Some(token) = self.take_awaiting_join(&member_id) {
+                turn.joined(token, Ok(self.joined(&member_id)));
+            }
+            self.restart_session(&member_id, turn);
+            if let Some(member) = self.members.get_mut(&member_id) {
+                member.is_new = false;
+            }
+        }
+        let due_ms = turn.now_ms + self.rebalance_timeout_ms();
+        turn.deadlines.set(Deadline::Sync { group_id: self.group_id.clone() }, due_ms);
+    }
+
+    /// Among the protocols that all support, each member votes for its first; the earliest name wins a tie.
+    pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
+        let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
+        for member in self.members.values() {
+            let candidate = |name: &Arc<str>| self.supported.get(name) == Some(&self.members.len());
+            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| candidate(name)) {
+                *votes.entry(name).or_default() += 1;
+            }
+        }
+        votes.into_iter().rev().max_by_key(|&(_, count)| count).map(|(name, _)| name.clone())
+    }
+}

@@ -1,0 +1,138 @@
+//! Appends entries to the in-memory tail, and tracks how far they are written, durable and applied.
+
+use std::sync::Arc;
+
+use super::{Log, State, TailBatch, entry::Entry, write::QueuedWrite};
+use crate::{ControlEntry, LogId, RecordBatch};
+
+impl Log {
+    /// Appends entries, which are readable at once: writes base offset and leader epoch into each batch, assigns its place,
+    /// and closes segments as the settings require. Adds what the flusher has to write to `queue`, in order.
+    ///
+    /// # Panics
+    /// If indexes are not dense or a term falls.
+    pub fn append(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        now_ms: i64,
+        queue: &mut Vec<QueuedWrite>,
+    ) {
+        // The log's lock is taken last. The iterator may take locks under which other threads read the log.
+        let entries = Vec::from_iter(entries);
+        let mut state = self.state();
+        for entry in entries {
+            let log_id = entry.log_id();
+            if let Some(last) = state.last {
+                // openraft's storage suite leaves gaps between control entries
+                let is_next = match entry {
+                    Entry::Control { .. } => log_id.index > last.index,
+                    Entry::Batch { .. } | Entry::Copy { .. } => log_id.index == last.index + 1,
+                };
+                assert!(is_next && log_id.term >= last.term, "entry {log_id:?} was appended after {last:?}");
+            }
+            state.begin_term(log_id);
+            match entry {
+                Entry::Control { log_id, payload } => {
+                    let offset = state.next_offset;
+                    state.controls.push_back(ControlEntry { log_id, offset, payload: payload.clone() });
+                    queue.push(QueuedWrite::Control { log_id, offset, payload });
+                }
+                Entry::Batch { log_id, batch } => {
+                    queue.push(self.append_batch(&mut state, log_id, batch, now_ms))
+                }
+                Entry::Copy { log_id, batch, appended_ms } => {
+                    queue.push(self.append_batch(&mut state, log_id, batch, appended_ms))
+                }
+            }
+            state.last = Some(log_id);
+        }
+    }
+
+    pub(super) fn append_batch(
+        &self,
+        state: &mut State,
+        log_id: LogId,
+        mut batch: RecordBatch,
+        now_ms: i64,
+    ) -> QueuedWrite {
+        let epoch =
+            i32::try_from(log_id.term).expect("a term above i32::MAX is refused when it is voted for");
+        batch.set_base_offset(state.next_offset);
+        batch.set_leader_epoch(epoch);
+        let header = batch.header();
+        assert!(header.last_offset_delta >= 0, "a batch without offsets was appended: {header:?}");
+        if state.is_full_for(&header, now_ms) {
+            self.roll_active(state);
+        }
+        let interval = state.interval();
+        let next_offset = header.next_offset();
+        let slot = state.segments.back_mut().expect("a log has an active segment");
+        if slot.is_empty() {
+            slot.first = Some(log_id);
+            slot.anchor = (0, log_id.index);
+        }
+        let before = slot.stats;
+        let index = Arc::make_mut(slot.index.get_or_insert_with(Arc::default));
+        index.add(&mut slot.stats, slot.segment.base_offset(), &batch.head, &header, interval, now_ms);
+        let (segment, position) = (Arc::clone(&slot.segment), before.bytes);
+        state.tail.push_back(TailBatch {
+            log_id,
+            segment: segment.base_offset(),
+            position,
+            head: batch.head,
+            records: Some(batch.records.clone()),
+            size: header.size() as u64,
+            next_offset,
+            before,
+        });
+        state.place = (segment.base_offset(), position + header.size() as u64);
+        state.next_offset = next_offset;
+        QueuedWrite::Batch { log_id, segment, position, batch }
+    }
+
+    /// Notes that all entries up to `index` are in their segments: their records can be dropped from memory.
+    pub fn written(&self, index: u64) {
+        let mut state = self.state();
+        let Some(last) = state.last else { return };
+        let (from, to) = (state.written, index.min(last.index) + 1);
+        if to <= from {
+            return;
+        }
+        state.written = to;
+        let begin = state.tail.partition_point(|batch| batch.log_id.index < from);
+        let end = state.tail.partition_point(|batch| batch.log_id.index < to);
+        for batch in state.tail.range_mut(begin..end) {
+            batch.records = None;
+        }
+        state.shorten_tail();
+    }
+
+    /// Notes that all entries up to `log_id` are durable.
+    pub fn durable(&self, log_id: LogId) {
+        let mut state = self.state();
+        // entries that were truncated meanwhile still show that those before them are durable
+        let Some(log_id) = state.last.map(|last| if last.index < log_id.index { last } else { log_id })
+        else {
+            return;
+        };
+        if state.durable.is_some_and(|durable| durable.index >= log_id.index) {
+            return;
+        }
+        state.durable = Some(log_id);
+        let behind = state.tail.partition_point(|batch| batch.log_id.index <= log_id.index);
+        if let Some(batch) = behind.checked_sub(1).and_then(|at| state.tail.get(at)) {
+            state.durable_offset = state.durable_offset.max(batch.next_offset);
+        }
+        state.shorten_tail();
+    }
+
+    /// Notes that all entries up to `log_id` are committed and applied: their headers can be dropped from memory, and they
+    /// can no longer be truncated.
+    pub fn applied(&self, log_id: LogId) {
+        let mut state = self.state();
+        if state.applied.is_none_or(|applied| applied.index < log_id.index) {
+            state.applied = Some(log_id);
+            state.shorten_tail();
+        }
+    }
+}

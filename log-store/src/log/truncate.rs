@@ -1,0 +1,230 @@
+//! Removes entries: truncates the end of a log, purges its start, or resets it to a snapshot.
+
+use std::{path::PathBuf, sync::Arc};
+
+use super::{Boundary, Hint, Log, Slot, State};
+use crate::{LogEnd, LogId, LogStoreError, partition_files::remove_file, segment::Segment};
+
+impl Log {
+    /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned end into a
+    /// `Cut` record. Once that is durable, and before anything is appended, it calls [`Log::cut_files`].
+    ///
+    /// # Errors
+    /// Where files have to be read to find the place of the cut: the system's, [`LogStoreError::Corrupt`].
+    ///
+    /// # Panics
+    /// Where that would remove an applied entry.
+    pub fn truncate_after(&self, last: Option<LogId>) -> Result<LogEnd, LogStoreError> {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let last = last.or(state.floor.map(|(floor, _)| floor));
+        let from = last.map_or(0, |last| last.index + 1);
+        if let Some(applied) = state.applied {
+            assert!(
+                applied.index < from,
+                "entries from {from} on were to be truncated, {applied:?} is applied"
+            );
+        }
+        if state.last.is_some_and(|end| end.index >= from) {
+            if let Some(first_gone) = self.first_batch_from(state, from)? {
+                self.truncate_batches(state, from, &first_gone)?;
+            }
+            let slot = state.active();
+            if slot.anchor.0 == slot.stats.batches {
+                slot.anchor.1 = slot.anchor.1.min(from);
+            }
+            let kept = state.controls.partition_point(|control| control.log_id.index < from);
+            state.controls.truncate(kept);
+            state.terms.retain(|row| row.first_index < from);
+            state.last = last;
+            state.written = state.written.min(from);
+            state.durable = state.durable.min(last);
+            state.durable_offset = state.durable_offset.min(state.next_offset);
+            state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
+        }
+        drop(guard);
+        Ok(self.end())
+    }
+
+    /// Removes the batch `first_gone` and all after it from memory.
+    fn truncate_batches(
+        &self,
+        state: &mut State,
+        from: u64,
+        first_gone: &Boundary,
+    ) -> Result<(), LogStoreError> {
+        while state.active().base_offset() > first_gone.segment {
+            let gone = state.segments.pop_back().expect("a batch lies in an older segment");
+            state.doomed.push(gone.segment);
+        }
+        let in_memory = state.tail.partition_point(|batch| batch.log_id.index < from);
+        let first_in_memory = state
+            .tail
+            .get(in_memory)
+            .filter(|batch| (batch.segment, batch.position) == (first_gone.segment, first_gone.position));
+        let before = first_in_memory.map(|batch| batch.before);
+        state.tail.truncate(in_memory);
+        let interval = state.interval();
+        let slot = state.active();
+        if first_gone.position == 0 {
+            // nothing is left of this segment: the same offset begins a new one
+            let base_offset = slot.base_offset();
+            let gone = std::mem::replace(slot, Slot::new(self.segment(base_offset)));
+            state.doomed.push(gone.segment);
+            let previous = state.segments.len().checked_sub(2).and_then(|at| state.segments.get(at));
+            state.place =
+                previous.map_or((base_offset, 0), |previous| (previous.base_offset(), previous.stats.bytes));
+        } else {
+            let base_offset = slot.base_offset();
+            match (before, &mut slot.index) {
+                (Some(before), Some(index)) => {
+                    let index = Arc::make_mut(index);
+                    index.offsets.truncate(first_gone.position);
+                    index.times.truncate(crate::segment::relative(first_gone.offset, base_offset));
+                    slot.stats = before;
+                }
+                // the batch is no longer in the tail, or the index no longer in memory: compute both again from the file
+                _ => {
+                    let open = slot.segment.handle()?;
+                    let append_ms = slot.stats.last_append_ms;
+                    let (stats, index) =
+                        slot.segment.rebuild(&open, first_gone.position, interval, append_ms)?;
+                    slot.stats = stats;
+                    slot.index = Some(Arc::new(index));
+                }
+            }
+            state.place = (base_offset, first_gone.position);
+            state.shortened = true;
+        }
+        state.next_offset = first_gone.offset;
+        Ok(())
+    }
+
+    /// Cuts the files to the log's end and removes those after it. Adds segments with unsynced changes to `dirty`.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn cut_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
+        let (doomed, shortened) = {
+            let mut state = self.state();
+            let shortened = std::mem::take(&mut state.shortened);
+            let slot = state.active();
+            let shortened = shortened.then(|| (Arc::clone(&slot.segment), slot.stats.bytes));
+            (std::mem::take(&mut state.doomed), shortened)
+        };
+        for segment in doomed {
+            segment.forget();
+            segment.give_up_found();
+            // the producers' state before the segment is that of committed batches, and may be the only one
+            let files = segment.files();
+            for path in files.filter(|path| path.extension().is_none_or(|extension| extension != "snapshot"))
+            {
+                remove_file(&**self.pool.disk(), &path)?;
+            }
+            // syncing the segment also syncs its directory, and with it the removal
+            if segment.discard_indexes().is_ok() && segment.make_dirty() {
+                dirty.push(segment);
+            }
+        }
+        if let Some((segment, bytes)) = shortened {
+            segment.cut(bytes)?;
+            if segment.make_dirty() {
+                dirty.push(segment);
+            }
+        }
+        Ok(())
+    }
+
+    /// Raises the floor to `upto`, in memory. Returns the offset after it (for the `Purge` record) and the files that can
+    /// be removed once that record is durable. Reads nothing from the disk where `upto` is the last entry, in memory, or
+    /// the last one before a segment.
+    ///
+    /// # Errors
+    /// Where the floor is inside of a segment that has to be read, and cannot be.
+    pub fn purge(&self, upto: LogId) -> Result<(i64, Vec<PathBuf>), LogStoreError> {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        if let Some((floor, offset)) = state.floor
+            && floor.index >= upto.index
+        {
+            return Ok((offset, Vec::new()));
+        }
+        let first_kept = match state.last {
+            Some(last) if last.index > upto.index => self.first_batch_from(state, upto.index + 1)?,
+            _ => None,
+        };
+        let offset = first_kept.as_ref().map_or(state.next_offset, |kept| kept.offset);
+        let kept_index = first_kept.as_ref().map_or(0, |kept| kept.index);
+        if state.last.is_none_or(|last| last.index < upto.index) {
+            (state.last, state.durable) = (Some(upto), Some(upto));
+            state.written = state.written.max(upto.index + 1);
+        }
+        state.raise_floor(upto, offset);
+        let mut needless = Vec::new();
+        while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
+            needless.extend(state.segments.pop_front());
+        }
+        let next_offset = state.next_offset;
+        let slot = state.segments.front_mut().expect("a log has an active segment");
+        if first_kept.is_none() && !slot.is_empty() {
+            needless.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
+        } else if let Some(kept) = first_kept {
+            slot.anchor = (kept.ordinal, kept_index);
+        }
+        state.log_start = state.log_start.max(slot.base_offset());
+        if state.applied.is_none_or(|applied| applied.index < upto.index) {
+            state.applied = Some(upto);
+        }
+        state.shorten_tail();
+        Ok((offset, files_of(&needless)))
+    }
+
+    /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is `next_offset`.
+    /// If the log already has the entry `last`, the entries after it are kept. Returns the files to remove, after the
+    /// `Installed` record is durable and before anything is appended.
+    ///
+    /// # Errors
+    /// Those of [`Log::purge`].
+    pub fn install(&self, last: LogId, next_offset: i64) -> Result<Vec<PathBuf>, LogStoreError> {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        if state.term_at(last.index) == Some(last.term) {
+            drop(guard);
+            let (_, files) = self.purge(last)?;
+            self.set_log_start(next_offset);
+            return Ok(files);
+        }
+        let mut needless: Vec<Slot> = state.segments.drain(..).collect();
+        state.segments.push_back(Slot::new(self.segment(next_offset)));
+        state.terms.clear();
+        state.controls.clear();
+        state.tail.clear();
+        state.floor = Some((last, next_offset));
+        (state.last, state.durable, state.applied) = (Some(last), Some(last), Some(last));
+        state.written = last.index + 1;
+        state.place = (next_offset, 0);
+        (state.next_offset, state.durable_offset) = (next_offset, next_offset);
+        state.log_start = state.log_start.max(next_offset);
+        state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
+        needless.extend(state.doomed.drain(..).map(Slot::new));
+        state.shortened = false;
+        Ok(files_of(&needless))
+    }
+
+    /// Moves the start of the log; it never goes back.
+    pub fn set_log_start(&self, offset: i64) {
+        let mut state = self.state();
+        state.log_start = state.log_start.max(offset);
+    }
+}
+
+/// Closes segments that are about to be removed, and returns the paths of their files.
+fn files_of(slots: &[Slot]) -> Vec<PathBuf> {
+    slots
+        .iter()
+        .flat_map(|slot| {
+            slot.segment.forget();
+            slot.segment.files()
+        })
+        .collect()
+}

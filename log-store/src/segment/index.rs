@@ -1,0 +1,308 @@
+//! Builds a segment's indexes in memory, writes them to their files, and loads or rebuilds them.
+
+use std::{
+    io::{self, IoSlice},
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
+
+use super::{
+    INDEXES, Segment, lock,
+    mapped::{CachedIndex, OpenSegment},
+    offset_index::{OFFSET_ENTRY_BYTES, ORDINAL_BYTES, OffsetIndex, OffsetIndexEntry},
+    raft_file::{IndexSums, RAFT_ORDINALS_AT, RaftFileError, RaftHead, RaftSummary, SegmentStats},
+    time_index::{TIME_ENTRY_BYTES, TimeIndex, TimeIndexEntry},
+    walk::HeaderWalk,
+};
+use crate::{
+    BatchHeader, LogId, LogStoreError,
+    batch::HEADER_BYTES,
+    disk::{Access, Disk},
+    mutation::Mutation,
+    partition_files::remove_file,
+};
+
+/// The indexes of one segment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SegmentIndex {
+    pub(crate) offsets: OffsetIndex,
+    pub(crate) times: TimeIndex,
+}
+
+impl SegmentIndex {
+    fn memory(&self) -> usize {
+        self.offsets.len() * size_of::<OffsetIndexEntry>() + self.times.len() * size_of::<TimeIndexEntry>()
+    }
+
+    /// Adds the next batch of a segment to `stats` and the indexes. Both appending and walking a file use this, so both
+    /// give the same result.
+    pub(crate) fn add(
+        &mut self,
+        stats: &mut SegmentStats,
+        base_offset: i64,
+        head: &[u8; HEADER_BYTES],
+        header: &BatchHeader,
+        interval: u64,
+        append_ms: i64,
+    ) {
+        let last_offset = header.last_offset();
+        let relative_offset = relative(last_offset, base_offset);
+        if header.max_timestamp > stats.largest_timestamp {
+            stats.largest_timestamp = header.max_timestamp;
+            stats.largest_timestamp_offset = last_offset;
+        }
+        let indexed = self.offsets.last().map_or(0, |entry| u64::from(entry.position));
+        if stats.bytes - indexed > interval
+            && let Ok(position) = u32::try_from(stats.bytes)
+        {
+            self.offsets.push(OffsetIndexEntry { relative_offset, position, ordinal: stats.batches });
+            self.times.push(TimeIndexEntry {
+                timestamp: stats.largest_timestamp,
+                relative_offset: relative(stats.largest_timestamp_offset, base_offset),
+            });
+        }
+        if stats.batches == 0 {
+            stats.first_timestamp = header.max_timestamp;
+            stats.first_append_ms = append_ms;
+        }
+        stats.last_append_ms = append_ms;
+        stats.batches += header.entries();
+        stats.bytes += header.size() as u64;
+        stats.end_offset = last_offset + 1;
+        let mut crc = crc32fast::Hasher::new_with_initial(stats.headers_crc);
+        crc.update(head);
+        stats.headers_crc = crc.finalize();
+    }
+
+    /// Adds the last entry of the time index, which has the segment's largest timestamp.
+    pub(crate) fn close(&mut self, stats: &SegmentStats, base_offset: i64) {
+        self.times.push(TimeIndexEntry {
+            timestamp: stats.largest_timestamp,
+            relative_offset: relative(stats.largest_timestamp_offset, base_offset),
+        });
+    }
+}
+
+/// An offset relative to its segment's base offset. A segment is closed before this would exceed 2^31 - 1.
+pub(crate) fn relative(offset: i64, base_offset: i64) -> u32 {
+    u32::try_from(offset.saturating_sub(base_offset).max(0)).unwrap_or(u32::MAX)
+}
+
+/// How much of the index files is written.
+#[derive(Debug, Default)]
+pub(super) struct Persisted {
+    sums: IndexSums,
+}
+
+/// The content of a `.raft` file.
+#[derive(Debug, Default)]
+pub(crate) struct RaftFile {
+    pub(crate) head: Option<RaftHead>,
+    pub(crate) summary: Option<RaftSummary>,
+    ordinals: Vec<u8>,
+}
+
+impl Segment {
+    /// Removes the index files.
+    pub(crate) fn discard_indexes(&self) -> Result<(), LogStoreError> {
+        *lock(&self.persisted) = Persisted::default();
+        self.names.store(true, Ordering::SeqCst);
+        for extension in INDEXES {
+            remove_file(&*self.pool.disk, &self.file(extension))?;
+        }
+        Ok(())
+    }
+
+    /// Writes the index files and the summary for the first `stats.bytes` bytes. Entries that are already in the files are
+    /// not written again. Nothing is synced: after a crash the files are checked, and made again if they are damaged.
+    pub(crate) fn write_indexes(
+        &self,
+        first: LogId,
+        stats: &SegmentStats,
+        index: &SegmentIndex,
+        sealed: bool,
+    ) -> Result<(), LogStoreError> {
+        let mut persisted = lock(&self.persisted);
+        // the file names may belong to another log by now
+        if self.is_gone() {
+            return Ok(());
+        }
+        let before = persisted.sums;
+        // until this function is done, the content of the files is uncertain
+        persisted.sums = IndexSums::default();
+        let (offset_entries, time_entries) = (before.offset_entries as usize, before.time_entries as usize);
+        let (offsets, ordinals) = index.offsets.encode_from(offset_entries);
+        let times = index.times.encode_from(time_entries);
+        let append = |crc: u32, len: usize, bytes: &[u8]| {
+            let mut hasher = crc32fast::Hasher::new_with_initial_len(crc, len as u64);
+            hasher.update(bytes);
+            hasher.finalize()
+        };
+        let count = |entries: usize| u32::try_from(entries).unwrap_or(u32::MAX);
+        let sums = IndexSums {
+            offset_entries: count(index.offsets.len()),
+            offset_crc: append(before.offset_crc, offset_entries * OFFSET_ENTRY_BYTES, &offsets),
+            time_entries: count(index.times.len()),
+            time_crc: append(before.time_crc, time_entries * TIME_ENTRY_BYTES, &times),
+            ordinal_crc: append(before.ordinal_crc, offset_entries * ORDINAL_BYTES, &ordinals),
+        };
+        self.append_to("index", offset_entries * OFFSET_ENTRY_BYTES, &[&offsets])?;
+        self.append_to("timeindex", time_entries * TIME_ENTRY_BYTES, &[&times])?;
+        let head = RaftHead { owner: self.owner, first, base_offset: self.base_offset }.encode();
+        let summary = RaftSummary { sealed, stats: *stats, sums }.encode();
+        self.append_to("raft", RAFT_ORDINALS_AT + offset_entries * ORDINAL_BYTES, &[&ordinals])?;
+        let path = self.file("raft");
+        let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+        file.write_all_at(&[IoSlice::new(&head), IoSlice::new(&summary)], 0)
+            .map_err(LogStoreError::io("write", &path))?;
+        self.names.store(true, Ordering::SeqCst);
+        persisted.sums = sums;
+        Ok(())
+    }
+
+    /// Writes bytes to an index file at `position`, whatever the file contains after it.
+    fn append_to(&self, extension: &str, position: usize, pieces: &[&[u8]]) -> Result<(), LogStoreError> {
+        let path = self.file(extension);
+        let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
+        let slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+        file.write_all_at(&slices, position as u64).map_err(LogStoreError::io("write", &path))?;
+        let end = (position + pieces.iter().map(|piece| piece.len()).sum::<usize>()) as u64;
+        if file.len().map_err(LogStoreError::io("measure", &path))? > end {
+            file.set_len(end).map_err(LogStoreError::io("cut", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Reads the `.raft` file: its head, and the summary if it is valid.
+    ///
+    /// # Errors
+    /// Where the file belongs to another replica, or a newer version wrote it.
+    pub(crate) fn read_raft_file(&self) -> Result<RaftFile, LogStoreError> {
+        let path = self.file("raft");
+        let bytes = match read_file(&*self.pool.disk, &path)? {
+            Some(bytes) => bytes,
+            None => return Ok(RaftFile::default()),
+        };
+        let head = match RaftHead::decode(&bytes) {
+            Ok(head) => head,
+            Err(RaftFileError::Damaged) => return Ok(RaftFile::default()),
+            Err(RaftFileError::Version(_)) => {
+                return Err(LogStoreError::Refused(format!(
+                    "{} was written by a newer version; start that one, or restore a backup of this one",
+                    path.display()
+                )));
+            }
+        };
+        if head.owner != self.owner || head.base_offset != self.base_offset {
+            return Err(LogStoreError::Corrupt {
+                path,
+                position: 0,
+                reason: format!("it belongs to {:?}, not to {:?}", head.owner, self.owner),
+            });
+        }
+        let ordinals = bytes.get(RAFT_ORDINALS_AT..).unwrap_or_default().to_vec();
+        Ok(RaftFile { head: Some(head), summary: RaftSummary::decode(&bytes), ordinals })
+    }
+
+    /// Reads the index files that belong to a summary; `None` where they do not match it.
+    pub(crate) fn read_index(&self, raft: &RaftFile) -> Result<Option<SegmentIndex>, LogStoreError> {
+        let Some(summary) = &raft.summary else { return Ok(None) };
+        let sums = summary.sums;
+        let read = |extension: &str, entries: u32, entry_bytes: usize, crc: u32| {
+            let bytes = read_file(&*self.pool.disk, &self.file(extension))?.unwrap_or_default();
+            let crc = (!self.pool.planted(Mutation::IndexTrusted)).then_some(crc);
+            Ok::<_, LogStoreError>(checked(bytes, entries as usize * entry_bytes, crc, summary.sealed))
+        };
+        let offsets = read("index", sums.offset_entries, OFFSET_ENTRY_BYTES, sums.offset_crc)?;
+        let times = read("timeindex", sums.time_entries, TIME_ENTRY_BYTES, sums.time_crc)?;
+        let ordinals_len = sums.offset_entries as usize * ORDINAL_BYTES;
+        let ordinals = checked(raft.ordinals.clone(), ordinals_len, Some(sums.ordinal_crc), summary.sealed);
+        let (Some(offsets), Some(times), Some(ordinals)) = (offsets, times, ordinals) else {
+            return Ok(None);
+        };
+        let index = OffsetIndex::decode(&offsets, &ordinals, summary.stats.bytes)
+            .and_then(|offsets| Ok(SegmentIndex { offsets, times: TimeIndex::decode(&times)? }));
+        if index.is_ok() {
+            lock(&self.persisted).sums = sums;
+        }
+        Ok(index.ok())
+    }
+
+    /// The indexes of a sealed segment. They are read from their files, or made again from the `.log` where the files are
+    /// missing or do not match.
+    pub(crate) fn index(
+        &self,
+        stats: &SegmentStats,
+        first: Option<LogId>,
+        interval: u64,
+    ) -> Result<Arc<SegmentIndex>, LogStoreError> {
+        let open = self.handle()?;
+        let mut in_memory = lock(&open.index);
+        if let Some(index) = in_memory.as_ref().and_then(|cached| cached.of(stats)) {
+            return Ok(index);
+        }
+        let raft = self.read_raft_file()?;
+        let known = match raft.summary {
+            Some(summary) if summary.stats.content() == stats.content() => self.read_index(&raft)?,
+            _ => None,
+        };
+        let index = match known {
+            Some(index) => index,
+            None => {
+                tracing::info!(path = %self.path().display(), "indexes are made anew");
+                let (walked, index) = self.rebuild(&open, stats.bytes, interval, stats.last_append_ms)?;
+                if let Some(first) = first {
+                    *lock(&self.persisted) = Persisted::default();
+                    let walked = SegmentStats { first_append_ms: stats.first_append_ms, ..walked };
+                    if let Err(error) = self.write_indexes(first, &walked, &index, true) {
+                        tracing::warn!(%error, "indexes could not be written, they are made anew when needed");
+                    }
+                }
+                index
+            }
+        };
+        let index = Arc::new(index);
+        *in_memory = Some(CachedIndex { content: stats.content(), index: Arc::clone(&index) });
+        drop(in_memory);
+        self.pool.note_index(self.key, &open, index.memory());
+        Ok(index)
+    }
+
+    /// Computes statistics and indexes from the first `bytes` bytes of the file.
+    pub(crate) fn rebuild(
+        &self,
+        open: &OpenSegment,
+        bytes: u64,
+        interval: u64,
+        append_ms: i64,
+    ) -> Result<(SegmentStats, SegmentIndex), LogStoreError> {
+        let mut stats = SegmentStats::empty(self.base_offset);
+        let mut index = SegmentIndex::default();
+        let mut walk =
+            HeaderWalk::new(self.path(), open, 0, 0, bytes).expecting(self.base_offset).reading(64 << 10);
+        while let Some(found) = walk.next_waiting()? {
+            index.add(&mut stats, self.base_offset, &found.head, &found.header, interval, append_ms);
+        }
+        index.close(&stats, self.base_offset);
+        Ok((stats, index))
+    }
+}
+
+/// The first `len` bytes, if they are there and have this CRC-32 (`None`: a planted bug, no check). The file of a sealed
+/// segment must end there. That of an active one may be longer, if the node ended before it wrote the summary again.
+fn checked(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Option<Vec<u8>> {
+    if bytes.len() < len || sealed && bytes.len() > len {
+        return None;
+    }
+    bytes.truncate(len);
+    crc.is_none_or(|crc| crc32fast::hash(&bytes) == crc).then_some(bytes)
+}
+
+/// A file's content, or `None` where there is no such file.
+fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, LogStoreError> {
+    match disk.open(path, Access::Read) {
+        Ok(file) => file.read_all().map(Some).map_err(LogStoreError::io("read", path)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(LogStoreError::io("open", path)(error)),
+    }
+}

@@ -1,0 +1,135 @@
+//! The LRU cache of open segments, bounded by their number and by the memory of their indexes.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use super::{lock, mapped::OpenSegment};
+use crate::{disk::Disk, mutation::Mutation};
+
+/// How much a node keeps open for readers.
+#[derive(Clone, Copy, Debug)]
+pub struct PoolLimits {
+    /// Sealed segments with an open file and a map.
+    pub open_segments: usize,
+    /// Bytes of indexes of sealed segments in memory.
+    pub index_bytes: usize,
+}
+
+impl Default for PoolLimits {
+    fn default() -> Self {
+        Self { open_segments: 4096, index_bytes: 32 << 20 }
+    }
+}
+
+/// Gives access to the disk, and keeps the files, maps and indexes of sealed segments open for all logs of a node. The
+/// least recently used segment is closed first. A reader that still has a closed segment can go on using it.
+#[derive(Debug)]
+pub struct SegmentPool {
+    pub(super) disk: Arc<dyn Disk>,
+    limits: PoolLimits,
+    pub(super) next_key: AtomicU64,
+    open: Mutex<OpenSegments>,
+    mutation: OnceLock<Mutation>,
+}
+
+impl SegmentPool {
+    /// An empty pool.
+    pub fn new(disk: Arc<dyn Disk>, limits: PoolLimits) -> Arc<Self> {
+        Arc::new(Self {
+            disk,
+            limits,
+            next_key: AtomicU64::new(0),
+            open: Mutex::default(),
+            mutation: OnceLock::new(),
+        })
+    }
+
+    /// Sets the bug that a test plants.
+    pub(crate) fn plant(&self, bug: Mutation) {
+        // only the first recovery of a node sets it
+        _ = self.mutation.set(bug);
+    }
+
+    pub(crate) fn planted(&self, bug: Mutation) -> bool {
+        self.mutation.get().is_some_and(|planted| planted.planted(bug))
+    }
+
+    /// The disk.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
+    /// How many segments are open in the pool (the active ones are not in it).
+    pub fn open_segments(&self) -> usize {
+        lock(&self.open).by_key.len()
+    }
+
+    pub(super) fn find(&self, key: u64) -> Option<Arc<OpenSegment>> {
+        let mut open = lock(&self.open);
+        open.clock += 1;
+        let now = open.clock;
+        let (segment, age) = open.by_key.get_mut(&key)?;
+        let before = std::mem::replace(age, now);
+        let segment = Arc::clone(segment);
+        open.by_age.remove(&before);
+        open.by_age.insert(now, key);
+        Some(segment)
+    }
+
+    pub(super) fn insert(&self, key: u64, segment: Arc<OpenSegment>) {
+        self.remove(key);
+        let mut open = lock(&self.open);
+        open.clock += 1;
+        let now = open.clock;
+        open.index_bytes += segment.index_bytes();
+        open.by_key.insert(key, (segment, now));
+        open.by_age.insert(now, key);
+        self.shrink(&mut open, key);
+    }
+
+    pub(super) fn remove(&self, key: u64) {
+        let mut open = lock(&self.open);
+        if let Some((segment, age)) = open.by_key.remove(&key) {
+            open.by_age.remove(&age);
+            open.index_bytes = open.index_bytes.saturating_sub(segment.index_bytes());
+        }
+    }
+
+    /// Notes that the index of an open segment was read into memory.
+    pub(super) fn note_index(&self, key: u64, segment: &OpenSegment, bytes: usize) {
+        let mut open = lock(&self.open);
+        let before = segment.index_bytes.swap(bytes, Ordering::Relaxed);
+        if open.by_key.get(&key).is_some_and(|(pooled, _)| std::ptr::eq(&**pooled, segment)) {
+            open.index_bytes = open.index_bytes.saturating_sub(before) + bytes;
+            self.shrink(&mut open, key);
+        }
+    }
+
+    fn shrink(&self, open: &mut OpenSegments, newest: u64) {
+        while open.by_key.len() > self.limits.open_segments || open.index_bytes > self.limits.index_bytes {
+            let Some((age, key)) = open.by_age.first_key_value().map(|(age, key)| (*age, *key)) else {
+                return;
+            };
+            if key == newest {
+                return;
+            }
+            open.by_age.remove(&age);
+            if let Some((segment, _)) = open.by_key.remove(&key) {
+                open.index_bytes = open.index_bytes.saturating_sub(segment.index_bytes());
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct OpenSegments {
+    by_key: HashMap<u64, (Arc<OpenSegment>, u64)>,
+    by_age: BTreeMap<u64, u64>,
+    clock: u64,
+    index_bytes: usize,
+}

@@ -1,0 +1,177 @@
+//! Iterates over the batch headers of a segment's file.
+
+use std::path::PathBuf;
+
+use super::mapped::OpenSegment;
+use crate::{
+    BatchHeader, LogStoreError,
+    batch::{self, HEADER_BYTES},
+    disk::Waiting,
+};
+
+/// A batch that a walk has reached.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Found {
+    pub(crate) position: u64,
+    /// Entries of the segment before it.
+    pub(crate) ordinal: u32,
+    pub(crate) head: [u8; HEADER_BYTES],
+    pub(crate) header: BatchHeader,
+}
+
+/// Why a walk stopped.
+#[derive(Debug)]
+pub(crate) enum WalkError {
+    /// The next header is not in the page cache.
+    WouldWait,
+    Failed(LogStoreError),
+}
+
+impl From<LogStoreError> for WalkError {
+    fn from(error: LogStoreError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Reads the headers of a segment one after another. It reads pieces that are large enough for many small batches, and
+/// skips the contents of large ones.
+#[derive(Debug)]
+pub(crate) struct HeaderWalk<'a> {
+    path: PathBuf,
+    open: &'a OpenSegment,
+    position: u64,
+    ordinal: u32,
+    end: u64,
+    expected_offset: Option<i64>,
+    piece: usize,
+    buffer: Vec<u8>,
+    buffer_at: u64,
+    waiting: Waiting,
+}
+
+impl<'a> HeaderWalk<'a> {
+    /// A walk from the batch at `position`, which is number `ordinal` of its segment, up to `end`.
+    pub(crate) fn new(path: PathBuf, open: &'a OpenSegment, position: u64, ordinal: u32, end: u64) -> Self {
+        Self {
+            path,
+            open,
+            position,
+            ordinal,
+            end,
+            expected_offset: None,
+            piece: 4096,
+            buffer: Vec::new(),
+            buffer_at: 0,
+            waiting: Waiting::ForDisk,
+        }
+    }
+
+    /// Sets the base offset that the first batch must have.
+    pub(crate) fn expecting(mut self, offset: i64) -> Self {
+        self.expected_offset = Some(offset);
+        self
+    }
+
+    /// Sets the number of bytes to read at a time.
+    pub(crate) fn reading(mut self, piece: usize) -> Self {
+        self.piece = piece;
+        self
+    }
+
+    pub(crate) fn waiting(mut self, waiting: Waiting) -> Self {
+        self.waiting = waiting;
+        self
+    }
+
+    pub(crate) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// The next batch, `None` at the end.
+    pub(crate) fn next(&mut self) -> Result<Option<Found>, WalkError> {
+        if self.position >= self.end {
+            return Ok(None);
+        }
+        if self.position + HEADER_BYTES as u64 > self.end {
+            return Err(self.damaged("it ends inside of a header").into());
+        }
+        let mut head = [0; HEADER_BYTES];
+        head.copy_from_slice(self.slice(HEADER_BYTES)?);
+        let header = BatchHeader::parse(&head).map_err(|error| self.damaged(&error.to_string()))?;
+        if let Some(expected) = self.expected_offset
+            && header.base_offset != expected
+        {
+            return Err(self
+                .damaged(&format!("a batch begins at offset {}, expected was {expected}", header.base_offset))
+                .into());
+        }
+        if header.last_offset_delta < 0 || self.position + header.size() as u64 > self.end {
+            return Err(self.damaged("its last batch is not whole").into());
+        }
+        let found = Found { position: self.position, ordinal: self.ordinal, head, header };
+        self.position += header.size() as u64;
+        self.ordinal += header.entries();
+        self.expected_offset = Some(header.next_offset());
+        Ok(Some(found))
+    }
+
+    /// [`HeaderWalk::next`] for a walk that may wait for the disk.
+    pub(crate) fn next_waiting(&mut self) -> Result<Option<Found>, LogStoreError> {
+        self.next().map_err(|error| match error {
+            WalkError::Failed(error) => error,
+            WalkError::WouldWait => self.damaged("a walk that may wait would not"),
+        })
+    }
+
+    /// The bytes of the batch that was found last; checks its CRC.
+    pub(crate) fn body(&mut self, found: &Found) -> Result<&[u8], LogStoreError> {
+        let after = self.position;
+        self.position = found.position;
+        let size = found.header.size();
+        let checked = match self.slice(size) {
+            Ok(bytes) => batch::crc32c(&bytes[21..]) == found.header.crc,
+            Err(WalkError::Failed(error)) => return Err(error),
+            Err(WalkError::WouldWait) => false,
+        };
+        let error = (!checked).then(|| self.damaged("the checksum of a batch does not match"));
+        // also after an error, so that the walk can go on with the next batch
+        self.position = after;
+        if let Some(error) = error {
+            return Err(error);
+        }
+        let start = (found.position - self.buffer_at) as usize;
+        Ok(&self.buffer[start..start + size])
+    }
+
+    /// Bytes at the current position, read from the file if they are not in the buffer.
+    pub(super) fn slice(&mut self, len: usize) -> Result<&[u8], WalkError> {
+        let (start, end) = (self.position, self.position + len as u64);
+        if start < self.buffer_at || end > self.buffer_at + self.buffer.len() as u64 {
+            let wanted = (self.end - start).min(self.piece.max(len) as u64) as usize;
+            self.buffer.resize(wanted, 0);
+            self.buffer_at = start;
+            let read = match self.waiting {
+                Waiting::ForDisk => self.open.file.read_at(&mut self.buffer, start),
+                Waiting::Never => match self.open.file.read_resident_at(&mut self.buffer, start) {
+                    Ok(true) => Ok(wanted),
+                    Ok(false) => {
+                        self.buffer.clear();
+                        return Err(WalkError::WouldWait);
+                    }
+                    Err(error) => Err(error),
+                },
+            };
+            let read = read.map_err(LogStoreError::io("read", &self.path))?;
+            self.buffer.truncate(read);
+            if read < len {
+                return Err(self.damaged("bytes that were promised are missing").into());
+            }
+        }
+        let at = (start - self.buffer_at) as usize;
+        Ok(&self.buffer[at..at + len])
+    }
+
+    pub(crate) fn damaged(&self, reason: &str) -> LogStoreError {
+        LogStoreError::Corrupt { path: self.path.clone(), position: self.position, reason: reason.to_owned() }
+    }
+}
