@@ -2,6 +2,7 @@
 
 use std::{io, path::Path};
 
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use uuid::Uuid;
 
 use crate::{
@@ -122,9 +123,5 @@ fn partition_metadata(topic_id: Uuid) -> String {
 
 /// A UUID as Kafka writes it: URL-safe base64 without padding.
 pub fn kafka_uuid(id: Uuid) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let bits = id.as_u128();
-    let digit = |place: u32| char::from(DIGITS[(bits >> place & 63) as usize]);
-    let last = char::from(DIGITS[(bits << 4 & 63) as usize]);
-    (0..21).map(|index| digit(122 - 6 * index)).chain([last]).collect()
+    URL_SAFE_NO_PAD.encode(id.as_bytes())
 }
