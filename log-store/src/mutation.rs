@@ -30,8 +30,19 @@ pub enum Mutation {
     NothingRescued,
 }
 
-impl Mutation {
-    pub(crate) fn planted(self, bug: Self) -> bool {
-        cfg!(feature = "mutants") && self == bug
-    }
+/// Whether `$mutation` is the bug `$bug`. Without the feature `mutants` this is `false`, and evaluates nothing.
+#[cfg(feature = "mutants")]
+macro_rules! planted {
+    ($mutation:expr, $bug:ident) => {
+        $mutation == $crate::mutation::Mutation::$bug
+    };
 }
+#[cfg(not(feature = "mutants"))]
+macro_rules! planted {
+    ($mutation:expr, $bug:ident) => {{
+        // Never called: it only keeps the operand from being reported as unused.
+        let _ = || $mutation;
+        false
+    }};
+}
+pub(crate) use planted;

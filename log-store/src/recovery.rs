@@ -60,6 +60,7 @@ use std::{
     sync::Arc,
 };
 
+pub use self::spill::forget as forget_rescued;
 use self::{history::History, redo::Redo, ring::Ring};
 pub use crate::error::doctor;
 use crate::{
@@ -67,6 +68,7 @@ use crate::{
     config::LogConfig,
     data_directory::DataDirectory,
     disk::{Access, Disk},
+    mutation::planted,
     wal::{
         self, WalOptions, WalPosition, WalReader, WalWriter,
         checkpoint::{CHECKPOINT, Checkpoint, DamagedGroup},
@@ -74,7 +76,6 @@ use crate::{
     },
 };
 
-pub use self::spill::forget as forget_rescued;
 #[doc(hidden)]
 pub use crate::mutation::Mutation;
 pub use crate::partition_files::remove_partition_directory;
@@ -180,7 +181,7 @@ pub fn recover(
     }
     let damaged = before.map(|checkpoint| checkpoint.damaged).unwrap_or_default();
     let mut redo = Redo::new(disk, &data, &history);
-    if damaged.is_empty() && !mutation.planted(Mutation::ForeignDirectoriesKept) {
+    if damaged.is_empty() && !planted!(mutation, ForeignDirectoriesKept) {
         redo.clear_data_directory()?;
     }
     let different = match &mut rounds {

@@ -76,6 +76,7 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
+        tuning: Default::default(),
         settings: Default::default(),
         cluster_id: None,
         cluster: None,

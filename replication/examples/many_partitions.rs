@@ -40,6 +40,7 @@ fn options(dir: &Path) -> NodeOptions {
         log_defaults: LogConfig::default(),
         internal_topics: &[],
         open_segments: 4096,
+        tuning: Default::default(),
         settings: Default::default(),
         cluster_id: None,
         cluster: None,

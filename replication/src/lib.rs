@@ -27,6 +27,16 @@
 //! 3. A leader is judged by its progress, not by its node's heartbeat (`progress`).
 //! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
 
+/// Statements that exist only in this crate's tests: planted bugs and simulated faults.
+#[cfg(test)]
+macro_rules! test_hook {
+    ($($statements:tt)*) => { $($statements)* };
+}
+#[cfg(not(test))]
+macro_rules! test_hook {
+    ($($statements:tt)*) => {};
+}
+
 mod cleaner;
 pub mod cluster;
 mod context;
@@ -65,7 +75,7 @@ pub use log_store::{log::Waiting, recovery::Progress};
 pub use membership::health::{Assessment, NodeFault, PartitionName};
 pub use membership::heartbeat::Leader;
 pub use node::Node;
-pub use options::{ClusterOptions, NodeOptions};
+pub use options::{ClusterOptions, NodeOptions, Tuning};
 pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
 pub use partition::producers::Question;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};

@@ -38,6 +38,7 @@ pub struct NodeOptions {
     pub internal_topics: &'static [&'static str],
     /// Largest number of closed segments that are kept open for reading.
     pub open_segments: usize,
+    pub tuning: Tuning,
     /// Static values of [`crate::cluster::placement::NODE_SETTINGS`].
     pub settings: Configs,
     /// The only cluster to which the node may belong. A new cluster gets this ID, and needs all its seeds.
@@ -102,5 +103,29 @@ impl ClusterOptions {
     pub(crate) fn replica(&self) -> ReplicaId {
         let place = self.founders().iter().position(|founder| *founder == self.address);
         ReplicaId(place.unwrap_or(0) as u64 + 1)
+    }
+}
+
+/// Thresholds that are not settings. A server uses the defaults; tests lower them to reach rare paths sooner.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// A follower rests when it had nothing to do for so long, or up to twice as long. In simulations that is to happen all the time.
+    pub(crate) hibernate_after: Duration,
+    /// A node that was not busy for this time counts as idle, and the write-ahead log gives up files. If producers come back
+    /// earlier, they find the ring as large as before.
+    pub(crate) idle_after: Duration,
+    /// The state is saved again once the log has grown by so many entries and so many bytes.
+    pub(crate) producer_snapshot_entries: u64,
+    pub(crate) producer_snapshot_bytes: u64,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            hibernate_after: Duration::from_secs(10),
+            idle_after: Duration::from_secs(30),
+            producer_snapshot_entries: 256,
+            producer_snapshot_bytes: 1 << 20,
+        }
     }
 }

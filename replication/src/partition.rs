@@ -471,8 +471,9 @@ impl Partition {
             let marks = lock(&self.marks);
             (marks.alone, marks.leading)
         };
-        #[cfg(test)]
-        let is_alone = is_alone || planted::has(Bug::ProducersEndedAlone);
+        test_hook! {
+            let is_alone = is_alone || planted::has(Bug::ProducersEndedAlone);
+        }
         if is_alone {
             return ticket.fail(&error);
         }

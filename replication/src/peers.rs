@@ -478,9 +478,10 @@ impl Wire {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
                 check_sender(&request.vote)?;
-                #[cfg(test)]
-                if self.rejects_entries_of.load(Ordering::Relaxed) == replica.0 {
-                    return Err(Failure::Unreachable("planted".to_owned()));
+                test_hook! {
+                    if self.rejects_entries_of.load(Ordering::Relaxed) == replica.0 {
+                        return Err(Failure::Unreachable("planted".to_owned()));
+                    }
                 }
                 replicas
                     .append(replica, request, |partition| {
@@ -642,9 +643,10 @@ impl Transport for Wire {
         let kind = if before { PRE_VOTE } else { VOTE };
         let body = codec::put_vote_request(&request);
         async move {
-            #[cfg(test)]
-            if self.delays_votes.load(Ordering::Relaxed) {
-                tokio::time::sleep(Duration::from_millis(120)).await;
+            test_hook! {
+                if self.delays_votes.load(Ordering::Relaxed) {
+                    tokio::time::sleep(Duration::from_millis(120)).await;
+                }
             }
             self.ask_replica(peer, kind, Ok(body), SHORT, codec::get_voted).await
         }

@@ -36,7 +36,7 @@ use uuid::Uuid;
 
 use crate::{
     Acks, AppendResult, Completion, CompletionQueue, FetchWaiter, Isolation, Node, NodeOptions, Partition,
-    ReplicationError, Waiting,
+    ReplicationError, Tuning, Waiting,
     metadata::{BrokerInfo, MetadataError, NewTopic},
     partition::{PartitionSetup, replicas::Fate},
     raft::{entry::TypeConfig, log::RaftLog, state_machine::StateMachine},
@@ -60,6 +60,13 @@ impl Clock {
         self.0.fetch_add(ms, Ordering::Relaxed);
     }
 }
+
+const TUNING: Tuning = Tuning {
+    hibernate_after: Duration::from_millis(200),
+    idle_after: Duration::from_millis(500),
+    producer_snapshot_entries: 8,
+    producer_snapshot_bytes: 0,
+};
 
 pub(crate) fn options(dir: &Path, clock: &Clock) -> NodeOptions {
     options_on(Arc::new(RealDisk), dir, clock)
@@ -92,6 +99,7 @@ pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> Node
         log_defaults: LogConfig::default(),
         internal_topics: &["__consumer_offsets"],
         open_segments: 64,
+        tuning: TUNING,
         settings: Default::default(),
         cluster_id: None,
         cluster: None,

@@ -17,7 +17,7 @@ use crate::{
     config::LogConfig,
     disk::Access,
     leader_epochs,
-    mutation::Mutation,
+    mutation::planted,
     partition_files::{is_partition_file, parse_name, remove_file},
     segment::{HeaderWalk, OpenSegment, Segment, SegmentIndex, SegmentPool, raft_file::SegmentStats},
     unclaimed::set_segment_aside,
@@ -192,7 +192,7 @@ impl Log {
                 && target.bytes.is_none_or(|bytes| stats.bytes <= bytes)
                 && stats.end_offset <= target.end_offset
         };
-        let trusted = self.pool.planted(Mutation::SummaryTrusted);
+        let trusted = planted!(self.pool.mutation(), SummaryTrusted);
         let summary = raft.summary.filter(|summary| trusted || fits(&summary.stats));
         let mut doubtful = raft.summary.is_some() && summary.is_none();
         let mut stats = SegmentStats::empty(base_offset);

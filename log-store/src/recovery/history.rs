@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use super::{Progress, RecoveryOptions};
 use crate::{
     BatchHeader, GroupState, GroupStates, LogEnd, LogStoreError, ReplicaId, WalRecord,
-    mutation::Mutation,
+    mutation::{Mutation, planted},
     wal::{WalReader, checkpoint::Checkpoint},
 };
 
@@ -47,7 +47,7 @@ pub(super) struct ReplicaHistory {
 impl ReplicaHistory {
     /// Whether the batch in record `number` of the history was not cut off later.
     pub(super) fn survives(&self, number: u64, index: u64, mutation: Mutation) -> bool {
-        if mutation.planted(Mutation::OnlyAfterTheLastCut) {
+        if planted!(mutation, OnlyAfterTheLastCut) {
             return self.cuts.iter().all(|(cut, _)| *cut < number);
         }
         self.broken.is_none() && self.cuts.iter().all(|(cut, from)| *cut < number || index < *from)
@@ -98,7 +98,7 @@ impl History {
             (options.progress)(Progress::Reading(bytes));
         }
         for state in history.states.iter_mut() {
-            if !options.mutation.planted(Mutation::ClampForgotten) {
+            if !planted!(options.mutation, ClampForgotten) {
                 state.clamp(state.committed, state.log_start);
             }
         }

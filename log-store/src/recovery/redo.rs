@@ -21,7 +21,7 @@ use crate::{
     data_directory::{DataDirectory, META},
     disk::{Access, Advice, Disk, DiskFile},
     error::doctor,
-    mutation::Mutation,
+    mutation::{Mutation, planted},
     partition_files::{
         is_directory_of, is_missing, is_partition_file, is_partition_name, remove_partition_directory,
         write_partition_metadata,
@@ -132,11 +132,11 @@ impl<'a> Redo<'a> {
         self.write_rescued(options.mutation)?;
         let mut different = self.compare(rounds, options)?;
         different.extend(self.rescued.keys());
-        if options.mutation.planted(Mutation::HeadsNotCompared) {
+        if planted!(options.mutation, HeadsNotCompared) {
             different.retain(|replica| self.rescued.contains_key(replica));
         }
         self.write_batches(&different, Access::Write, rounds, options)?;
-        if !options.mutation.planted(Mutation::CutTailsKept) {
+        if !planted!(options.mutation, CutTailsKept) {
             self.remove_cut_tails();
         }
         Ok(different)
@@ -377,7 +377,7 @@ impl<'a> Redo<'a> {
     pub(super) fn mark_unsynced(&self, groups: &[RecoveredGroup], mutation: Mutation) -> Vec<Arc<Segment>> {
         let logs: HashMap<_, _> =
             groups.iter().filter_map(|group| Some((group.state.replica, group.log.as_ref().ok()?))).collect();
-        if mutation.planted(Mutation::MarkedSynced) {
+        if planted!(mutation, MarkedSynced) {
             return Vec::new();
         }
         self.touched
@@ -397,17 +397,17 @@ impl<'a> Redo<'a> {
         options: &mut RecoveryOptions<'_>,
     ) -> Result<WalWriter, LogStoreError> {
         let mutation = options.mutation;
-        if mutation.planted(Mutation::CheckpointBeforeSegments) {
+        if planted!(mutation, CheckpointBeforeSegments) {
             let ring = Ring::prepare(self.disk, &mut wal_options)?;
             checkpoint.position.file = ring.first();
             checkpoint.write(self.disk, self.data)?;
         }
         (options.progress)(Progress::Syncing);
         self.sync(mutation)?;
-        if mutation.planted(Mutation::MetaFirst) {
+        if planted!(mutation, MetaFirst) {
             directory.finish_first_start()?;
         }
-        let ring = if mutation.planted(Mutation::RingNotMadeFirst) {
+        let ring = if planted!(mutation, RingNotMadeFirst) {
             checkpoint.write(self.disk, self.data)?;
             directory.finish_first_start()?;
             Ring::prepare(self.disk, &mut wal_options)?
@@ -485,7 +485,7 @@ impl<'a> Redo<'a> {
 
     /// Saves the batches in the rounds of replicas that cannot be written.
     pub(super) fn rescue(&mut self, rounds: &mut WalReader, mutation: Mutation) -> Result<(), LogStoreError> {
-        if self.unwritten.is_empty() || mutation.planted(Mutation::NothingRescued) {
+        if self.unwritten.is_empty() || planted!(mutation, NothingRescued) {
             return Ok(());
         }
         let mut kept: BTreeMap<ReplicaId, Vec<WalRecord>> = BTreeMap::new();
@@ -575,9 +575,9 @@ impl<'a> Redo<'a> {
         let dir = &self.dirs[&state.replica];
         self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
         let known = self.history.replicas.get(&state.replica);
-        let placed_is_kept = !mutation.planted(Mutation::PlacedDirectoriesEmptied);
+        let placed_is_kept = !planted!(mutation, PlacedDirectoriesEmptied);
         if known.is_some_and(|known| known.new && !(known.placed && placed_is_kept))
-            && !mutation.planted(Mutation::NewDirectoriesKept)
+            && !planted!(mutation, NewDirectoriesKept)
         {
             let name = state.directory();
             match writer_of(self.disk, dir)? {
@@ -721,7 +721,7 @@ impl<'a> Redo<'a> {
         if self.rescued.contains_key(&state.replica) {
             return None;
         }
-        if mutation.planted(Mutation::WalkSkipped) {
+        if planted!(mutation, WalkSkipped) {
             return Some(state.end);
         }
         let known = self.history.replicas.get(&state.replica)?;
@@ -748,7 +748,7 @@ impl<'a> Redo<'a> {
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
             }
         }
-        if mutation.planted(Mutation::DirectoriesNotSynced) {
+        if planted!(mutation, DirectoriesNotSynced) {
             return Ok(());
         }
         let touched: BTreeSet<_> = self.touched.keys().map(|(replica, _)| replica).collect();
@@ -770,7 +770,7 @@ fn write(
     if slices.is_empty() {
         return Ok(());
     }
-    if mutation.planted(Mutation::EqualBytesSkipped) {
+    if planted!(mutation, EqualBytesSkipped) {
         let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
         let mut there = vec![0; bytes.len()];
         if file.read_at(&mut there, position).is_ok_and(|read| read == bytes.len()) && there == bytes {

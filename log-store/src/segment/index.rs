@@ -18,7 +18,7 @@ use crate::{
     BatchHeader, LogId, LogStoreError,
     batch::HEADER_BYTES,
     disk::{Access, Disk},
-    mutation::Mutation,
+    mutation::planted,
     partition_files::remove_file,
 };
 
@@ -210,7 +210,7 @@ impl Segment {
         let sums = summary.sums;
         let read = |extension: &str, entries: u32, entry_bytes: usize, crc: u32| {
             let bytes = read_file(&*self.pool.disk, &self.file(extension))?.unwrap_or_default();
-            let crc = (!self.pool.planted(Mutation::IndexTrusted)).then_some(crc);
+            let crc = (!planted!(self.pool.mutation(), IndexTrusted)).then_some(crc);
             Ok::<_, LogStoreError>(checked(bytes, entries as usize * entry_bytes, crc, summary.sealed))
         };
         let offsets = read("index", sums.offset_entries, OFFSET_ENTRY_BYTES, sums.offset_crc)?;

@@ -55,8 +55,8 @@ impl SegmentPool {
         _ = self.mutation.set(bug);
     }
 
-    pub(crate) fn planted(&self, bug: Mutation) -> bool {
-        self.mutation.get().is_some_and(|planted| planted.planted(bug))
+    pub(crate) fn mutation(&self) -> Mutation {
+        self.mutation.get().copied().unwrap_or_default()
     }
 
     /// The disk.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Segment, lock, mapped::OpenSegment, walk::HeaderWalk};
-use crate::{LogStoreError, disk::Access, mutation::Mutation, partition_files::is_missing};
+use crate::{LogStoreError, disk::Access, mutation::planted, partition_files::is_missing};
 
 /// Bytes of such batches to write again at a time.
 const FOUND_PIECE: usize = 1 << 20;
@@ -52,7 +52,7 @@ impl Segment {
             Err(error) => return Err(error),
         };
         self.sync_bytes(&open)?;
-        if self.unnamed.load(Ordering::SeqCst) && !self.pool.planted(Mutation::PlacedNamesNotSynced) {
+        if self.unnamed.load(Ordering::SeqCst) && !planted!(self.pool.mutation(), PlacedNamesNotSynced) {
             for dir in [Some(&*self.dir), self.dir.parent()].into_iter().flatten() {
                 match self.pool.disk.sync_dir(dir) {
                     // the partition was dropped meanwhile
@@ -179,7 +179,7 @@ impl Segment {
     /// Writes some of the batches again that recovery found; `false` if there were none left that begin before `end`.
     fn write_found_piece(&self, end: u64) -> Result<bool, LogStoreError> {
         let mut found = lock(&self.found);
-        if found.start >= found.end.min(end) || self.pool.planted(Mutation::EqualBytesSkipped) {
+        if found.start >= found.end.min(end) || planted!(self.pool.mutation(), EqualBytesSkipped) {
             return Ok(false);
         }
         let path = self.path();

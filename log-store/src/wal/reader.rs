@@ -15,7 +15,7 @@ use super::{
 use crate::{
     LogStoreError, RecordBatch,
     disk::{Access, Disk, DiskFile},
-    mutation::Mutation,
+    mutation::{Mutation, planted},
 };
 
 /// A round as it was read: its records, and the place of its payload in the file.
@@ -153,7 +153,7 @@ impl WalReader {
         after: WalPosition,
         mutation: Mutation,
     ) -> Result<Self, LogStoreError> {
-        let believed_unsynced = mutation.planted(Mutation::LogBelievedUnsynced);
+        let believed_unsynced = planted!(mutation, LogBelievedUnsynced);
         let mut files = Vec::new();
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
@@ -194,7 +194,7 @@ impl WalReader {
         }
         Ok(Self {
             dir: dir.to_owned(),
-            salt: Salt { value: salt, any: mutation.planted(Mutation::OldSaltBelieved) },
+            salt: Salt { value: salt, any: planted!(mutation, OldSaltBelieved) },
             mutation,
             files,
             window: None,
@@ -255,7 +255,7 @@ impl WalReader {
             }
         }
         self.is_read = true;
-        if !self.mutation.planted(Mutation::LaterRoundIgnored) {
+        if !planted!(self.mutation, LaterRoundIgnored) {
             self.check_nothing_later()?;
         }
         Ok(None)

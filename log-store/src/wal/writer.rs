@@ -20,7 +20,7 @@ use super::{
 use crate::{
     BatchHeader, LogStoreError,
     disk::{Access, Disk, DiskFile, temporary_name},
-    mutation::Mutation,
+    mutation::planted,
     sys,
 };
 
@@ -308,7 +308,7 @@ impl WalWriter {
             found.and_then(Option::take).unwrap_or_else(|| panic!("{} is gone", file_name(number)))
         };
         let current = take(end.file);
-        if !reader.mutation.planted(Mutation::LastRoundNotRewritten)
+        if !planted!(reader.mutation, LastRoundNotRewritten)
             && let Some((position, round)) = reader.last_round()?
         {
             let mut pages = sys::pages(round.len());

@@ -8,9 +8,6 @@ use tokio::sync::mpsc;
 
 use crate::{FetchWaiter, ReplicationError, context::NodeContext};
 
-/// A follower rests when it had nothing to do for so long, or up to twice as long. In simulations that is to happen all the time.
-const REST_AFTER: Duration = Duration::from_millis(if cfg!(test) { 200 } else { 10_000 });
-
 /// When so many have gone to rest, their memory is given back to the system.
 const MANY_RESTED: usize = 100;
 
@@ -51,8 +48,11 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
 
 /// Lets idle followers rest, as long as the node exists.
 pub(crate) async fn rest_followers(context: Weak<NodeContext>) {
+    let Some(interval) = context.upgrade().map(|context| context.options.tuning.hibernate_after) else {
+        return;
+    };
     loop {
-        tokio::time::sleep(REST_AFTER).await;
+        tokio::time::sleep(interval).await;
         let Some(replicas) = context.upgrade().map(|context| Arc::clone(&context.replicas)) else { return };
         if replicas.rest_idle().await >= MANY_RESTED {
             tokio::task::spawn_blocking(log_store::sys::return_free_memory);

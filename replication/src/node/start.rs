@@ -138,6 +138,7 @@ impl Unopened {
             space: Arc::clone(&space),
             monotonic: Arc::clone(&options.monotonic),
             synced: Arc::clone(&options.synced),
+            tuning: options.tuning,
             faults,
         })
         .map_err(|error| ReplicationError::Storage(format!("threads of the flusher: {error}")))?;

@@ -569,9 +569,10 @@ impl Partition {
         at: Boundary,
         told: Option<Bytes>,
     ) -> Result<(), ReplicationError> {
-        #[cfg(test)]
-        if planted::has(Bug::ProducersNotKept) {
-            return Ok(());
+        test_hook! {
+            if planted::has(Bug::ProducersNotKept) {
+                return Ok(());
+            }
         }
         let (sender, kept) = oneshot::channel();
         let this = Arc::clone(self);
@@ -604,9 +605,10 @@ impl Partition {
     /// The last snapshot, with the producers' state, for another replica.
     pub(crate) fn snapshot_to_send(&self) -> Result<Option<SnapshotContents>, ReplicationError> {
         let Some(mut snapshot) = self.snapshot() else { return Ok(None) };
-        #[cfg(test)]
-        if planted::has(Bug::SnapshotWithoutProducers) {
-            return Ok(Some(snapshot));
+        test_hook! {
+            if planted::has(Bug::SnapshotWithoutProducers) {
+                return Ok(Some(snapshot));
+            }
         }
         if let Some(log_id) = snapshot.log_id {
             let at = Boundary { log_id, next_offset: snapshot.next_offset };

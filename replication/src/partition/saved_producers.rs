@@ -18,20 +18,17 @@ use super::{Boundary, Partition, Role, recover::boundary_at};
 #[cfg(test)]
 use crate::tests::planted::{self, Bug};
 use crate::{
-    lock,
+    Tuning, lock,
     storage::background::{Files, Job},
 };
 
-/// The state is saved again once the log has grown by so many entries and so many bytes.
-const ENTRIES: u64 = if cfg!(test) { 8 } else { 256 };
-const BYTES: u64 = if cfg!(test) { 0 } else { 1 << 20 };
-
 impl Partition {
     /// A job that saves the present state, if that is due. It runs after a checkpoint in which the log ends at `end`.
-    pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>) -> Option<Job> {
-        #[cfg(test)]
-        if planted::has(Bug::ProducersNotKept) {
-            return None;
+    pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>, tuning: &Tuning) -> Option<Job> {
+        test_hook! {
+            if planted::has(Bug::ProducersNotKept) {
+                return None;
+            }
         }
         let mut marks = lock(&self.marks);
         let applied = marks.applied.filter(|applied| Some(*applied) <= end)?;
@@ -39,7 +36,9 @@ impl Partition {
         let is_whole =
             matches!(marks.role, Role::Serving | Role::Waiting | Role::Stopping) && !self.is_broken();
         let saved = marks.producers_saved;
-        if !is_whole || applied.index < saved + ENTRIES || !(BYTES..).contains(&self.log().bytes_after(saved))
+        if !is_whole
+            || applied.index < saved + tuning.producer_snapshot_entries
+            || self.log().bytes_after(saved) < tuning.producer_snapshot_bytes
         {
             return None;
         }

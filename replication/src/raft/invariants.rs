@@ -199,9 +199,10 @@ impl Invariants {
 
     /// Checks an entry that was appended or read back. `checksum` is that of its content.
     pub(crate) fn entry(&mut self, log_id: LogId, checksum: u32) -> Result<(), Violation> {
-        #[cfg(test)]
-        if self.gaps_allowed {
-            return Ok(());
+        test_hook! {
+            if self.gaps_allowed {
+                return Ok(());
+            }
         }
         let at = match self.checksums.front() {
             // its checksum was already dropped
@@ -229,9 +230,10 @@ impl Invariants {
 
     /// Checks the report that everything up to `last` is durable.
     pub(crate) fn told(&mut self, last: LogId) -> Result<(), Violation> {
-        #[cfg(test)]
-        if self.gaps_allowed {
-            return Ok(());
+        test_hook! {
+            if self.gaps_allowed {
+                return Ok(());
+            }
         }
         match self.told.replace(last) {
             Some(before) if last < before => Err(Violation::ToldOutOfOrder { last: before, next: last }),
@@ -283,9 +285,10 @@ impl Invariants {
 
     /// Checks an entry that is about to be applied.
     pub(crate) fn apply(&mut self, next: LogId) -> Result<(), Violation> {
-        #[cfg(test)]
-        if self.gaps_allowed {
-            return Ok(());
+        test_hook! {
+            if self.gaps_allowed {
+                return Ok(());
+            }
         }
         if let Some(last) = self.applied
             && (next.index != last.index + 1 || next.term < last.term)

@@ -94,9 +94,10 @@ impl RaftLog {
 
     fn stored(&self, entry: RaftEntry) -> (Entry, Option<crate::partition::completion::Ticket>) {
         let log_id = from_raft(&entry.log_id);
-        #[cfg(test)]
-        if self.blank_as_batch && matches!(entry.payload, Payload::Blank) {
-            return (Entry::Batch { log_id, batch: crate::tests::one_record_batch() }, None);
+        test_hook! {
+            if self.blank_as_batch && matches!(entry.payload, Payload::Blank) {
+                return (Entry::Batch { log_id, batch: crate::tests::one_record_batch() }, None);
+            }
         }
         match entry.payload {
             Payload::Batch { batch, ticket } => (Entry::Batch { log_id, batch }, ticket),
@@ -403,10 +404,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             return Ok(());
         }
         let end = log.truncate_after(after).map_err(|error| self.failed(error))?;
-        #[cfg(test)]
-        if planted::has(Bug::CutForgotten) {
-            self.partition.cut(end.last, end.next_offset);
-            return Ok(());
+        test_hook! {
+            if planted::has(Bug::CutForgotten) {
+                self.partition.cut(end.last, end.next_offset);
+                return Ok(());
+            }
         }
         let (sender, receiver) = oneshot::channel();
         self.push(Work::record(
@@ -425,20 +427,22 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             return Ok(());
         }
         let beyond = log.last_log_id().is_none_or(|last| upto.index > last.index);
-        #[cfg(test)]
-        if beyond && self.blank_as_batch {
-            // the suite purges batches beyond the end, which is only allowed if a snapshot covers them
-            let next_offset = log.next_offset();
-            let replica = self.partition.replica();
-            let (sender, receiver) = oneshot::channel();
-            let files = log.install(upto, next_offset).map_err(|error| self.failed(error))?;
-            let record =
-                WalRecord::Installed { replica, log_id: upto, snapshot: Default::default(), next_offset };
-            self.push(Work::record(record, AfterDurable::Remove(files, sender)));
-            return receiver.await.map_err(io::Error::other);
+        test_hook! {
+            if beyond && self.blank_as_batch {
+                // the suite purges batches beyond the end, which is only allowed if a snapshot covers them
+                let next_offset = log.next_offset();
+                let replica = self.partition.replica();
+                let (sender, receiver) = oneshot::channel();
+                let files = log.install(upto, next_offset).map_err(|error| self.failed(error))?;
+                let record =
+                    WalRecord::Installed { replica, log_id: upto, snapshot: Default::default(), next_offset };
+                self.push(Work::record(record, AfterDurable::Remove(files, sender)));
+                return receiver.await.map_err(io::Error::other);
+            }
         }
-        #[cfg(test)]
-        let beyond = beyond && !self.purges_beyond_end;
+        test_hook! {
+            let beyond = beyond && !self.purges_beyond_end;
+        }
         if beyond && log.size() > 0 && !self.may_purge_beyond_end(upto) {
             self.partition.fail("openraft wanted to purge a log beyond its end");
             return Err(io::Error::other(format!("purge to {upto:?} above the end {:?}", log.last_log_id())));

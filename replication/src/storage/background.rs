@@ -32,7 +32,7 @@ use log_store::{
     },
 };
 
-use super::flusher::{CALM, Fatal, Indispensable};
+use super::flusher::{Fatal, Indispensable};
 use crate::{Partition, lock, wait, wait_for};
 
 /// Bytes that the node writes between a segment's first unsynced byte and its sync. Each sync of a file that grew costs a
@@ -133,6 +133,7 @@ struct Dirty {
 }
 
 struct Syncing {
+    idle_after: Duration,
     /// The syncer's list of dirty segments, sorted by when they are due.
     dirty: VecDeque<Dirty>,
     written: u64,
@@ -162,8 +163,9 @@ struct Syncing {
 }
 
 impl Syncing {
-    fn new() -> Self {
+    fn new(idle_after: Duration) -> Self {
         Self {
+            idle_after,
             dirty: VecDeque::new(),
             written: 0,
             looked: Instant::now(),
@@ -194,7 +196,7 @@ impl Syncing {
         if passed >= LOOK {
             let before = self.busy;
             self.busy = (self.written - self.written_then) as f64 > BUSY as f64 * passed.as_secs_f64();
-            if self.busy && !before && self.load.is_none_or(|(ended, _)| ended.elapsed() >= CALM) {
+            if self.busy && !before && self.load.is_none_or(|(ended, _)| ended.elapsed() >= self.idle_after) {
                 self.written_before_load = self.written_then;
             }
             if before && !self.busy {
@@ -276,6 +278,7 @@ impl Files {
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
         damaged: Vec<DamagedGroup>,
+        idle_after: Duration,
         fatal: Fatal,
     ) -> std::io::Result<Arc<Self>> {
         let files = Arc::new(Self {
@@ -283,7 +286,7 @@ impl Files {
             data_dir,
             damaged: Mutex::new(damaged),
             fatal,
-            syncing: Mutex::new(Syncing::new()),
+            syncing: Mutex::new(Syncing::new(idle_after)),
             sync: Condvar::new(),
             rested: OnceLock::new(),
             jobs: Mutex::default(),
@@ -338,9 +341,10 @@ impl Files {
 
     /// Queues a job.
     pub(crate) fn add(&self, job: Job) {
-        #[cfg(test)]
-        if self.at_once.load(std::sync::atomic::Ordering::Relaxed) {
-            return self.run(job);
+        test_hook! {
+            if self.at_once.load(std::sync::atomic::Ordering::Relaxed) {
+                return self.run(job);
+            }
         }
         lock(&self.jobs).queue.push_back(job);
         self.job.notify_one();
@@ -433,7 +437,10 @@ impl Files {
     pub(crate) fn last_load(&self) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
         let is_busy = syncing.is_busy();
-        syncing.load.filter(|(ended, _)| !is_busy && ended.elapsed() < CALM).map(|(_, bytes)| bytes)
+        syncing
+            .load
+            .filter(|(ended, _)| !is_busy && ended.elapsed() < syncing.idle_after)
+            .map(|(_, bytes)| bytes)
     }
 
     /// Tells the syncer whether the flusher is waiting for the checkpoint that is being written, or for the file of the
@@ -655,9 +662,10 @@ impl Files {
 
     fn write_checkpoint(&self, request: &Request, dirty: &[Arc<Segment>]) -> Result<bool, LogStoreError> {
         request.touched.iter().for_each(|partition| write_indexes(partition));
-        #[cfg(test)]
-        if self.checkpoint_first.load(std::sync::atomic::Ordering::SeqCst) {
-            request.checkpoint.write(&*self.disk, &self.data_dir)?;
+        test_hook! {
+            if self.checkpoint_first.load(std::sync::atomic::Ordering::SeqCst) {
+                request.checkpoint.write(&*self.disk, &self.data_dir)?;
+            }
         }
         sync_segments(&*self.disk, &self.data_dir, dirty, |segment| self.write_back(segment))?;
         match request.checkpoint.write(&*self.disk, &self.data_dir) {

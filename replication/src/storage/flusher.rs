@@ -62,14 +62,10 @@ pub(crate) use self::{
 };
 use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer};
 use super::{background::Files, lane::Lane, space::Space};
-use crate::{Partition, lock};
+use crate::{Partition, Tuning, lock};
 
 /// How long to wait after a failed attempt to make a file of the ring or a checkpoint.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
-
-/// A node that was not busy for this time counts as idle, and the write-ahead log gives up files. If producers come back
-/// earlier, they find the ring as large as before.
-pub(crate) const CALM: Duration = Duration::from_millis(if cfg!(test) { 500 } else { 30_000 });
 
 /// The write-ahead log, and the state that is durable in it. Used by one thread at a time.
 struct Durable {
@@ -106,6 +102,7 @@ pub(crate) struct FlusherSetup {
     pub(crate) space: Arc<Space>,
     pub(crate) monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
     pub(crate) synced: Arc<dyn Fn(Duration) + Send + Sync>,
+    pub(crate) tuning: Tuning,
     pub(crate) faults: Faults,
 }
 
@@ -121,6 +118,7 @@ pub(crate) struct Flusher {
     space: Arc<Space>,
     monotonic: Arc<dyn Fn() -> Duration + Send + Sync>,
     synced: Arc<dyn Fn(Duration) + Send + Sync>,
+    tuning: Tuning,
     faults: Faults,
     round_bytes: usize,
     max_record_bytes: usize,
@@ -169,6 +167,7 @@ impl Flusher {
             space,
             monotonic,
             synced,
+            tuning,
             faults,
         } = setup;
         let options = wal.options();
@@ -193,10 +192,11 @@ impl Flusher {
             room: Condvar::new(),
             lanes: Mutex::default(),
             partitions: Mutex::default(),
-            files: Files::start(disk, data_dir, damaged, Arc::clone(&faults.fatal))?,
+            files: Files::start(disk, data_dir, damaged, tuning.idle_after, Arc::clone(&faults.fatal))?,
             space,
             monotonic,
             synced,
+            tuning,
             faults,
             round_bytes,
             max_record_bytes,
@@ -210,9 +210,10 @@ impl Flusher {
             #[cfg(test)]
             late: Mutex::default(),
         });
-        #[cfg(test)]
-        if flusher.faults.mutation == Mutation::CheckpointBeforeSegments {
-            flusher.files.write_checkpoints_first();
+        test_hook! {
+            if flusher.faults.mutation == Mutation::CheckpointBeforeSegments {
+                flusher.files.write_checkpoints_first();
+            }
         }
         flusher.files.wrote(dirty, 0);
         let this = Arc::downgrade(&flusher);
@@ -223,10 +224,11 @@ impl Flusher {
                 this.look_whether_it_rests(&mut durable);
             }
         });
-        #[cfg(test)]
-        if let Some(sync_takes) = flusher.faults.simulated.clone() {
-            flusher.simulate(sync_takes);
-            return Ok(flusher);
+        test_hook! {
+            if let Some(sync_takes) = flusher.faults.simulated.clone() {
+                flusher.simulate(sync_takes);
+                return Ok(flusher);
+            }
         }
         for number in 0..2 {
             let this = Arc::clone(&flusher);

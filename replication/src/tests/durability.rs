@@ -920,8 +920,14 @@ fn is_log_of_orders(path: &Path) -> bool {
 fn the_pace_follows_what_the_node_writes() {
     let dir = tempfile::tempdir().unwrap();
     let fatal: crate::storage::flusher::Fatal = Arc::new(|error| panic!("{error}"));
-    let files =
-        Files::start(Arc::new(TestDisk::default()), dir.path().to_owned(), Vec::new(), fatal).unwrap();
+    let files = Files::start(
+        Arc::new(TestDisk::default()),
+        dir.path().to_owned(),
+        Vec::new(),
+        super::TUNING.idle_after,
+        fatal,
+    )
+    .unwrap();
     let allowed = |bytes: u64| files.next_piece(bytes);
     assert_eq!(allowed(1 << 20), Some(256 << 10), "after a rest");
     files.wrote(Vec::new(), 1 << 20);
@@ -1325,7 +1331,9 @@ fn a_panic_of_an_indispensable_thread_is_final() {
     let fatal = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&fatal);
     let tell: Fatal = Arc::new(move |_| _ = counted.fetch_add(1, Ordering::SeqCst));
-    let files = Files::start(Arc::new(RealDisk), dir.path().to_owned(), Vec::new(), tell).unwrap();
+    let files =
+        Files::start(Arc::new(RealDisk), dir.path().to_owned(), Vec::new(), super::TUNING.idle_after, tell)
+            .unwrap();
     files.add(Job::Run(Box::new(|_| panic!("planted"))));
     files.stop();
     assert_eq!(fatal.load(Ordering::SeqCst), 1);

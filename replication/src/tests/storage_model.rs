@@ -136,6 +136,7 @@ impl Storage {
             space: Arc::clone(&space),
             monotonic: Arc::clone(&options.monotonic),
             synced: Arc::clone(&options.synced),
+            tuning: options.tuning,
             faults: Faults::new(Arc::new(|error| panic!("{error}"))),
         })
         .unwrap();

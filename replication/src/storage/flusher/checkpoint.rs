@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
-use super::{CALM, Durable, Flusher, TRY_AGAIN, round::PART_OF_STORED};
+use super::{Durable, Flusher, TRY_AGAIN, round::PART_OF_STORED};
 use crate::{lock, storage::background::Job, wait};
 
 /// On a node that is not busy, a checkpoint is written once recovery would have to read so many bytes, even if the ring
@@ -32,7 +32,7 @@ impl Flusher {
         }
         let whole =
             load.is_some() && !durable.wal.is_whole() && !durable.wal.is_growing() && self.space.is_ample();
-        let is_light = (self.monotonic)().saturating_sub(durable.checkpoint_begun) >= CALM;
+        let is_light = (self.monotonic)().saturating_sub(durable.checkpoint_begun) >= self.tuning.idle_after;
         if is_light && durable.wal.has_full_file() && self.may_checkpoint(durable) && !self.files.is_busy() {
             // even with little load, regular checkpoints let the ring use the same files again and again
             self.begin_checkpoint(durable, false);
@@ -80,7 +80,7 @@ impl Flusher {
         let file_bytes = durable.wal.file_bytes();
         durable.rests = since < file_bytes && !self.files.is_busy() && self.files.last_load().is_none();
         if !durable.rests {
-            self.files.look_after(CALM / 3);
+            self.files.look_after(self.tuning.idle_after / 3);
         } else if durable.wal.has_full_file() && self.may_checkpoint(durable) {
             self.begin_checkpoint(durable, false);
         } else {
@@ -144,12 +144,13 @@ impl Flusher {
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
                     // first this, so that the checkpoint has at least as much committed
-                    saves.extend(partition.save_producers(state.end.last));
+                    saves.extend(partition.save_producers(state.end.last, &self.tuning));
                     let (committed, log_start) = partition.checkpoint_marks();
-                    #[cfg(test)]
-                    if self.faults.mutation == super::Mutation::CheckpointUnclamped {
-                        state.committed = committed;
-                        continue;
+                    test_hook! {
+                        if self.faults.mutation == super::Mutation::CheckpointUnclamped {
+                            state.committed = committed;
+                            continue;
+                        }
                     }
                     state.clamp(committed, log_start);
                 }
@@ -158,9 +159,10 @@ impl Flusher {
                 touched.extend(partitions.get(&replica).cloned());
             }
         }
-        #[cfg(test)]
-        if self.faults.mutation == super::Mutation::ReleaseBeforeCheckpoint {
-            durable.wal.release(position.round);
+        test_hook! {
+            if self.faults.mutation == super::Mutation::ReleaseBeforeCheckpoint {
+                durable.wal.release(position.round);
+            }
         }
         let ends: Vec<_> = {
             let partitions = lock(&self.partitions);

@@ -10,9 +10,7 @@ use log_store::{LogId, LogStoreError, ReplicaId};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use super::{
-    CALM, Durable, Flusher, TRY_AGAIN, checkpoint::RESTING_FILES, queue::AfterDurable, round::Round,
-};
+use super::{Durable, Flusher, TRY_AGAIN, checkpoint::RESTING_FILES, queue::AfterDurable, round::Round};
 use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::Job, wait_for};
 
 /// What a lane has to do once a round is durable.
@@ -71,19 +69,22 @@ impl Flusher {
     /// room for the round.
     pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
         self.place(round)?;
-        #[cfg(test)]
-        if self.faults.mutation == super::Mutation::AnswerBeforeSync {
-            self.answer(round);
+        test_hook! {
+            if self.faults.mutation == super::Mutation::AnswerBeforeSync {
+                self.answer(round);
+            }
         }
-        #[cfg(test)]
-        if self.faults.mutation == super::Mutation::FailedSyncIgnored {
-            let _ = self.write(round);
-            self.answer(round);
-            return Ok(true);
+        test_hook! {
+            if self.faults.mutation == super::Mutation::FailedSyncIgnored {
+                let _ = self.write(round);
+                self.answer(round);
+                return Ok(true);
+            }
         }
-        #[cfg(test)]
-        if self.faults.mutation == super::Mutation::RoundBeforeRound {
-            return self.sync_late(round).map(|()| true);
+        test_hook! {
+            if self.faults.mutation == super::Mutation::RoundBeforeRound {
+                return self.sync_late(round).map(|()| true);
+            }
         }
         let written = self.write(round)?;
         if written {
@@ -184,7 +185,7 @@ impl Flusher {
         round.records.clear();
         self.make_room(&mut durable);
         if durable.wal.files() > RESTING_FILES {
-            self.files.look_after(CALM);
+            self.files.look_after(self.tuning.idle_after);
         }
         Ok(true)
     }
@@ -197,8 +198,9 @@ impl Flusher {
             if let Finished::Appended { partition, last, .. } = &finished {
                 partition.log().durable(*last);
             }
-            #[cfg(test)]
-            let Some(finished) = self.plant_late(lane, finished, &mut told) else { continue };
+            test_hook! {
+                let Some(finished) = self.plant_late(lane, finished, &mut told) else { continue };
+            }
             told[lane].push(finished);
         }
         round.answers.clear();

@@ -279,8 +279,9 @@ impl Queue {
         state.entries += work.iter().map(Work::entries).sum::<usize>();
         state.work.extend(work);
         state.bytes += bytes;
-        #[cfg(test)]
-        self.arrived.notify_one();
+        test_hook! {
+            self.arrived.notify_one();
+        }
         // The thread that syncs will look for work next, and a gatherer that waits for entries needs to wake only when all
         // are there. So wake a thread early only for much work: for little, the wake costs more than it saves, and the
         // round would not be shorter.
@@ -391,8 +392,9 @@ impl Queue {
         let mut state = lock(&self.state);
         state.dead = true;
         state.work.clear();
-        #[cfg(test)]
-        self.arrived.notify_one();
+        test_hook! {
+            self.arrived.notify_one();
+        }
         self.gathering.notify_all();
         self.resting.notify_all();
     }

@@ -131,8 +131,9 @@ impl Flusher {
                 Step::Record(record, after) => {
                     let replica = record.replica();
                     round.add(record, None);
-                    #[cfg(test)]
-                    let after = self.plant(lane, after);
+                    test_hook! {
+                        let after = self.plant(lane, after);
+                    }
                     round.after.push((lane, Some(replica), after));
                 }
             }
@@ -152,9 +153,10 @@ impl Flusher {
             if let Err(error) = write_to_segments(writes, &mut dirty) {
                 self.stop_group(partition, &error);
                 failed.push(number);
-                #[cfg(test)]
-                if self.faults.mutation == super::Mutation::ErrorSpreads {
-                    failed.extend(0..groups.len());
+                test_hook! {
+                    if self.faults.mutation == super::Mutation::ErrorSpreads {
+                        failed.extend(0..groups.len());
+                    }
                 }
                 continue;
             }
@@ -213,9 +215,10 @@ impl Flusher {
         if segments.is_empty() {
             return Ok(HashSet::new());
         }
-        #[cfg(test)]
-        if self.faults.mutation == super::Mutation::RoundBeforeItsSegments {
-            return Ok(segments.iter().map(Arc::as_ptr).collect());
+        test_hook! {
+            if self.faults.mutation == super::Mutation::RoundBeforeItsSegments {
+                return Ok(segments.iter().map(Arc::as_ptr).collect());
+            }
         }
         let mut placed = HashSet::new();
         for Synced { at, stays, took } in self.segment_syncer.sync(segments)? {
