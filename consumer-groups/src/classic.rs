@@ -17,6 +17,9 @@
 //!
 //! Source: KIP-62, 134 (initial delay), 345 (static members), 394 (member ids), 814 (skip assignment), and the behaviour
 //! of Kafka 4.3.
+//!
+//! `join`, `sync` and `members` handle the requests, and `rebalance` starts each generation. `offsets` validates commits, and
+//! `stored` converts the group to and from its record.
 
 mod join;
 mod members;

@@ -19,6 +19,9 @@
 //! A batch is stored as the client sent it. The broker writes only the base offset and the leader epoch, into the 61 bytes
 //! of the header that [`RecordBatch`] owns; the records remain a slice of the frame in which they arrived. Only
 //! [`validate`] may change more: a wrong largest timestamp, the LogAppendTime, and the codec if the topic sets one.
+//!
+//! [`record`] encodes records, [`compression`] has the codecs, and [`marker`] the transaction markers. `stream` reads batches
+//! that are too large to decompress into memory.
 
 pub mod compression;
 pub mod marker;

@@ -6,6 +6,8 @@
 //! [`TOPIC_SETTINGS`] has every topic setting of Kafka 4.3. Those without effect here are accepted, checked and shown, too,
 //! because tools set them and check the result. The check of a value never depends on another setting, except for the two
 //! compaction lags.
+//!
+//! `table` lists the settings, `setting` validates values, and `suggestions` finds the closest name to a misspelt one.
 
 mod error;
 mod setting;

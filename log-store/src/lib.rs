@@ -19,7 +19,16 @@
 //!    any more, the process aborts, and recovery finds out at the next start what is durable. A segment that cannot be
 //!    written stops only its own group.
 //!
-//! Reading order: [`batch`], [`segment`], [`log`], [`group`], [`wal`], [`checkpoint`], [`recovery`].
+//! | modules, in reading order | contents |
+//! | --- | --- |
+//! | [`batch`] | record batches, records and compression |
+//! | [`segment`] | segment files and their indexes |
+//! | [`log`], [`group`] | one replica's log, and its durable Raft state |
+//! | [`wal`] | the node's write-ahead log (WAL) and checkpoints |
+//! | [`recovery`] | reopens the logs at startup |
+//! | [`config`], [`retention`], [`compaction`] | topic settings and cleanup policies |
+//! | [`repair`] | tools for a stopped node |
+//! | [`disk`], [`sys`] | file system interface and system calls |
 
 pub mod batch;
 pub mod compaction;

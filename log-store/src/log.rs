@@ -17,6 +17,8 @@
 //!
 //! Invariants: indexes are dense, terms never fall, base offsets are contiguous; nothing applied is truncated; a slice that
 //! was handed out of a map is below the committed end, and no cut goes below that.
+//!
+//! `open` loads a log and `read` reads it. `append`, `write`, `roll` and `truncate` change it, and `clean` compacts it.
 
 mod append;
 mod clean;

@@ -47,6 +47,9 @@
 //!
 //! Even batches that are found at their place are written again before they are synced ([`Segment::sync`]): after a failed
 //! write-back the page cache has good bytes, but the disk has bad ones.
+//!
+//! `history` replays the WAL in memory, `redo` updates the files, and `ring` finds the WAL files to reuse. `spill` keeps batches
+//! that could not be written to their partition.
 
 mod history;
 mod redo;

@@ -8,6 +8,9 @@
 //!   sealed   file, map and indexes are in the pool while they are used
 //! ```
 //! A segment is created in memory; its files are created when its first batch is written.
+//!
+//! `pool` caches open segments (`mapped`), `walk` iterates over their batches, and `sync` makes them durable. `index` maintains
+//! the files that [`offset_index`], [`time_index`] and [`raft_file`] define.
 
 mod index;
 mod mapped;
@@ -185,7 +188,7 @@ impl Segment {
     /// The open file.
     ///
     /// # Errors
-    /// Those of the system; [`io::ErrorKind::NotFound`] where its files are being removed (see [`is_missing`]).
+    /// Those of the system; [`io::ErrorKind::NotFound`] where its files are being removed (see `is_missing`).
     pub(crate) fn handle(&self) -> Result<Arc<OpenSegment>, LogStoreError> {
         let open = self.opened()?;
         // checked after opening: the name may already belong to a segment of the partition's next replica

@@ -45,6 +45,9 @@
 //! # Assumed of the disk
 //! Bytes covered by a successful sync survive a power cut; a write can tear only into pieces of 512 bytes or more; bytes
 //! outside a write do not change.
+//!
+//! `writer` and `reader` handle rounds, and `record` their contents. [`checkpoint`] stores the state that replaces old rounds,
+//! and [`last_round`] lets recovery detect missing ones.
 
 pub mod checkpoint;
 pub mod last_round;

@@ -1,15 +1,18 @@
-//! A node among the others of its cluster. `joining` is how it comes in, `rejoining` how it comes back after a loss, `hearing` what the
-//! nodes tell each other; here stand the answers to their questions, and what a node does for the cluster as long as it runs.
+//! The control loops, and the handlers of the requests that they send to other nodes.
 //!
-//! ```text
-//!  first start   greet the other founders until a majority is there -> metadata group with a replica on each founder
-//!                one of them belongs to a cluster already -> get a number for the own replica of the metadata from its leader
-//!  each start    register with the metadata's leader -> wait until the registration is applied here -> image is complete
-//!  run           each node asks each other one ten times a second for its pulse: is it there, whom does it hear itself; and for
-//!                what it leads, if that changed
-//! ```
-//! The founders are the nodes that `--seeds` names. Each of them begins the metadata group with the same first entry, so
-//! all of them begin the same group, in whatever order they start. The group's first leader gives the cluster its id.
+//! | module | job |
+//! | --- | --- |
+//! | `bootstrap` | founds or finds the cluster, before any replica is open |
+//! | `registration` | registers nodes, and replaces the replicas of a node that lost data |
+//! | `elections` | leader elections and transfers |
+//! | [`placement`] | plans replica assignments, on the controller |
+//! | `reconfiguration` | changes each Raft group to match its assignment |
+//! | `isr` | tracks in-sync replicas, and drives `reconfiguration` |
+//! | `scrub`, `repair` | find and replace corrupt replicas |
+//! | `local_replicas` | applies metadata changes; hibernates and restarts replicas |
+//! | `dispatch` | routes requests from peers |
+//!
+//! Only `node` imports this module. Each loop has a `Weak` reference to its component, so it ends after the node is dropped.
 
 pub(crate) mod bootstrap;
 pub(crate) mod dispatch;

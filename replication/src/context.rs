@@ -1,3 +1,5 @@
+//! The state that a node's components share: options, storage, local replicas, metadata and peer connections. `events` keeps
+//! the recent leader changes and replica moves.
 pub(crate) mod events;
 
 use std::{
@@ -49,7 +51,7 @@ impl NodeContext {
         self.store.image()
     }
 
-    /// [`ControllerClient::confirmed_metadata`] without waiting, which is possible only on the metadata's sole voter. Any other controller may have been
+    /// `ControllerClient::confirmed_metadata` without waiting, which is possible only on the metadata's sole voter. Any other controller may have been
     /// deposed without knowing it.
     pub(crate) fn complete_metadata(&self) -> Option<Arc<MetadataImage>> {
         let image = self.metadata();

@@ -12,19 +12,28 @@
 //!           one write-ahead log, segments, checkpoint
 //! ```
 //!
-//! openraft elects leaders, orders entries and commits them. This crate decides what is on the disk and when ([`flusher`]),
-//! checks that no other promise is made ([`invariants`]), and handles offsets, producers and acks ([`partition`],
-//! [`completion`]).
+//! openraft elects leaders, orders entries and commits them. This crate decides what is on the disk and when ([`storage::flusher`]),
+//! checks that no other promise is made ([`raft::invariants`]), and handles offsets, producers and acks ([`partition`],
+//! [`partition::completion`]).
 //!
-//! Reading order: [`partition`], [`completion`], `entry`, `runtime`, `raft_log`, `state_machine`, `lane`, [`flusher`], `files`,
-//! [`node`], `replicas`, [`metadata`], [`access`], `controller`, `transport`, `peers`, `cluster`,
-//! `elections`, `progress`, `placement`, `members`, `survey`, `mending`, `health`, `unclean`, [`recover`].
+//! | modules, in reading order | contents |
+//! | --- | --- |
+//! | [`partition`] | local replicas: appends, reads, producer state |
+//! | [`raft`] | openraft adapters |
+//! | [`storage`] | group commit and checkpoints |
+//! | [`metadata`] | replicated cluster state, the controller and its client |
+//! | `peers` | connections between nodes |
+//! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
+//! | [`cluster`] | control loops: elections, placement, reconfiguration, repair |
+//! | `cleaner`, `retention` | compaction and retention |
+//! | [`node`] | the public facade, which starts all of the above |
+//! | [`recover`], [`doctor`] | tools for a stopped node |
 //!
 //! Four rules hold throughout:
 //! 1. Nothing that may be the last copy of an acknowledged record is deleted automatically. `replicas::Fate` decides about the files of
 //!    every replica that ends, and `Repair::can_do_without` whether a replica may be replaced.
 //! 2. Absence is no proof. Only [`Node::confirmed_metadata`] shows that a topic is gone, and only a replica itself that it is online.
-//! 3. A leader is judged by its progress, not by its node's heartbeat (`progress`).
+//! 3. A leader is judged by its progress, not by its node's heartbeat (`membership::progress`).
 //! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
 
 /// Statements that exist only in this crate's tests: planted bugs and simulated faults.

@@ -1,3 +1,13 @@
+//! What this node knows about the state of every node, including itself. The control loops base their decisions on it.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `heartbeat` | exchanges heartbeats and lists of leaders |
+//! | `liveness` | decides when a silent node counts as down |
+//! | `progress` | detects a stalled local disk, and local leaders that do not commit |
+//! | `routing` | relays connections around a broken link |
+//! | `replica_stats` | queries disk usage, and the offsets and sizes of replicas |
+//! | `health` | summarizes the cluster's health |
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod liveness;

@@ -13,6 +13,9 @@
 //! even if that record itself was cut off long ago.
 //!
 //! Images share their unchanged parts, so a copy with one more topic costs the same with ten topics and with ten thousand.
+//!
+//! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
+//! reaches it from any node. [`access`] has users, ACLs and quotas, and [`features`] the feature levels.
 
 pub mod access;
 pub(crate) mod controller;

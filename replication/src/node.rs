@@ -7,6 +7,8 @@
 //!  run       `controller` changes the metadata, `replicas` follows
 //!  stop      end the groups -> flusher finishes its rounds -> checkpoint
 //! ```
+//!
+//! [`Node`] is a facade: `start` creates the components and spawns their loops, and most methods delegate to one of them.
 
 mod start;
 

@@ -1,3 +1,4 @@
+//! The options that a node starts with.
 use std::{fmt, net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use log_store::{ReplicaId, config::LogConfig, disk::Disk, recovery::Progress};

@@ -11,6 +11,14 @@
 //! A partition has no task of its own. It has three watermarks: log end (in memory), durable end (on this disk), and high
 //! watermark (committed and applied). `acks` decides which of them an append waits for. When this replica loses leadership,
 //! all waiting appends are answered with an error before any watermark moves.
+//!
+//! | modules | subject |
+//! | --- | --- |
+//! | `replicas` | the set of local replicas |
+//! | `replica`, `status` | callbacks from Raft; queries that also work on a follower |
+//! | [`completion`], `unsent` | append results; batches cached for followers |
+//! | `producers`, `saved_producers`, `aborted` | idempotence and transactions |
+//! | `recover`, `restart`, `hibernation`, `corruption` | lifecycle and failures |
 
 mod aborted;
 pub mod completion;

@@ -1,7 +1,7 @@
 //! The connections between the nodes of a cluster.
 //!
 //! ```text
-//!  groups ── Transport ──┬─ hurried: votes, heartbeats, questions between nodes ──> TCP ──> answers ── Replicas, Node
+//!  groups ── Transport ──┬─ hurried: votes, heartbeats, questions between nodes ──> TCP ──> answers ── Replicas, Dispatcher
 //!                        └─ bulk: entries and snapshots                          ──> TCP ──>
 //! ```
 //! Each node calls each other one, with one connection for each of the two kinds, so that a large append holds up no
@@ -10,6 +10,9 @@
 //!
 //! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
 //! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
+//!
+//! `registry` knows the peers and admits their connections. `lost_writes` detects peers that lost acknowledged writes, and
+//! `known_loss` records that this node did. `net` and `resolver` open connections; `probe` identifies the node at an address.
 
 mod codec;
 pub(crate) mod frame;
@@ -521,7 +524,7 @@ impl Wire {
         Ok(answer)
     }
 
-    /// This node's run and its last durable round (`promises`).
+    /// This node's run and its last durable round (`lost_writes`).
     pub(crate) fn promise(&self, replicas: &Replicas) -> Bytes {
         let mut promise = BytesMut::with_capacity(16);
         promise.put_u64(self.run);

@@ -1,3 +1,7 @@
+//! Adapters between openraft and this crate.
+//!
+//! `entry` defines the types. `log`, `state_machine`, `transport` and `runtime` implement openraft's traits, and `snapshot`
+//! encodes snapshots. [`invariants`] checks Raft's safety properties at run time.
 pub(crate) mod entry;
 pub mod invariants;
 pub(crate) mod log;

@@ -1,3 +1,9 @@
+//! Group commit and checkpoints for all replicas of a node.
+//!
+//! - [`flusher`] writes *rounds*. A round is one group commit to the write-ahead log (WAL), whose set of files is the *ring*.
+//! - A `lane` is the flush queue of one runtime.
+//! - `background` syncs and seals segments, writes checkpoints and deletes files.
+//! - `space` rejects appends before the disk is full.
 pub(crate) mod background;
 pub mod flusher;
 pub(crate) mod lane;

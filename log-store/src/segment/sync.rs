@@ -105,7 +105,7 @@ impl Segment {
         }
     }
 
-    /// Reserves space for bytes after the written ones, see [`DiskFile::reserve`].
+    /// Reserves space for bytes after the written ones, see [`DiskFile::reserve`](crate::disk::DiskFile::reserve).
     ///
     /// # Errors
     /// The system's; no data is lost by them.

@@ -1,3 +1,14 @@
+//! Founds a cluster, or finds an existing one through the seeds.
+//!
+//! ```text
+//!  first start   greet the other founders until a majority is there -> metadata group with a replica on each founder
+//!                one of them belongs to a cluster already -> get a number for the own replica of the metadata from its leader
+//!  each start    register with the metadata's leader -> wait until the registration is applied here -> image is complete
+//!  run           each node asks each other one ten times a second for its pulse: is it there, whom does it hear itself; and for
+//!                what it leads, if that changed
+//! ```
+//! The founders are the nodes that `--seeds` names. Each of them begins the metadata group with the same first entry, so
+//! all of them begin the same group, in whatever order they start. The group's first leader gives the cluster its id.
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};

@@ -1,3 +1,4 @@
+//! Handles the requests from peers that are not addressed to a Raft group.
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};

@@ -13,6 +13,9 @@
 //! openraft could elect by timers of each group, but then each group would need heartbeats of its own. Here two nodes exchange one
 //! sign of life for all their groups. A node counts as gone for a group if no majority of the group's nodes hears it: one cut
 //! link deposes nobody.
+//!
+//! `candidate` runs one election, and `takeover` tracks the winner's progress. `balance` restores preferred leaders, and
+//! `unclean` recovers partitions that have lost their majority.
 
 mod balance;
 mod candidate;

@@ -1,3 +1,4 @@
+//! Maintains the in-sync replicas (ISR) of the partitions that this node leads, and advances their reassignments.
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, Weak},

@@ -1,3 +1,4 @@
+//! Loops that maintain the local replicas: they apply metadata changes, hibernate idle followers and restart stopped replicas.
 use std::{
     sync::{Arc, Weak},
     time::Duration,

@@ -8,7 +8,7 @@
 //!  a node has too little or too much         replicas and preferred leaders move (`plan::balance`, `meter`)
 //!  somebody asks                             `Placement::reassign`; the assignment stays until one of its nodes leaves or is lost
 //! ```
-//! The leader of the metadata writes down which replicas join and which leave (`plan`); `members` makes it so. Only so many partitions
+//! The leader of the metadata writes down which replicas join and which leave (`plan`); `reconfiguration` makes it so. Only so many partitions
 //! move at a time. One setting stops the planning of moves that nobody asked for by name, another one holds all moves where they are.
 //!
 //! Two replicas would be worse than one: either node could stop the group. So nothing grows before there are three nodes.

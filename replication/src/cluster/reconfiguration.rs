@@ -8,6 +8,8 @@
 //! ```
 //! A leader that is to leave the group hands its lead to another member first. The leader works out each step from the group's
 //! present members and the wanted ones. A new leader can therefore go on where the last one stopped, even in the middle of a change.
+//!
+//! `safety` protects the last intact replica, and `voters` chooses the metadata quorum.
 
 mod safety;
 mod voters;

@@ -1,4 +1,5 @@
-//! How a node comes into its cluster: it meets the other founders or asks a cluster that is there, and registers at each start.
+//! Registers a node with the controller at each start. `identity` decides who holds a node ID, and `rejoin` readmits a node
+//! that lost acknowledged writes.
 
 mod identity;
 mod rejoin;

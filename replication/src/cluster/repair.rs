@@ -4,7 +4,7 @@
 //!  every node            reads all closed segments once a week, slowly
 //!  node with damage      transfers the leadership if it has it, and tells the controller
 //!  controller            assigns a new replica on the same node, if the partition can do without the corrupt one
-//!  that node             sets the corrupt replica aside, and gets all records from the partition's leader (`members`)
+//!  that node             sets the corrupt replica aside, and gets all records from the partition's leader (`reconfiguration`)
 //!                        deletes the corrupt replica once the new one is a voter
 //! ```
 //! A damaged replica is not repaired in place: it could not say which of its entries are still what it promised. A partition has one

@@ -1,3 +1,4 @@
+//! Periodically reads all closed segments at a limited rate, to find corruption in data that no consumer reads.
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},

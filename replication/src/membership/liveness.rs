@@ -78,7 +78,7 @@ impl Membership {
         self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
     }
 
-    /// [`NodeContext::controller`], unless it is down or has lost its quorum.
+    /// `NodeContext::controller`, unless it is down or has lost its quorum.
     pub(crate) fn active_controller(&self) -> Option<i32> {
         let (controller, down) = (self.context.controller()?, self.down_nodes());
         if controller == self.context.node_id() && !self.context.metadata.is_elected() {

@@ -359,7 +359,7 @@ impl Controller {
         }
     }
 
-    /// Whether requests that change the cluster are handled here. If not, [`ControllerClient::pass_on`] takes them to the node that does. A node
+    /// Whether requests that change the cluster are handled here. If not, `ControllerClient::pass_on` takes them to the node that does. A node
     /// alone handles them even while it cannot.
     pub(crate) fn decides(&self) -> bool {
         self.context.wire.is_none() || self.context.leads_metadata()

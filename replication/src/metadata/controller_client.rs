@@ -1,3 +1,4 @@
+//! Sends requests to the active controller and retries them across failovers. Also forwards client requests to a given node.
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};

@@ -1,3 +1,4 @@
+//! Appends records to the metadata log, applies committed ones to the image, and keeps the log short.
 use std::{
     sync::{
         Arc, Mutex,

@@ -12,6 +12,8 @@
 //! yet.
 //!
 //! [`Fate::of`] decides what becomes of the files of a replica that ends.
+//!
+//! `raft_task` starts a replica's Raft task, `requests` passes Raft requests to it, and `removal` ends the replica.
 
 mod raft_task;
 mod removal;

@@ -16,7 +16,7 @@
 //!  snapshot      vote | u32 bytes | contents, see `snapshot` | state of the producers
 //!   answer       vote
 //! ```
-//! After each answer: u64 run of its node | u64 last durable round there, see `promises`; earlier programs end without it.
+//! After each answer: u64 run of its node | u64 last durable round there, see `lost_writes`; earlier programs end without it.
 //! The records of a batch are sent as the slices that the log has, and stay slices of the received frame.
 
 use std::io;

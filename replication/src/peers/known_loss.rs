@@ -1,4 +1,4 @@
-//! Remembers across restarts that this node was told that it lost records or votes (`rejoining`). Its next start may reach only nodes that
+//! Remembers across restarts that this node was told that it lost records or votes (`cluster::registration::rejoin`). Its next start may reach only nodes that
 //! know nothing of the loss, and it must not form a majority with them.
 //!
 //! ```text

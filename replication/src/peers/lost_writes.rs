@@ -8,7 +8,7 @@
 //!                        everything sends no responses
 //!  the others            remember the highest one, also in the file `promises`
 //!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and has to
-//!                        rejoin (`cluster::rejoining`)
+//!                        rejoin (`cluster::registration::rejoin`)
 //!  each replica          has its last committed entry in the same file. If the loss went unnoticed while its node was down, it lets
 //!                        no leader truncate that entry (`Partition::check_leader`)
 //!

@@ -1,7 +1,7 @@
 //! What a node knows of itself and of the others: who they are, where they are, and whether they may take part.
 //!
 //! A node ID belongs to one data directory at one address. A node that greets with another directory or address is a *claimant*: it may only
-//! ask the controller for the ID (`cluster::identity`). Without a controller a new address is accepted at once, because most nodes may
+//! ask the controller for the ID (`cluster::registration::identity`). Without a controller a new address is accepted at once, because most nodes may
 //! have moved.
 
 use std::{

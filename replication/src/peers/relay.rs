@@ -1,4 +1,4 @@
-//! Connections through a third node. `cluster::routing` decides when they are used.
+//! Connections through a third node. `membership::routing` decides when they are used.
 //!
 //! ```text
 //!  A ── hello, "relay to C" ──> B ── hello, "relays to C" ──> A      B connects to C, and from then on copies bytes

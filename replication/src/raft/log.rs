@@ -206,7 +206,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             // the files were removed while they were read
             _ if is_purged() => return Ok(Vec::new()),
             Ok(entries) => entries,
-            // The replica still votes and appends. `mending` moves the leadership to one that can read these entries.
+            // The replica still votes and appends. `cluster::repair` moves the leadership to one that can read these entries.
             Err(error) => {
                 self.partition.read_failed(error);
                 tokio::time::sleep(READ_BACKOFF).await;

@@ -210,7 +210,7 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// Lets the leader of two voters send entries again that the peer has confirmed before. The peer's node may have lost them, and
-    /// keeps its replica then (`cluster::rejoining`). Without this call openraft never goes back behind a confirmed entry.
+    /// keeps its replica then (`cluster::registration::rejoin`). Without this call openraft never goes back behind a confirmed entry.
     async fn allow_forgetting(&self) {
         let core = self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.core());
         if let Some(core) = core {

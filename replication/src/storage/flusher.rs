@@ -13,7 +13,7 @@
 //! Batches are written to their segments before the round, but only into the page cache: nothing of a round is promised
 //! until the round is durable. If a round has many bytes for one segment, that segment is synced first, and the round
 //! refers to the batches there instead of containing them. So large batches on a busy node go to the disk only once, see
-//! `placing`. A round waits a moment for the producers that the previous round answered, see `queue`.
+//! `segment_sync`. A round waits a moment for the producers that the previous round answered, see `queue`.
 //!
 //! The *shadow* is a copy of every group's durable state as of the last complete round. A checkpoint is this copy written
 //! to disk, together with what the running partitions know about commits, but never beyond the group's own end (durability
@@ -22,6 +22,9 @@
 //! The first error of a sync, or of a write to the write-ahead log or the checkpoint, is final: the process aborts, and
 //! recovery finds out at the next start what is durable (durability rule 6). An error of a write into a segment stops only
 //! that group.
+//!
+//! `round` builds a round and `commit` makes it durable. `checkpoint` frees WAL space, `zeroing` erases old records, and
+//! `faults` handles fatal errors.
 
 mod checkpoint;
 mod commit;

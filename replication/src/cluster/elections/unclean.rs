@@ -3,7 +3,7 @@
 //! ```text
 //!  controller   asks the replicas where their logs end -> commits an assignment of the winner and new replicas
 //!  winner       sees that assignment, and so rejects the old members -> makes itself the only voter -> leads
-//!  from then on `members` adds the new replicas, as in any reassignment
+//!  from then on `reconfiguration` adds the new replicas, as in any reassignment
 //! ```
 //! An election that was interrupted leaves the partition offline, and is repeated from the start.
 //!

@@ -5,7 +5,7 @@
 //! | its directory at a new address | rejected | accepted; the old address is fenced |
 //! | an empty directory | rejected | accepted; the old directory is fenced, and all its replicas are replaced |
 //!
-//! Until then the other nodes let it do nothing else (`peers::book`). New replicas vote only after they have caught up, so a partition
+//! Until then the other nodes let it do nothing else (`peers::registry`). New replicas vote only after they have caught up, so a partition
 //! without a majority on other nodes stays offline until an unclean election.
 
 use std::{sync::Arc, time::Duration};

@@ -1,9 +1,9 @@
-//! A node that lost what it had promised comes back as a learner. `peers::promises` says how the others notice the loss.
+//! A node that lost what it had promised comes back as a learner. `peers::lost_writes` says how the others notice the loss.
 //!
 //! ```text
 //!  the node            opens no group, greets as a suspect, and may ask one thing only: to rejoin
 //!  metadata's leader   writes down new replicas in place of the node's: of the metadata, and of each partition with three or more
-//!  the node            sets the old replicas aside, those of partitions first, and joins; the new ones vote once they have caught up (`members`)
+//!  the node            sets the old replicas aside, those of partitions first, and joins; the new ones vote once they have caught up (`reconfiguration`)
 //! ```
 //! The new replicas have new numbers, so no vote or confirmation of the old ones is taken for theirs. The node keeps its number and its
 //! directory. It also keeps two kinds of replicas:
@@ -11,7 +11,7 @@
 //! - One of two. Each election and each commit needed the other replica, too, so that one knows all that was promised. Its leader
 //!   sends the forgotten entries again (`transport`).
 //!
-//! Nothing is replaced while a partition cannot do without the node's replica (`mending`). The node waits then, and says for which.
+//! Nothing is replaced while a partition cannot do without the node's replica (`cluster::repair`). The node waits then, and says for which.
 
 use std::collections::BTreeSet;
 
