@@ -1,14 +1,15 @@
-//! Groups whose partitions the coordinator assigns: consumer groups of KIP-848, and share groups of KIP-932.
+//! Groups with server-side assignment: consumer groups (KIP-848) and share groups (KIP-932).
 //!
 //! ```text
-//!  a member or a topic changes ─> group epoch + 1 ─> each member gets a target (`assignors`)
-//!  a member's heartbeat ─> it gives up what is not in its target, and confirms that
-//!                       ─> it gets the target's epoch, and those partitions of it that nobody else has
+//!  member or topic change ─> group epoch + 1 ─> a new target assignment for each member
+//!  member heartbeat ─> the member revokes partitions outside its target and acknowledges that
+//!                   ─> it gets the target epoch and the target partitions that have no other owner
 //! ```
-//! Members of a share group get their targets at once, because several of them may read one partition. `migration` lets members of the
-//! classic protocol take part.
+//! Share group members get their target assignment immediately, because several of them may read one
+//! partition. `migration` lets classic protocol members join a consumer group.
 //!
-//! Invariant: in a consumer group no partition has two owners; a member owns what it was assigned and what it is still giving up.
+//! Invariant: in a consumer group no partition has two owners. A member owns its assigned partitions and those pending
+//! revocation.
 
 mod assignors;
 mod migration;
@@ -26,20 +27,22 @@ use self::stored::{Head, Stored};
 pub use self::{
     assignors::Assignor,
     stored::{Member, Subscription},
-    types::{Beat, Catalog, Description, Kind, MemberHeartbeat, NoTopics, PartitionId, Rules},
+    types::{
+        Catalog, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse, NoTopics, PartitionId, Rules,
+    },
 };
 use crate::{
     GroupError, State,
-    classic::Turn,
+    classic::GroupContext,
     deadlines::Deadline,
     request::{OffsetCommit, Rebalance, RebalanceCause},
 };
 
-/// The epoch with which a member leaves.
-pub const LEAVES: i32 = -1;
-/// The epoch with which a static member leaves and keeps its partitions.
-pub const COMES_BACK: i32 = -2;
-/// A member's pattern is matched against the topics at most this often.
+/// Member epoch in the heartbeat of a member that leaves the group.
+pub const LEAVE_GROUP_EPOCH: i32 = -1;
+/// Member epoch in the heartbeat of a static member that leaves temporarily and keeps its partitions.
+pub const STATIC_LEAVE_EPOCH: i32 = -2;
+/// Minimum interval between evaluations of a member's subscription regex.
 const MATCH_INTERVAL_MS: i64 = 10_000;
 
 /// A consumer group or a share group.
@@ -52,7 +55,7 @@ pub(crate) struct AssignedGroup {
     owned: HashSet<PartitionId>,
     /// The version of the catalog at which the subscribed topics were last looked up.
     catalog_version: Option<i64>,
-    /// When the targets were computed.
+    /// When the target assignment was last computed.
     assigned_ms: Option<i64>,
     rebalances: VecDeque<Rebalance>,
     stored: Stored,
@@ -73,12 +76,12 @@ impl AssignedGroup {
     }
 
     /// Starts the timeouts of a group that was just loaded.
-    pub(crate) fn loaded(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn loaded(&mut self, context: &mut GroupContext<'_>) {
         self.owned = self.members.values().flat_map(Member::owned).collect();
         for (id, member) in &self.members {
-            self.restart_session(id, turn);
+            self.restart_session(id, context);
             if !member.revoking.is_empty() {
-                self.await_member(id, turn);
+                self.start_rebalance_timeout(id, context);
             }
         }
     }
@@ -121,12 +124,12 @@ impl AssignedGroup {
             .any(|it| it.subscription.names.contains(topic) || it.subscription.matched.contains(topic))
     }
 
-    /// Since when the group has no members.
+    /// When the group became empty; `None` if it has members.
     pub(crate) fn empty_since_ms(&self) -> Option<i64> {
         self.members.is_empty().then_some(self.head.changed_ms)
     }
 
-    /// A member's pattern, if it is time to match it again.
+    /// Returns the member's subscription regex if it is due to be matched against the topics again.
     pub(crate) fn pattern_to_match(&self, id: &str, version: i64, now_ms: i64) -> Option<String> {
         let member = self.members.get(id)?;
         let is_due =
@@ -137,100 +140,111 @@ impl AssignedGroup {
     pub(crate) fn heartbeat(
         &mut self,
         mut beat: MemberHeartbeat,
-        turn: &mut Turn<'_>,
-    ) -> Result<Beat, GroupError> {
+        context: &mut GroupContext<'_>,
+    ) -> Result<MemberHeartbeatResponse, GroupError> {
         let id = Arc::clone(&beat.member_id);
         if beat.epoch < 0 {
-            self.leave(&beat, turn)?;
-            return Ok(Beat { epoch: beat.epoch, interval_ms: 0, assignment: None });
+            self.leave(&beat, context)?;
+            return Ok(MemberHeartbeatResponse { epoch: beat.epoch, interval_ms: 0, assignment: None });
         }
         if beat.epoch == 0 {
-            let holder = beat.instance_id.as_deref().and_then(|instance| self.holder_of(instance));
-            if holder
-                .is_some_and(|(other, it)| *other != id && it.epoch != COMES_BACK && it.classic.is_none())
-            {
+            let holder = beat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance));
+            if holder.is_some_and(|(other, it)| {
+                *other != id && it.epoch != STATIC_LEAVE_EPOCH && it.classic.is_none()
+            }) {
                 return Err(GroupError::UnreleasedInstance);
             }
-            self.admit(&id, beat.instance_id.as_deref(), turn)?;
+            self.admit(&id, beat.instance_id.as_deref(), context)?;
             self.edit(&id).classic = None;
         } else {
             self.member(&id, beat.instance_id.as_deref())?.check_epoch(&beat)?;
         }
-        // A client that lost an answer sends everything again.
+        // A client that lost a response resends all fields, and needs its assignment again.
         let is_full = (beat.names.is_some() || beat.pattern.is_some())
             && (self.head.kind == Kind::Share || beat.owned.is_some() && beat.rebalance_timeout_ms.is_some());
         let (epoch, owned) = (beat.epoch, beat.owned.take());
-        self.update(beat, turn);
-        let is_changed = self.advance(&id, owned.as_ref(), turn);
+        self.update(beat, context);
+        let is_changed = self.advance(&id, owned.as_ref(), context);
         let member = &self.members[&id];
-        Ok(Beat {
+        Ok(MemberHeartbeatResponse {
             epoch: member.epoch,
-            interval_ms: self.rules(turn).heartbeat_interval_ms,
+            interval_ms: self.rules(context).heartbeat_interval_ms,
             assignment: (is_full || is_changed || epoch == 0)
                 .then(|| member.assigned.keys().copied().collect()),
         })
     }
 
-    /// Whether a commit is allowed. With an earlier epoch, a member may commit for the partitions that it has had since then (KIP-1251).
+    /// Validates an offset commit. An older member epoch is accepted for partitions that the member has owned since
+    /// that epoch (KIP-1251).
     pub(crate) fn check_commit(&self, commit: &OffsetCommit, in_transaction: bool) -> Result<(), GroupError> {
         if self.head.kind == Kind::Share {
             return Err(GroupError::OtherKind);
         }
         let generation = commit.generation;
-        let is_nameless = commit.member_id.is_empty() && commit.instance_id.is_none();
-        if generation < 0 && (self.members.is_empty() || in_transaction && is_nameless) {
+        let is_anonymous = commit.member_id.is_empty() && commit.instance_id.is_none();
+        if generation < 0 && (self.members.is_empty() || in_transaction && is_anonymous) {
             return Ok(());
         }
         let member = self.member(&commit.member_id, None)?;
         let knows_epochs = member.classic.is_none() && !in_transaction;
-        if knows_epochs && !commit.knows_group_not_found {
+        if knows_epochs && !commit.supports_group_not_found {
             return Err(GroupError::OldCommit);
         }
-        let has_had = |id: PartitionId| {
+        let owned_since_epoch = |id: PartitionId| {
             member.assigned.get(&id).or(member.revoking.get(&id)).is_some_and(|since| *since <= generation)
         };
         if generation == member.epoch
             || generation < member.epoch
-                && commit.offsets.iter().all(|it| has_had((it.topic_id, it.partition)))
+                && commit.offsets.iter().all(|it| owned_since_epoch((it.topic_id, it.partition)))
         {
             return Ok(());
         }
         Err(if knows_epochs { GroupError::StaleEpoch } else { GroupError::IllegalGeneration { generation } })
     }
 
-    /// Whether a member may read offsets with this epoch.
+    /// Validates the member ID and epoch of an OffsetFetch request.
     pub(crate) fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), GroupError> {
         if self.member(id, None)?.epoch == epoch { Ok(()) } else { Err(GroupError::StaleEpoch) }
     }
 
     /// Removes a member, and frees its partitions.
-    pub(crate) fn expel(&mut self, id: &Arc<str>, cause: RebalanceCause, turn: &mut Turn<'_>) {
-        let Some(member) = self.take(id, turn) else { return };
+    pub(crate) fn remove_member(
+        &mut self,
+        id: &Arc<str>,
+        cause: RebalanceCause,
+        context: &mut GroupContext<'_>,
+    ) {
+        let Some(member) = self.take(id, context) else { return };
         member.owned().for_each(|partition| _ = self.owned.remove(&partition));
-        self.raise_epoch(cause, turn);
+        self.bump_epoch(cause, context);
     }
 
-    fn leave(&mut self, beat: &MemberHeartbeat, turn: &mut Turn<'_>) -> Result<(), GroupError> {
+    fn leave(&mut self, beat: &MemberHeartbeat, context: &mut GroupContext<'_>) -> Result<(), GroupError> {
         let id = &beat.member_id;
         self.member(id, beat.instance_id.as_deref())?;
-        if beat.epoch == COMES_BACK {
-            self.end_revocation(id, turn);
+        if beat.epoch == STATIC_LEAVE_EPOCH {
+            self.end_revocation(id, context);
             let member = self.edit(id);
-            (member.epoch, member.previous_epoch) = (COMES_BACK, COMES_BACK);
+            (member.epoch, member.previous_epoch) = (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH);
         } else {
-            self.expel(id, RebalanceCause::MemberLeft { member_id: Arc::clone(id), reason: None }, turn);
+            self.remove_member(
+                id,
+                RebalanceCause::MemberLeft { member_id: Arc::clone(id), reason: None },
+                context,
+            );
         }
         Ok(())
     }
 
-    /// Makes sure that there is a member of this id. It takes the place of one with the same instance id.
+    /// Adds the member unless it exists. It replaces any member with the same instance ID.
     fn admit(
         &mut self,
         id: &Arc<str>,
         instance: Option<&str>,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
-        let holder = instance.and_then(|instance| self.holder_of(instance)).map(|(id, _)| Arc::clone(id));
+        let holder =
+            instance.and_then(|instance| self.find_static_member(instance)).map(|(id, _)| Arc::clone(id));
         if self.members.contains_key(id) {
             return if holder.is_none_or(|holder| holder == *id) {
                 Ok(())
@@ -238,14 +252,14 @@ impl AssignedGroup {
                 Err(GroupError::FencedInstance)
             };
         }
-        let max_size = self.rules(turn).max_size;
-        let member = match holder.and_then(|holder| self.take(&holder, turn)) {
+        let max_size = self.rules(context).max_size;
+        let member = match holder.and_then(|holder| self.take(&holder, context)) {
             Some(former) => former,
             None if self.members.len() >= max_size => return Err(GroupError::GroupFull { max_size }),
             None => {
-                self.raise_epoch(
+                self.bump_epoch(
                     RebalanceCause::MemberJoined { member_id: Arc::clone(id), reason: None },
-                    turn,
+                    context,
                 );
                 Member { instance_id: instance.map(str::to_owned), ..Member::default() }
             }
@@ -254,8 +268,8 @@ impl AssignedGroup {
         Ok(())
     }
 
-    /// Takes over what a heartbeat says about its member.
-    fn update(&mut self, beat: MemberHeartbeat, turn: &mut Turn<'_>) {
+    /// Updates a member with the fields present in its heartbeat.
+    fn update(&mut self, beat: MemberHeartbeat, context: &mut GroupContext<'_>) {
         let MemberHeartbeat {
             member_id, names, pattern, matched, assignor, rack, rebalance_timeout_ms, ..
         } = beat;
@@ -272,26 +286,32 @@ impl AssignedGroup {
         next.pattern = pattern.or(next.pattern).filter(|pattern| !pattern.is_empty());
         next.assignor = assignor.or(next.assignor);
         if let Some((version, topics)) = matched {
-            (member.matched_at, next.matched) = (Some((version, turn.now_ms)), topics);
+            (member.matched_at, next.matched) = (Some((version, context.now_ms)), topics);
         }
         let before = std::mem::replace(&mut member.subscription, next);
-        // The epoch has been raised for a new member.
+        // For a new member (epoch 0), `admit` has already bumped the group epoch.
         if before != member.subscription && member.epoch != 0 {
-            self.raise_epoch(RebalanceCause::MetadataChanged { member_id, reason: None }, turn);
+            self.bump_epoch(RebalanceCause::MetadataChanged { member_id, reason: None }, context);
         }
     }
 
-    /// Moves a member towards its target. `has`: the partitions that it says it owns. Returns whether its assignment changed.
-    fn advance(&mut self, id: &Arc<str>, has: Option<&BTreeSet<PartitionId>>, turn: &mut Turn<'_>) -> bool {
-        self.restart_session(id, turn);
-        self.compute_targets(turn);
+    /// Reconciles a member with its target assignment. `has` holds the partitions that the member reports owning.
+    /// Returns whether its assignment changed.
+    fn advance(
+        &mut self,
+        id: &Arc<str>,
+        has: Option<&BTreeSet<PartitionId>>,
+        context: &mut GroupContext<'_>,
+    ) -> bool {
+        self.restart_session(id, context);
+        self.compute_targets(context);
         let (is_shared, epoch) = (self.head.kind == Kind::Share, self.head.target_epoch);
         let still_has = |partition: &PartitionId| !is_shared && has.is_none_or(|has| has.contains(partition));
         if self.members[id].revoking.keys().any(still_has) {
-            self.await_member(id, turn);
+            self.start_rebalance_timeout(id, context);
             return false;
         }
-        self.end_revocation(id, turn);
+        self.end_revocation(id, context);
         let member = &self.members[id];
         let loses = member.assigned.keys().any(|it| !member.target.contains(it));
         let gains: Vec<_> = self.free_for(member).collect();
@@ -301,10 +321,10 @@ impl AssignedGroup {
         let Member { assigned, revoking, target, .. } = self.edit(id);
         *revoking = assigned.extract_if(.., |it, _| !target.contains(it)).collect();
         if revoking.keys().any(still_has) {
-            self.await_member(id, turn);
+            self.start_rebalance_timeout(id, context);
             return true;
         }
-        self.end_revocation(id, turn);
+        self.end_revocation(id, context);
         self.owned.extend(&gains);
         let member = self.edit(id);
         member.assigned.extend(gains.iter().map(|it| (*it, epoch)));
@@ -314,56 +334,58 @@ impl AssignedGroup {
         loses || !gains.is_empty()
     }
 
-    /// The partitions of a member's target that it lacks and can have now.
+    /// The member's target partitions that are not yet assigned to it and are available now.
     fn free_for<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = PartitionId> + 'a {
         let lacking = member.target.iter().copied().filter(|it| !member.assigned.contains_key(it));
         lacking.filter(|it| self.head.kind == Kind::Share || !self.owned.contains(it))
     }
 
-    fn end_revocation(&mut self, id: &Arc<str>, turn: &mut Turn<'_>) {
-        turn.deadlines.cancel(&self.revocation(id));
+    fn end_revocation(&mut self, id: &Arc<str>, context: &mut GroupContext<'_>) {
+        context.deadlines.cancel(&self.revocation(id));
         if !self.members[id].revoking.is_empty() {
             std::mem::take(&mut self.edit(id).revoking).keys().for_each(|it| _ = self.owned.remove(it));
         }
     }
 
-    /// Gives all members new targets if something has changed, and the last ones are old enough (KIP-1263).
-    fn compute_targets(&mut self, turn: &mut Turn<'_>) {
-        let (catalog, interval_ms) = (turn.catalog, self.rules(turn).assignment_interval_ms);
+    /// Recomputes the target assignment if the group or its topics changed and the assignment interval has elapsed
+    /// (KIP-1263).
+    fn compute_targets(&mut self, context: &mut GroupContext<'_>) {
+        let (catalog, interval_ms) = (context.catalog, self.rules(context).assignment_interval_ms);
         let is_outdated = self.head.epoch > self.head.target_epoch;
         let version = Some(catalog.version());
         let is_early =
-            self.assigned_ms.is_some_and(|at_ms| (0..interval_ms.into()).contains(&(turn.now_ms - at_ms)));
+            self.assigned_ms.is_some_and(|at_ms| (0..interval_ms.into()).contains(&(context.now_ms - at_ms)));
         if is_early || !is_outdated && self.catalog_version == version {
             return;
         }
         self.catalog_version = version;
         let topics_of =
             |it: &Member| it.subscription.topics().filter_map(|name| catalog.topic(name)).collect();
-        // a static member keeps its place when it restarts under a new member ID
+        // Sort by instance ID, so that a static member keeps its position when it restarts with a new member ID.
         let mut order: Vec<_> = self.members.iter().collect();
         order.sort_by_key(|(id, it)| (it.instance_id.is_none(), it.instance_id.as_deref().unwrap_or(id)));
         let order: Vec<Arc<str>> = order.into_iter().map(|(id, _)| Arc::clone(id)).collect();
-        let wishes: Vec<BTreeMap<_, _>> = order.iter().map(|id| &self.members[id]).map(topics_of).collect();
-        let topics = wishes.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
+        let subscriptions: Vec<BTreeMap<_, _>> =
+            order.iter().map(|id| &self.members[id]).map(topics_of).collect();
+        let topics = subscriptions.iter().flatten().map(|(topic, count)| (*topic, *count)).collect();
         if !is_outdated {
             if topics == self.head.topics {
                 return;
             }
-            self.raise_epoch(RebalanceCause::TopicsChanged, turn);
+            self.bump_epoch(RebalanceCause::TopicsChanged, context);
         }
         let before: Vec<_> = order.iter().map(|id| &self.members[id].target).collect();
-        let targets = self.assignor().assign(&wishes, &before);
+        let targets = self.assignor().assign(&subscriptions, &before);
         for (id, target) in order.iter().zip(targets) {
             if self.members[id].target != target {
                 self.edit(id).target = target;
             }
         }
         (self.head.target_epoch, self.head.topics, self.assigned_ms) =
-            (self.head.epoch, topics, Some(turn.now_ms));
+            (self.head.epoch, topics, Some(context.now_ms));
     }
 
-    /// The assignor that most members want.
+    /// The assignor that most members prefer.
     fn assignor(&self) -> Assignor {
         let votes =
             |wanted| self.members.values().filter(|it| it.subscription.assignor == Some(wanted)).count();
@@ -374,10 +396,10 @@ impl AssignedGroup {
         }
     }
 
-    fn raise_epoch(&mut self, cause: RebalanceCause, turn: &Turn<'_>) {
-        Rebalance { started_ms: turn.now_ms, generation: self.head.epoch, cause }
-            .keep_in(&mut self.rebalances);
-        (self.head.epoch, self.head.changed_ms) = (self.head.epoch + 1, turn.now_ms);
+    fn bump_epoch(&mut self, cause: RebalanceCause, context: &GroupContext<'_>) {
+        Rebalance { started_ms: context.now_ms, generation: self.head.epoch, cause }
+            .append_to(&mut self.rebalances);
+        (self.head.epoch, self.head.changed_ms) = (self.head.epoch + 1, context.now_ms);
         if self.members.is_empty() {
             self.assigned_ms = None;
         }
@@ -388,44 +410,47 @@ impl AssignedGroup {
             (Some(member), _) if instance.is_none() || member.instance_id.as_deref() == instance => {
                 Ok(member)
             }
-            (_, Some(instance)) if self.holder_of(instance).is_some() => Err(GroupError::FencedInstance),
+            (_, Some(instance)) if self.find_static_member(instance).is_some() => {
+                Err(GroupError::FencedInstance)
+            }
             _ => Err(GroupError::UnknownMember),
         }
     }
 
-    fn holder_of(&self, instance: &str) -> Option<(&Arc<str>, &Member)> {
+    fn find_static_member(&self, instance: &str) -> Option<(&Arc<str>, &Member)> {
         self.members.iter().find(|(_, member)| member.instance_id.as_deref() == Some(instance))
     }
 
-    /// A member, to be changed and then stored.
+    /// Returns a member for modification, creating it if needed, and marks it to be persisted.
     fn edit(&mut self, id: &Arc<str>) -> &mut Member {
         self.stored.touch(id);
         self.members.entry(Arc::clone(id)).or_default()
     }
 
-    /// Takes a member out, and ends its timeouts.
-    fn take(&mut self, id: &Arc<str>, turn: &mut Turn<'_>) -> Option<Member> {
-        turn.deadlines.cancel(&self.session(id));
-        turn.deadlines.cancel(&self.revocation(id));
+    /// Removes a member and cancels its timeouts.
+    fn take(&mut self, id: &Arc<str>, context: &mut GroupContext<'_>) -> Option<Member> {
+        context.deadlines.cancel(&self.session(id));
+        context.deadlines.cancel(&self.revocation(id));
         self.stored.touch(id);
         self.members.remove(id)
     }
 
-    fn rules(&self, turn: &Turn<'_>) -> Rules {
-        turn.catalog.rules(&self.id, self.head.kind)
+    fn rules(&self, context: &GroupContext<'_>) -> Rules {
+        context.catalog.rules(&self.id, self.head.kind)
     }
 
-    fn restart_session(&self, id: &Arc<str>, turn: &mut Turn<'_>) {
+    fn restart_session(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
         let own = self.members[id].classic.as_ref().map(|classic| classic.session_timeout_ms);
-        let timeout_ms = own.unwrap_or_else(|| self.rules(turn).session_timeout_ms);
-        turn.deadlines.set(self.session(id), turn.now_ms + i64::from(timeout_ms));
+        let timeout_ms = own.unwrap_or_else(|| self.rules(context).session_timeout_ms);
+        context.deadlines.set(self.session(id), context.now_ms + i64::from(timeout_ms));
     }
 
-    /// Starts a member's rebalance timeout, unless it runs.
-    fn await_member(&self, id: &Arc<str>, turn: &mut Turn<'_>) {
-        if !turn.deadlines.is_set(&self.revocation(id)) {
-            turn.deadlines
-                .set(self.revocation(id), turn.now_ms + i64::from(self.members[id].rebalance_timeout_ms));
+    /// Starts a member's rebalance timeout unless it is already running.
+    fn start_rebalance_timeout(&self, id: &Arc<str>, context: &mut GroupContext<'_>) {
+        if !context.deadlines.is_set(&self.revocation(id)) {
+            context
+                .deadlines
+                .set(self.revocation(id), context.now_ms + i64::from(self.members[id].rebalance_timeout_ms));
         }
     }
 
@@ -443,7 +468,8 @@ impl Member {
         self.assigned.keys().chain(self.revoking.keys()).copied()
     }
 
-    /// The epoch before is accepted from a member that owns no more than it should: the answer with the new one may have been lost.
+    /// Validates a heartbeat's member epoch. The response with the new epoch may have been lost, so the previous epoch
+    /// is accepted if the member owns only partitions in its assignment.
     fn check_epoch(&self, beat: &MemberHeartbeat) -> Result<(), GroupError> {
         let owns_no_more = || {
             beat.kind == Kind::Share

@@ -11,9 +11,10 @@
 //! ```
 //! A deleted or expired group is forgotten; DescribeGroups reports an unknown group as `Dead`.
 //!
-//! Invariants: a generation has one assignment, given by its leader; a member is removed only by leaving, by silence for
-//! its session timeout, by not joining or not syncing within the rebalance timeout, or by its static successor; every
-//! waiting JoinGroup and SyncGroup is answered exactly once, at the latest when its member is removed.
+//! Invariants: each generation has one assignment, made by its leader. A member is removed only if it leaves, its
+//! session expires, it fails to join or sync within the rebalance timeout, or a static member with its instance ID
+//! replaces it. Every pending JoinGroup and SyncGroup gets exactly one response, at the latest when its member is
+//! removed.
 //!
 //! Source: KIP-62, 134 (initial delay), 345 (static members), 394 (member ids), 814 (skip assignment), and the behaviour
 //! of Kafka 4.3.
@@ -46,14 +47,15 @@ use crate::{
     },
 };
 
-/// All protocols of a member are kept in memory, though only the chosen one is stored. Together they may be this many times as
-/// large as the largest record; nothing else limits them.
-const LARGE_PROTOCOLS: usize = 4;
-/// If nobody joined, the group waits at least this long before it looks again: clients may set a rebalance timeout of zero.
-const SHORTEST_WAIT_MS: i64 = 1_000;
+/// Limit on the total size of a member's protocol metadata, as a multiple of the maximum record size. All its protocols
+/// are kept in memory but only the selected one is stored, so nothing else limits them.
+const MAX_PROTOCOLS_SIZE_FACTOR: usize = 4;
+/// Minimum wait before checking again when no member has rejoined. Needed because clients may set a rebalance timeout
+/// of zero.
+const MIN_JOIN_WAIT_MS: i64 = 1_000;
 
-/// What a group may use and change of the coordinator while it handles something.
-pub(crate) struct Turn<'a> {
+/// The coordinator state that a group can access while it handles one request or timeout.
+pub(crate) struct GroupContext<'a> {
     pub(crate) now_ms: i64,
     pub(crate) config: &'a GroupConfig,
     pub(crate) catalog: &'a dyn Catalog,
@@ -61,7 +63,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) outcome: &'a mut Outcome,
 }
 
-impl Turn<'_> {
+impl GroupContext<'_> {
     fn joined(&mut self, token: Token, result: Result<JoinedGroup, GroupError>) {
         self.outcome.replies.push((token, Response::JoinGroup(result)));
     }
@@ -79,14 +81,14 @@ struct Member {
     client_host: Arc<str>,
     rebalance_timeout_ms: i32,
     session_timeout_ms: i32,
-    /// (name, metadata), preferred first.
+    /// (name, metadata) pairs, in order of preference.
     protocols: Vec<(Arc<str>, Bytes)>,
     assignment: Bytes,
-    /// Its JoinGroup that waits for an answer.
+    /// The member's JoinGroup request that is awaiting a response.
     awaiting_join: Option<Token>,
-    /// Its SyncGroup that waits for an answer.
+    /// The member's SyncGroup request that is awaiting a response.
     awaiting_sync: Option<Token>,
-    /// Whether it has not been through a rebalance yet, and so cannot send heartbeats.
+    /// Whether the member has yet to complete its first rebalance, and so cannot send heartbeats.
     is_new: bool,
 }
 
@@ -97,13 +99,13 @@ impl Member {
     }
 }
 
-/// About how many bytes the protocols of a member take.
+/// Approximate memory used by a member's protocols.
 pub(crate) fn protocol_bytes(protocols: &[(Arc<str>, Bytes)]) -> usize {
     size_of_val(protocols)
         + protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
 }
 
-/// The first rebalance of an empty group waits for more members.
+/// Tracks `group.initial.rebalance.delay.ms`: the first rebalance of an empty group waits for more members.
 #[derive(Debug)]
 struct InitialDelay {
     delay_ms: i64,
@@ -116,33 +118,32 @@ struct InitialDelay {
 pub(crate) struct ClassicGroup {
     group_id: Arc<str>,
     state: State,
-    /// Since when the group is in this state; unknown for groups stored by old versions of Kafka.
+    /// When the group entered its current state; unknown for groups stored by old versions of Kafka.
     state_timestamp_ms: Option<i64>,
     generation: i32,
     protocol_type: Option<Arc<str>>,
     protocol: Option<Arc<str>>,
     leader: Option<Arc<str>>,
     members: BTreeMap<Arc<str>, Member>,
-    /// Instance id to member id.
+    /// Maps instance ID to member ID.
     static_members: HashMap<Arc<str>, Arc<str>>,
-    /// Members that were given an id and have not joined with it.
+    /// Members that received an ID with MEMBER_ID_REQUIRED and have not yet rejoined with it.
     pending_join: BTreeSet<Arc<str>>,
-    /// Members of this generation that have not synced.
+    /// Members of this generation that have not yet sent SyncGroup.
     pending_sync: BTreeSet<Arc<str>>,
-    /// How many members have a waiting JoinGroup.
+    /// Number of members awaiting a JoinGroup response.
     awaiting_join: usize,
     /// How many members support each protocol.
     supported: HashMap<Arc<str>, usize>,
-    /// The topics that the members of a `consumer` group read; `None` if they are not known.
+    /// The subscribed topics, if the protocol type is `consumer`; `None` if unknown.
     subscribed: Option<HashSet<Arc<str>>>,
     initial_delay: Option<InitialDelay>,
     rebalances: VecDeque<Rebalance>,
-    /// The value last stored, which is what a reload would find.
+    /// The value of the last group metadata record written, which a reload would restore.
     stored: Option<Bytes>,
 }
 
 impl ClassicGroup {
-    /// A group without members.
     pub(crate) fn new(group_id: Arc<str>, now_ms: i64) -> Self {
         Self {
             group_id,
@@ -165,7 +166,7 @@ impl ClassicGroup {
         }
     }
 
-    /// About how many bytes it keeps that its record may lack.
+    /// Approximate size of the in-memory state that the group's stored record may not include.
     pub(crate) fn unstored_bytes(&self) -> usize {
         let members = self.members.values().map(|it| {
             it.client_id.len() + it.instance_id.as_deref().map_or(0, str::len) + protocol_bytes(&it.protocols)
@@ -175,25 +176,28 @@ impl ClassicGroup {
             + self.protocol_type.as_deref().map_or(0, str::len)
     }
 
-    /// Starts a group that was a consumer group. Its members rebalance, so that one of them leads and watches the topics.
-    pub(crate) fn take_over(&mut self, turn: &mut Turn<'_>) {
-        self.loaded(turn);
-        self.rebalance_or_complete(RebalanceCause::ProtocolChanged, turn);
+    /// Starts a group that was downgraded from a consumer group. Triggers a rebalance, so that one member becomes the
+    /// leader and watches topic metadata.
+    pub(crate) fn take_over(&mut self, context: &mut GroupContext<'_>) {
+        self.loaded(context);
+        self.rebalance_or_complete(RebalanceCause::ProtocolChanged, context);
     }
 
-    /// Empties a group that becomes a consumer group. Members that wait are told to join again.
-    pub(crate) fn end(&mut self, turn: &mut Turn<'_>) {
-        self.cancel_deadlines(turn.deadlines);
-        self.cancel_syncs(&GroupError::RebalanceInProgress, turn);
+    /// Resets a group that is being upgraded to a consumer group. Pending requests get REBALANCE_IN_PROGRESS, so their
+    /// members rejoin.
+    pub(crate) fn end(&mut self, context: &mut GroupContext<'_>) {
+        self.cancel_deadlines(context.deadlines);
+        self.cancel_syncs(&GroupError::RebalanceInProgress, context);
         for token in self.members.values().filter_map(|member| member.awaiting_join) {
-            turn.joined(token, Err(GroupError::RebalanceInProgress));
+            context.joined(token, Err(GroupError::RebalanceInProgress));
         }
         if self.stored.is_some() {
-            turn.outcome
+            context
+                .outcome
                 .records
                 .push(Record::new(Key::Group { group_id: self.group_id.clone() }.encode(), None));
         }
-        *self = Self::new(self.group_id.clone(), turn.now_ms);
+        *self = Self::new(self.group_id.clone(), context.now_ms);
     }
 
     pub(crate) fn protocols_of(&self, member_id: &str) -> &[(Arc<str>, Bytes)] {
@@ -212,22 +216,22 @@ impl ClassicGroup {
         self.members.len()
     }
 
-    /// The value last stored.
+    /// The value of the last group metadata record written.
     pub(crate) fn stored(&self) -> Option<&Bytes> {
         self.stored.as_ref()
     }
 
     /// Whether deleting the group would lose nothing but its offsets.
-    pub(crate) fn is_forgettable(&self) -> bool {
+    pub(crate) fn is_removable(&self) -> bool {
         self.state == State::Empty && self.pending_join.is_empty()
     }
 
-    /// Whether the group only has members that were given an id and never joined.
+    /// Whether the group was never used: no member has joined or is pending, and no record is stored.
     pub(crate) fn is_untouched(&self) -> bool {
-        self.is_forgettable() && self.stored.is_none() && self.generation == 0
+        self.is_removable() && self.stored.is_none() && self.generation == 0
     }
 
-    /// Ends the timeouts that a group without members may still have.
+    /// Cancels all of the group's timeouts. Even an empty group may have some.
     pub(crate) fn cancel_deadlines(&self, deadlines: &mut Deadlines) {
         for member_id in self.members.keys().chain(&self.pending_join) {
             deadlines.cancel(&self.session(member_id));
@@ -236,7 +240,7 @@ impl ClassicGroup {
         deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
     }
 
-    /// The answer to DescribeGroups.
+    /// Builds the group's entry in a DescribeGroups response.
     pub(crate) fn describe(&self) -> GroupDescription {
         let stable = self.state == State::Stable;
         let protocol = self.protocol.clone().filter(|_| stable).unwrap_or_default();
@@ -261,7 +265,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The last rebalances, oldest first.
+    /// Recent rebalances, oldest first.
     pub(crate) fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
         self.rebalances.iter()
     }
@@ -285,7 +289,7 @@ impl ClassicGroup {
         self.protocol_type.as_deref() == Some("consumer")
     }
 
-    fn transition(&mut self, to: State, turn: &Turn<'_>) {
+    fn transition(&mut self, to: State, context: &GroupContext<'_>) {
         let allowed = match to {
             State::Empty | State::CompletingRebalance => self.state == State::PreparingRebalance,
             State::PreparingRebalance => self.state != State::PreparingRebalance && self.state != State::Dead,
@@ -294,10 +298,10 @@ impl ClassicGroup {
         };
         assert!(allowed, "group {} cannot go from {} to {to}", self.group_id, self.state);
         self.state = to;
-        self.state_timestamp_ms = Some(turn.now_ms);
+        self.state_timestamp_ms = Some(context.now_ms);
     }
 
-    /// Panics if the group contradicts itself.
+    /// Panics if the group's state is inconsistent.
     #[cfg(test)]
     pub(crate) fn check_invariants(&self, deadlines: &Deadlines) {
         let awaiting = self.members.values().filter(|member| member.awaiting_join.is_some()).count();
@@ -316,7 +320,10 @@ impl ClassicGroup {
             .collect();
         assert_eq!(statics, self.static_members, "static members");
         assert!(self.pending_join.iter().all(|id| !self.members.contains_key(id)), "a member is pending");
-        assert!(self.pending_sync.iter().all(|id| self.members.contains_key(id)), "a stranger is to sync");
+        assert!(
+            self.pending_sync.iter().all(|id| self.members.contains_key(id)),
+            "a non-member is pending sync"
+        );
         assert_eq!(self.leader.is_some(), !self.members.is_empty(), "a leader, if there are members");
         assert!(
             self.leader.as_ref().is_none_or(|leader| self.members.contains_key(leader)),
@@ -334,11 +341,11 @@ impl ClassicGroup {
             );
             assert!(
                 member.awaiting_join.is_none() || self.state == State::PreparingRebalance,
-                "a join held for nothing"
+                "JoinGroup pending outside PreparingRebalance"
             );
             assert!(
                 member.awaiting_sync.is_none() || self.state == State::CompletingRebalance,
-                "a sync held for nothing"
+                "SyncGroup pending outside CompletingRebalance"
             );
         }
         match self.state {

@@ -16,12 +16,12 @@ pub(crate) use self::group::Group;
 use crate::{
     State,
     assigned::{Catalog, NoTopics},
-    classic::{ClassicGroup, Turn},
+    classic::{ClassicGroup, GroupContext},
     deadlines::{Deadline, Deadlines},
     error::{GroupError, RecordError},
     offsets,
     own_record::KEY_VERSION,
-    pending::{Pending, Place},
+    pending::{OffsetKey, Pending},
     record::{GroupMetadata, Key, Record},
     request::{
         CommittedOffset, JoinGroup, ListGroups, ListedGroup, OffsetCommit, OffsetDelete, OffsetFetch,
@@ -34,14 +34,14 @@ use crate::{
 /// Longest string that a record can hold.
 const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// Longest part of a client id that becomes part of a member id.
+/// Maximum length of the client ID prefix in a generated member ID.
 const MAX_MEMBER_ID_PREFIX_BYTES: usize = 1024;
 
-/// Most bytes of the records of one commit. Each record repeats the group id, which may be long, and a request may name a partition again
-/// and again. In Kafka these records are one batch, of a megabyte by default.
+/// Maximum total size of the records of one offset commit. Each record repeats the group ID, which may be long, and a
+/// request may list a partition many times. Kafka writes these records as one batch, limited to 1 MB by default.
 const MAX_COMMIT_BYTES: usize = 8 << 20;
 
-/// The settings of groups, under Kafka's names.
+/// Group coordinator settings, named after Kafka's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupConfig {
     /// `group.min.session.timeout.ms`
@@ -58,9 +58,9 @@ pub struct GroupConfig {
     pub offsets_retention_ms: i64,
     /// `offsets.retention.check.interval.ms`
     pub offsets_retention_check_interval_ms: i64,
-    /// How long a member's first JoinGroup may wait for its answer; fixed in Kafka.
+    /// How long a member's first JoinGroup may wait for its response. Not configurable in Kafka.
     pub new_member_join_timeout_ms: i64,
-    /// Largest record of a group, key and value.
+    /// Maximum size of a group's record (key plus value).
     pub max_record_bytes: usize,
 }
 
@@ -82,10 +82,10 @@ impl Default for GroupConfig {
 }
 
 impl Request {
-    /// The answer to a request that is wrong whatever the state of its group. [`Coordinator::handle`] begins with this check. A
-    /// caller that first has to find the coordinator makes it before that: as in Kafka, a client gets this answer even if the
-    /// group is coordinated elsewhere, or is being loaded.
-    pub fn refusal(&self, config: &GroupConfig) -> Option<Response> {
+    /// Returns the error response for a request that is invalid regardless of group state. `Coordinator::handle` runs
+    /// this check first. Callers also run it before looking up the coordinator, so that, as in Kafka, the client gets
+    /// this error even if the coordinator is on another broker or still loading.
+    pub fn rejection(&self, config: &GroupConfig) -> Option<Response> {
         match self {
             Self::JoinGroup(join) => join.check(config).err().map(|error| Response::JoinGroup(Err(error))),
             Self::SyncGroup(sync) if sync.group_id.is_empty() => {
@@ -111,7 +111,7 @@ impl Request {
 }
 
 impl OffsetCommit {
-    /// The bytes of its keys and metadata.
+    /// Total size of the commit's record keys and metadata strings.
     fn bytes(&self) -> usize {
         self.offsets.iter().map(|it| offsets::key_bytes(&self.group_id, &it.topic) + it.metadata.len()).sum()
     }
@@ -131,13 +131,13 @@ impl JoinGroup {
     }
 }
 
-/// The result of a request or of the passing of time.
+/// The records and responses produced by a request or a timer tick.
 #[derive(Debug, PartialEq)]
 pub struct Outcome<R = Response> {
     /// Records to append, in this order and as one batch.
     pub records: Vec<Record>,
-    /// Answers, to this request or to earlier ones that waited. To be sent once `records`, and all that was appended before
-    /// them, are committed.
+    /// Responses to this request or to earlier pending ones. Send them only after `records` and all earlier appends are
+    /// committed.
     pub replies: Vec<(Token, R)>,
 }
 
@@ -147,44 +147,40 @@ impl<R> Default for Outcome<R> {
     }
 }
 
-/// A stored offset with its place, as [`Coordinator::offsets`] lists them.
+/// A committed offset with its group, topic and partition.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredOffset<'a> {
-    /// The group.
     pub group_id: &'a Arc<str>,
-    /// The topic.
     pub topic: &'a Arc<str>,
-    /// The partition.
     pub partition: i32,
-    /// What is stored.
     pub committed: &'a CommittedOffset,
 }
 
-fn place(stored: StoredOffset<'_>) -> Place {
+fn offset_key(stored: StoredOffset<'_>) -> OffsetKey {
     (stored.group_id.clone(), stored.topic.clone(), stored.partition)
 }
 
 /// The state machine of one partition of `__consumer_offsets`.
 ///
-/// Every change takes effect at once, in memory. The caller appends the records of each [`Outcome`] in order and sends the
-/// answers, those without records too, when everything appended so far is committed. If an append fails, the state is ahead
-/// of the log: the caller must drop the coordinator and load a new one.
+/// Every change is applied in memory immediately. The caller appends the records of each `Outcome` in order, and sends
+/// its responses (even if it has no records) once everything appended so far is committed. If an append fails, the
+/// state is ahead of the log: the caller must drop the coordinator and load a new one.
 #[derive(Debug)]
 pub struct Coordinator {
     config: GroupConfig,
     catalog: Arc<dyn Catalog>,
     groups: BTreeMap<Arc<str>, Group>,
     ledger: Ledger,
-    /// The groups with offsets of a topic, by topic.
-    readers: HashMap<Arc<str>, BTreeSet<Arc<str>>>,
+    /// For each topic, the groups that have committed offsets for it.
+    topic_groups: HashMap<Arc<str>, BTreeSet<Arc<str>>>,
     deadlines: Deadlines,
     /// Offsets of open transactions.
     pending: Pending,
     live_bytes: usize,
-    clock_doubt_ms: i64,
-    /// Offsets that were looked at one by one.
+    expiry_delay_ms: i64,
+    /// Counts the offsets visited, so that tests can check the cost of an operation.
     #[cfg(test)]
-    pub(crate) looked_at: std::cell::Cell<usize>,
+    pub(crate) offsets_visited: std::cell::Cell<usize>,
 }
 
 impl Coordinator {
@@ -195,40 +191,41 @@ impl Coordinator {
             catalog: Arc::new(NoTopics),
             groups: BTreeMap::new(),
             ledger: Ledger::default(),
-            readers: HashMap::new(),
+            topic_groups: HashMap::new(),
             deadlines: Deadlines::default(),
             pending: Pending::default(),
             live_bytes: 0,
-            clock_doubt_ms: 0,
+            expiry_delay_ms: 0,
             #[cfg(test)]
-            looked_at: Default::default(),
+            offsets_visited: Default::default(),
         }
     }
 
-    /// The same, with the topics whose partitions it assigns.
+    /// Like `new`, with a catalog of topics for server-side assignment.
     pub fn with_catalog(config: GroupConfig, catalog: Arc<dyn Catalog>) -> Self {
         Self { catalog, ..Self::new(config) }
     }
 
-    /// The clock was set: moves all deadlines by `by_ms`, so that timeouts keep their length.
-    pub fn clock_was_set(&mut self, by_ms: i64) {
+    /// Shifts all deadlines by `by_ms` after a wall-clock jump, so that timeouts keep their duration.
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.deadlines.shift(by_ms);
     }
 
-    /// Sets how many bytes a group's record may have, key and value.
+    /// Sets the maximum size of a group's record (key plus value).
     pub fn limit_records(&mut self, max_record_bytes: usize) {
         self.config.max_record_bytes = max_record_bytes;
     }
 
-    /// From now on offsets expire as if it were `ms` earlier: the clock may be wrong, and an expired offset cannot be restored.
-    pub fn doubt_clock(&mut self, ms: i64) {
-        self.clock_doubt_ms = ms;
+    /// Delays offset expiration by `ms`. Used when the clock may be wrong, because an expired offset cannot be
+    /// restored.
+    pub fn delay_expiry(&mut self, ms: i64) {
+        self.expiry_delay_ms = ms;
     }
 
-    /// Applies one record of the partition; called in order of offset.
+    /// Replays one record of the partition. Must be called in offset order.
     ///
     /// # Errors
-    /// [`RecordError`] if it cannot be read; it has no effect then.
+    /// [`RecordError`] if the record cannot be decoded; the state is then unchanged.
     pub fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         match Key::decode(key)? {
             Key::Offset { group_id, topic, partition } => match value {
@@ -236,14 +233,14 @@ impl Coordinator {
                     let committed = CommittedOffset::decode(value)?;
                     let stored =
                         self.groups.get(&group_id).and_then(|it| it.offsets.get(&topic)?.get(&partition));
-                    // repeated by a rewrite of the log, it is not newer than the offsets of open transactions
+                    // Skip a duplicate written by a log rewrite: it must not supersede pending transactional offsets.
                     if stored != Some(&committed) {
                         self.put_offset(&group_id, &topic, partition, committed, 0);
                     }
                 }
                 None => {
                     self.take_offset(&group_id, &topic, partition);
-                    self.forget_if_unused(&group_id);
+                    self.remove_if_unused(&group_id);
                 }
             },
             Key::Group { group_id } => match value {
@@ -256,7 +253,7 @@ impl Coordinator {
                 }
                 None => {
                     self.replace_group(&group_id, ClassicGroup::new(group_id.clone(), 0));
-                    self.forget_if_unused(&group_id);
+                    self.remove_if_unused(&group_id);
                 }
             },
             Key::Unknown { version: KEY_VERSION } => self.replay_own(key, value)?,
@@ -265,7 +262,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Applies one record of a transaction, which counts once that is committed.
+    /// Replays a transactional record, which takes effect when its transaction commits.
     ///
     /// # Errors
     /// As [`Coordinator::replay`].
@@ -276,35 +273,36 @@ impl Coordinator {
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
         if let (Key::Offset { group_id, topic, partition }, Some(value)) = (Key::decode(key)?, value) {
-            let (place, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
-            // repeated by a rewrite of the log, it stays as old as it was
-            if !self.pending.contains(producer, &place, &committed) {
-                self.put_pending(producer, place, committed);
+            let (offset_key, committed) = ((group_id, topic, partition), CommittedOffset::decode(value)?);
+            // Skip a duplicate written by a log rewrite, so that the offset keeps its original write order.
+            if !self.pending.contains(producer, &offset_key, &committed) {
+                self.put_pending(producer, offset_key, committed);
             }
         }
         Ok(())
     }
 
-    /// Ends the transaction of a producer: its offsets are stored, or dropped. The caller writes the marker that says so.
+    /// Ends a producer's transaction: applies its pending offsets on commit, or discards them on abort. The caller
+    /// writes the transaction marker.
     pub fn end_transaction(&mut self, producer_id: i64, commits: bool, now_ms: i64) {
         let (offsets, bytes) = self.pending.take(producer_id);
         self.live_bytes -= bytes;
-        for (place, committed, order) in offsets.into_iter().filter(|_| commits) {
-            self.pending.supersede(&place, Some(order));
-            self.store_offset(&place, committed, now_ms);
+        for (offset_key, committed, order) in offsets.into_iter().filter(|_| commits) {
+            self.pending.supersede(&offset_key, Some(order));
+            self.store_offset(&offset_key, committed, now_ms);
         }
         self.schedule_expiry(now_ms);
     }
 
-    fn put_pending(&mut self, producer: (i64, i16), place: Place, committed: CommittedOffset) {
-        let (more, less) = self.pending.put(producer, place, committed);
+    fn put_pending(&mut self, producer: (i64, i16), offset_key: OffsetKey, committed: CommittedOffset) {
+        let (more, less) = self.pending.put(producer, offset_key, committed);
         self.live_bytes = self.live_bytes + more - less;
     }
 
     /// Starts the timeouts once the whole partition was replayed.
     pub fn loaded(&mut self, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
-        let turn = &mut Turn {
+        let context = &mut GroupContext {
             now_ms,
             config: &self.config,
             catalog: &*self.catalog,
@@ -312,19 +310,21 @@ impl Coordinator {
             outcome: &mut outcome,
         };
         for group in self.groups.values_mut() {
-            group.classic.loaded(turn);
-            group.assigned.iter_mut().for_each(|group| group.loaded(turn));
+            group.classic.loaded(context);
+            group.assigned.iter_mut().for_each(|group| group.loaded(context));
         }
         self.schedule_expiry(now_ms);
         outcome
     }
 
-    /// Handles a request. `entropy` makes the member id of a new member.
+    /// Handles a request. `entropy` supplies the random part of a new member's ID.
     pub fn handle(&mut self, request: Request, token: Token, entropy: u128, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
-        let refusal = request.refusal(&self.config);
-        if let Some(answer) = refusal.or_else(|| self.answer_classic_member(&request, now_ms, &mut outcome)) {
-            outcome.replies.push((token, answer));
+        let rejection = request.rejection(&self.config);
+        if let Some(reply) =
+            rejection.or_else(|| self.handle_classic_member_request(&request, now_ms, &mut outcome))
+        {
+            outcome.replies.push((token, reply));
             return outcome;
         }
         let response = match request {
@@ -338,15 +338,17 @@ impl Coordinator {
                 Err(error) => Some(Response::SyncGroup(Err(error))),
                 Ok(_) => {
                     let group_id = sync.group_id.clone();
-                    self.turn(&group_id, now_ms, &mut outcome, |group, turn| group.sync(sync, token, turn));
+                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.sync(sync, token, context)
+                    });
                     None
                 }
             },
             Request::Heartbeat(heartbeat) => {
                 let mut result = self.member_group(&heartbeat.group_id).map(|_| ());
                 if result.is_ok() {
-                    self.turn(&heartbeat.group_id, now_ms, &mut outcome, |group, turn| {
-                        result = group.heartbeat(&heartbeat, turn);
+                    self.context(&heartbeat.group_id, now_ms, &mut outcome, |group, context| {
+                        result = group.heartbeat(&heartbeat, context);
                     });
                 }
                 Some(Response::Heartbeat(result))
@@ -359,10 +361,10 @@ impl Coordinator {
                     Err(error) => Err(error),
                     Ok(_) => {
                         let mut results = Vec::new();
-                        self.turn(&leave.group_id, now_ms, &mut outcome, |group, turn| {
-                            results = group.leave(&leave, turn);
+                        self.context(&leave.group_id, now_ms, &mut outcome, |group, context| {
+                            results = group.leave(&leave, context);
                         });
-                        self.forget_if_unused(&leave.group_id);
+                        self.remove_if_unused(&leave.group_id);
                         Ok(results)
                     }
                 }))
@@ -375,7 +377,7 @@ impl Coordinator {
                 Some(Response::OffsetCommit(committed))
             }
             Request::OffsetFetch(fetch) => {
-                let unstable = if fetch.names_unstable { self.unstable(&fetch) } else { Partitions::new() };
+                let unstable = if fetch.report_unstable { self.unstable(&fetch) } else { Partitions::new() };
                 Some(Response::OffsetFetch(self.fetch_offsets(&fetch), unstable))
             }
             Request::DescribeGroup(group_id) => Some(Response::DescribeGroup(
@@ -397,37 +399,41 @@ impl Coordinator {
         outcome
     }
 
-    /// When [`Coordinator::tick`] is due next; may change with every call of the other methods.
+    /// When `tick` should next be called. Any other call may change this time.
     pub fn next_deadline(&self) -> Option<i64> {
         self.deadlines.next()
     }
 
-    /// Does the work that is due at `now_ms`.
+    /// Processes all deadlines that are due at `now_ms`.
     pub fn tick(&mut self, now_ms: i64) -> Outcome {
         let mut outcome = Outcome::default();
         while let Some(deadline) = self.deadlines.pop(now_ms) {
             match deadline {
                 Deadline::Revocation { group_id, member_id } => {
                     let cause = RebalanceCause::RevocationExpired { member_id: member_id.clone() };
-                    self.assigned_turn(&group_id, now_ms, &mut outcome, |group, turn| {
-                        group.expel(&member_id, cause, turn)
+                    self.with_assigned_group(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.remove_member(&member_id, cause, context)
                     });
                 }
                 Deadline::Session { group_id, member_id } => {
                     let cause = RebalanceCause::SessionExpired { member_id: member_id.clone() };
-                    self.assigned_turn(&group_id, now_ms, &mut outcome, |group, turn| {
-                        group.expel(&member_id, cause, turn)
+                    self.with_assigned_group(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.remove_member(&member_id, cause, context)
                     });
-                    self.turn(&group_id, now_ms, &mut outcome, |group, turn| {
-                        group.session_expired(&member_id, turn)
+                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.session_expired(&member_id, context)
                     });
-                    self.forget_if_unused(&group_id);
+                    self.remove_if_unused(&group_id);
                 }
                 Deadline::Join { group_id } => {
-                    self.turn(&group_id, now_ms, &mut outcome, |group, turn| group.join_expired(turn));
+                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.join_expired(context)
+                    });
                 }
                 Deadline::Sync { group_id } => {
-                    self.turn(&group_id, now_ms, &mut outcome, |group, turn| group.sync_expired(turn));
+                    self.context(&group_id, now_ms, &mut outcome, |group, context| {
+                        group.sync_expired(context)
+                    });
                 }
                 Deadline::Expiry => self.expire_offsets(now_ms, &mut outcome),
             }
@@ -436,43 +442,43 @@ impl Coordinator {
         outcome
     }
 
-    /// Removes the offsets of one topic that was deleted, without a look at others. A new topic of the same name has another id,
-    /// so its offsets stay, and so do offsets whose topic's id is not known.
+    /// Removes the offsets of one deleted topic without scanning other topics. Keeps offsets with a different topic ID
+    /// (a recreated topic of the same name) or an unknown one.
     pub fn remove_topic(&mut self, name: &str, id: Uuid) -> Outcome {
         let mut deleted = Vec::new();
-        for group_id in self.readers.get(name).into_iter().flatten() {
+        for group_id in self.topic_groups.get(name).into_iter().flatten() {
             let group = self.groups.get(group_id);
             let Some((topic, partitions)) = group.and_then(|group| group.offsets.get_key_value(name)) else {
                 continue;
             };
             let stored = self.stored(group_id, topic, partitions);
-            deleted.extend(stored.filter(|stored| stored.committed.topic_id == id).map(place));
+            deleted.extend(stored.filter(|stored| stored.committed.topic_id == id).map(offset_key));
         }
         deleted.extend(self.pending_of(|known| known == id));
         self.remove_offsets(deleted, |known| known == id)
     }
 
-    /// Removes the offsets of all topics that were deleted, which are recognised by the topic's id at the commit. Offsets whose
-    /// topic's id is not known stay.
+    /// Removes the offsets of all deleted topics, identified by the topic ID recorded at commit time. Keeps offsets
+    /// with an unknown topic ID.
     pub fn remove_topics(&mut self, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let known = self.offsets().filter(|stored| !stored.committed.topic_id.is_nil());
-        let mut deleted: Vec<Place> =
-            known.filter(|stored| is_deleted(stored.committed.topic_id)).map(place).collect();
+        let mut deleted: Vec<OffsetKey> =
+            known.filter(|stored| is_deleted(stored.committed.topic_id)).map(offset_key).collect();
         deleted.extend(self.pending_of(|id| !id.is_nil() && is_deleted(id)));
         self.remove_offsets(deleted, is_deleted)
     }
 
-    /// The IDs of all topics that [`Coordinator::remove_topics`] could remove something of.
+    /// The IDs of all topics that have offsets or share group state here: the candidates for `remove_topics`.
     pub fn topic_ids(&self) -> BTreeSet<Uuid> {
         let stored = self.offsets().map(|stored| stored.committed.topic_id);
         let pending = self.pending.all().into_iter().map(|(.., committed)| committed.topic_id);
         stored.chain(pending).chain(self.ledger.topic_ids()).filter(|id| !id.is_nil()).collect()
     }
 
-    /// The places of offsets of open transactions, by the ids of their topics.
-    fn pending_of(&self, is_wanted: impl Fn(Uuid) -> bool) -> Vec<Place> {
+    /// Keys of the pending transactional offsets whose topic ID matches the predicate.
+    fn pending_of(&self, is_wanted: impl Fn(Uuid) -> bool) -> Vec<OffsetKey> {
         let all = self.pending.all().into_iter().filter(|(_, _, committed)| is_wanted(committed.topic_id));
-        all.map(|(_, place, _)| place.clone()).collect()
+        all.map(|(_, offset_key, _)| offset_key.clone()).collect()
     }
 
     /// All stored offsets, by group, topic and partition.
@@ -483,7 +489,7 @@ impl Coordinator {
         })
     }
 
-    /// What a group stored for a topic, by partition.
+    /// A group's committed offsets for one topic, in partition order.
     fn stored<'a>(
         &'a self,
         group_id: &'a Arc<str>,
@@ -492,7 +498,7 @@ impl Coordinator {
     ) -> impl Iterator<Item = StoredOffset<'a>> {
         partitions.iter().map(move |(&partition, committed)| {
             #[cfg(test)]
-            self.looked_at.set(self.looked_at.get() + 1);
+            self.offsets_visited.set(self.offsets_visited.get() + 1);
             StoredOffset { group_id, topic, partition, committed }
         })
     }
@@ -502,20 +508,19 @@ impl Coordinator {
         self.groups.iter().map(|(group_id, group)| (group_id, group.members()))
     }
 
-    /// The last rebalances of each group, oldest first.
+    /// Recent rebalances of each group, oldest first.
     pub fn rebalances(&self) -> impl Iterator<Item = (&Arc<str>, &Rebalance)> {
         let groups = self.groups.iter();
         groups.flat_map(|(group_id, group)| group.rebalances().map(move |it| (group_id, it)))
     }
 
-    /// Bytes of keys and values that [`Coordinator::snapshot_records`] would give: what a partition without any
-    /// superseded record would hold.
+    /// Total size of the keys and values in `snapshot_records`, which is the size of the fully compacted partition.
     pub fn live_bytes(&self) -> usize {
         self.live_bytes + self.ledger.bytes()
     }
 
-    /// The whole state as records: replayed into an empty coordinator they give what a replay of the partition gives. Replayed
-    /// after the partition, any number of them changes nothing: a failover can interrupt a rewrite.
+    /// The whole state as records. Replaying them into an empty coordinator is equivalent to replaying the partition. A
+    /// failover can interrupt a log rewrite, so replaying any prefix of them after the partition must change nothing.
     pub fn snapshot_records(&self) -> impl Iterator<Item = Record> {
         let groups = self.groups.iter().filter_map(|(group_id, group)| {
             let value = group.classic.stored()?.clone();
@@ -530,13 +535,13 @@ impl Coordinator {
                 Record::new(key, Some(stored.committed.encode()))
             }));
         let pending = |is_superseded| {
-            self.pending.superseded(is_superseded).into_iter().map(|(producer, place, committed)| {
-                let (group_id, topic, partition) = place.clone();
+            self.pending.superseded(is_superseded).into_iter().map(|(producer, offset_key, committed)| {
+                let (group_id, topic, partition) = offset_key.clone();
                 let key = Key::Offset { group_id, topic, partition }.encode();
                 Record { transaction: Some(producer), ..Record::new(key, Some(committed.encode())) }
             })
         };
-        // what is written last wins
+        // The last write wins, so superseded pending offsets go before the committed ones, and the rest after.
         pending(true).chain(stored).chain(pending(false))
     }
 
@@ -566,16 +571,18 @@ impl Coordinator {
         }
         let group_id = join.group_id.clone();
         let new_member_id = member_id(join.instance_id.as_ref().unwrap_or(&join.client_id), entropy);
-        self.open_to_classic(&group_id, now_ms, outcome);
-        let joined = self.assigned_turn(&group_id, now_ms, outcome, |group, turn| {
-            group.classic_join(&join, new_member_id.clone(), turn)
+        self.downgrade_if_empty(&group_id, now_ms, outcome);
+        let joined = self.with_assigned_group(&group_id, now_ms, outcome, |group, context| {
+            group.classic_join(&join, new_member_id.clone(), context)
         });
         if let Some(joined) = joined {
             outcome.replies.push((token, Response::JoinGroup(joined)));
             return Ok(());
         }
-        self.turn(&group_id, now_ms, outcome, |group, turn| group.join(join, token, new_member_id, turn));
-        self.forget_if_unused(&group_id);
+        self.context(&group_id, now_ms, outcome, |group, context| {
+            group.join(join, token, new_member_id, context)
+        });
+        self.remove_if_unused(&group_id);
         Ok(())
     }
 
@@ -590,12 +597,12 @@ impl Coordinator {
         } else if self.groups.contains_key(&commit.group_id) {
             let (member_id, instance_id) = (&commit.member_id, commit.instance_id.as_ref());
             let mut allowed = Ok(());
-            self.turn(&commit.group_id, now_ms, outcome, |group, turn| {
-                allowed = group.check_commit(member_id, instance_id, commit.generation, turn);
+            self.context(&commit.group_id, now_ms, outcome, |group, context| {
+                allowed = group.check_commit(member_id, instance_id, commit.generation, context);
             });
             allowed?;
         } else if commit.generation >= 0 {
-            return Err(match commit.knows_group_not_found {
+            return Err(match commit.supports_group_not_found {
                 true => GroupError::GroupNotFound,
                 false => GroupError::IllegalGeneration { generation: commit.generation },
             });
@@ -625,7 +632,7 @@ impl Coordinator {
         self.write_offsets(commit, Some(producer), now_ms, outcome)
     }
 
-    /// Writes the offsets of a commit, which was allowed.
+    /// Writes the offsets of a validated commit.
     fn write_offsets(
         &mut self,
         commit: &OffsetCommit,
@@ -658,30 +665,31 @@ impl Coordinator {
             let (group_id, topic) = (commit.group_id.clone(), partition.topic.clone());
             let key = Key::Offset { group_id, topic, partition: partition.partition }.encode();
             outcome.records.push(Record { transaction, ..Record::new(key, Some(committed.encode())) });
-            let place = (commit.group_id.clone(), partition.topic.clone(), partition.partition);
+            let offset_key = (commit.group_id.clone(), partition.topic.clone(), partition.partition);
             match transaction {
-                Some(producer) => self.put_pending(producer, place, committed),
-                None => self.put_offset(&place.0, &place.1, place.2, committed, now_ms),
+                Some(producer) => self.put_pending(producer, offset_key, committed),
+                None => self.put_offset(&offset_key.0, &offset_key.1, offset_key.2, committed, now_ms),
             }
             results.push(Ok(()));
         }
         Ok(results)
     }
 
-    /// The partitions of a fetch whose offsets an open transaction may change.
+    /// The requested partitions that have pending transactional offsets.
     fn unstable(&self, fetch: &OffsetFetch) -> Partitions {
         let mut unstable = Partitions::new();
-        let mut add = |(_, topic, partition): Place| _ = unstable.entry(topic).or_default().insert(partition);
+        let mut add =
+            |(_, topic, partition): OffsetKey| _ = unstable.entry(topic).or_default().insert(partition);
         match &fetch.topics {
             Some(topics) => {
                 for (topic, partitions) in topics {
-                    let places =
+                    let offset_keys =
                         partitions.iter().map(|index| (fetch.group_id.clone(), topic.clone(), *index));
-                    places.filter(|place| self.pending.has(place)).for_each(&mut add);
+                    offset_keys.filter(|offset_key| self.pending.has(offset_key)).for_each(&mut add);
                 }
             }
             None => {
-                let all = self.pending.all().into_iter().map(|(_, place, _)| place.clone());
+                let all = self.pending.all().into_iter().map(|(_, offset_key, _)| offset_key.clone());
                 all.filter(|(group_id, ..)| *group_id == fetch.group_id).for_each(add);
             }
         }
@@ -724,7 +732,7 @@ impl Coordinator {
                 partitions.keys().map(move |&partition| (topic.clone(), partition))
             })
             .collect();
-        let pending = self.pending.all().into_iter().map(|(_, place, _)| place.clone());
+        let pending = self.pending.all().into_iter().map(|(_, offset_key, _)| offset_key.clone());
         let pending =
             pending.filter(|(of, ..)| of == group_id).map(|(_, topic, partition)| (topic, partition));
         let all: BTreeSet<_> = stored.into_iter().chain(pending).collect();
@@ -741,7 +749,7 @@ impl Coordinator {
         outcome: &mut Outcome,
     ) -> Result<Vec<Result<(), GroupError>>, GroupError> {
         let group = self.groups.get(&delete.group_id).ok_or(GroupError::GroupNotFound)?;
-        if !group.classic.may_lose_offsets() {
+        if !group.classic.allows_offset_deletion() {
             return Err(GroupError::NonEmptyGroup);
         }
         let mut results = Vec::with_capacity(delete.offsets.len());
@@ -760,13 +768,13 @@ impl Coordinator {
     }
 
     fn expire_offsets(&mut self, now_ms: i64, outcome: &mut Outcome) {
-        let now_ms = now_ms - self.clock_doubt_ms;
+        let now_ms = now_ms - self.expiry_delay_ms;
         let mut expired = Vec::new();
         let mut unused = Vec::new();
         for (group_id, group) in &self.groups {
             let gone = offsets::expired(group, &group.offsets, now_ms, self.config.offsets_retention_ms);
             let stored: usize = group.offsets.values().map(BTreeMap::len).sum();
-            if gone.len() == stored && group.is_forgettable() {
+            if gone.len() == stored && group.is_removable() {
                 unused.push(group_id.clone());
             }
             expired.extend(gone.into_iter().map(|(topic, partition)| (group_id.clone(), topic, partition)));
@@ -787,33 +795,33 @@ impl Coordinator {
         }
     }
 
-    /// The group of a request that only members send.
+    /// Looks up the group for a request that only members send. A missing group is UNKNOWN_MEMBER_ID.
     fn member_group(&self, group_id: &Arc<str>) -> Result<&Group, GroupError> {
         self.groups.get(group_id).ok_or(GroupError::UnknownMember)
     }
 
-    /// Lets a group handle something, and updates `live_bytes` by the change of its record.
-    fn turn(
+    /// Runs `act` on a classic group and adjusts `live_bytes` for any change in its record's size.
+    fn context(
         &mut self,
         group_id: &Arc<str>,
         now_ms: i64,
         outcome: &mut Outcome,
-        act: impl FnOnce(&mut ClassicGroup, &mut Turn<'_>),
+        act: impl FnOnce(&mut ClassicGroup, &mut GroupContext<'_>),
     ) {
         let Some(group) = self.groups.get_mut(group_id) else { return };
         let before = stored_bytes(&group.classic);
-        let turn = &mut Turn {
+        let context = &mut GroupContext {
             now_ms,
             config: &self.config,
             catalog: &*self.catalog,
             deadlines: &mut self.deadlines,
             outcome,
         };
-        act(&mut group.classic, turn);
+        act(&mut group.classic, context);
         self.live_bytes = self.live_bytes - before + stored_bytes(&group.classic);
     }
 
-    /// Replaces a group by the one that was read from a record; its offsets stay.
+    /// Replaces a group's classic state with one loaded from a record, keeping its offsets.
     fn replace_group(&mut self, group_id: &Arc<str>, classic: ClassicGroup) {
         self.live_bytes += stored_bytes(&classic);
         match self.groups.get_mut(group_id) {
@@ -835,14 +843,14 @@ impl Coordinator {
         committed: CommittedOffset,
         now_ms: i64,
     ) {
-        let place = (group_id.clone(), topic.clone(), partition);
-        self.pending.supersede(&place, None);
-        self.store_offset(&place, committed, now_ms);
+        let offset_key = (group_id.clone(), topic.clone(), partition);
+        self.pending.supersede(&offset_key, None);
+        self.store_offset(&offset_key, committed, now_ms);
     }
 
     fn store_offset(
         &mut self,
-        (group_id, topic, partition): &Place,
+        (group_id, topic, partition): &OffsetKey,
         committed: CommittedOffset,
         now_ms: i64,
     ) {
@@ -851,7 +859,7 @@ impl Coordinator {
         self.live_bytes += key_bytes + committed.encoded_len();
         let partitions = group.offsets.entry(topic.clone()).or_default();
         if partitions.is_empty() {
-            self.readers.entry(topic.clone()).or_default().insert(group_id.clone());
+            self.topic_groups.entry(topic.clone()).or_default().insert(group_id.clone());
         }
         if let Some(earlier) = partitions.insert(*partition, committed) {
             self.live_bytes -= key_bytes + earlier.encoded_len();
@@ -866,20 +874,20 @@ impl Coordinator {
         self.live_bytes -= offsets::key_bytes(group_id, topic) + committed.encoded_len();
         if partitions.is_empty() {
             group.offsets.remove(topic);
-            if let Some(readers) = self.readers.get_mut(topic) {
-                readers.remove(group_id);
-                if readers.is_empty() {
-                    self.readers.remove(topic);
+            if let Some(topic_groups) = self.topic_groups.get_mut(topic) {
+                topic_groups.remove(group_id);
+                if topic_groups.is_empty() {
+                    self.topic_groups.remove(topic);
                 }
             }
         }
     }
 
-    /// Removes offsets, and the progress of queues over deleted topics.
-    fn remove_offsets(&mut self, places: Vec<Place>, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
+    /// Removes the given offsets, and the share group state of deleted topics.
+    fn remove_offsets(&mut self, offset_keys: Vec<OffsetKey>, is_deleted: impl Fn(Uuid) -> bool) -> Outcome {
         let mut outcome = Outcome::default();
         self.ledger.forget_topics(is_deleted, &mut outcome.records);
-        for (group_id, topic, partition) in places {
+        for (group_id, topic, partition) in offset_keys {
             self.remove_offset(&group_id, &topic, partition, &mut outcome);
         }
         outcome
@@ -908,8 +916,8 @@ impl Coordinator {
         }
     }
 
-    /// Removes a group that never had a member that joined, and has no offsets.
-    fn forget_if_unused(&mut self, group_id: &Arc<str>) {
+    /// Removes the group if no member ever joined it and it has no offsets.
+    fn remove_if_unused(&mut self, group_id: &Arc<str>) {
         let unused = |group: &Group| {
             group.offsets.is_empty() && group.assigned.is_none() && group.classic.is_untouched()
         };
@@ -920,7 +928,7 @@ impl Coordinator {
         }
     }
 
-    /// Panics if the state contradicts itself.
+    /// Panics if the state is inconsistent.
     #[cfg(test)]
     pub(crate) fn check_invariants(&self) {
         for group in self.groups.values() {
@@ -930,23 +938,27 @@ impl Coordinator {
                 "a topic without offsets"
             );
         }
-        let mut readers: HashMap<Arc<str>, BTreeSet<Arc<str>>> = HashMap::new();
+        let mut topic_groups: HashMap<Arc<str>, BTreeSet<Arc<str>>> = HashMap::new();
         for stored in self.offsets() {
-            readers.entry(stored.topic.clone()).or_default().insert(stored.group_id.clone());
+            topic_groups.entry(stored.topic.clone()).or_default().insert(stored.group_id.clone());
         }
-        assert_eq!(readers, self.readers, "groups with offsets of a topic");
+        assert_eq!(topic_groups, self.topic_groups, "groups with offsets of a topic");
         let live_bytes: usize = self.snapshot_records().map(|record| record.size()).sum();
         assert_eq!(live_bytes, self.live_bytes(), "bytes of live state");
-        assert_eq!(self.deadlines.is_set(&Deadline::Expiry), !self.groups.is_empty(), "expiry is looked for");
+        assert_eq!(
+            self.deadlines.is_set(&Deadline::Expiry),
+            !self.groups.is_empty(),
+            "the expiration check is scheduled"
+        );
     }
 }
 
-/// Bytes of a group's own record, if it has one.
+/// Size of the group's metadata record, or 0 if it has none.
 fn stored_bytes(classic: &ClassicGroup) -> usize {
     classic.stored().map_or(0, |stored| classic.record_bytes(stored))
 }
 
-/// A member id in Kafka's form: the client's (or static member's) name and a random UUID.
+/// Builds a member ID in Kafka's format: the client ID (or instance ID) followed by a random UUID.
 fn member_id(name: &str, entropy: u128) -> Arc<str> {
     let uuid = uuid::Builder::from_random_bytes(entropy.to_be_bytes()).into_uuid();
     let mut end = name.len().min(MAX_MEMBER_ID_PREFIX_BYTES);

@@ -1,4 +1,4 @@
-//! Timeouts as data: what falls due when. The caller's one timer sleeps until [`Deadlines::next`].
+//! An ordered set of timeouts. The caller runs a single timer that sleeps until `Deadlines::next`.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -6,38 +6,26 @@ use std::{
     sync::Arc,
 };
 
-/// What falls due.
+/// Identifies a timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Deadline {
-    /// A member has been silent for its session timeout.
+    /// A member's session timeout.
     Session {
-        /// The group.
         group_id: Arc<str>,
-        /// The member, pending ones too.
+        /// May be a pending member.
         member_id: Arc<str>,
     },
-    /// A member of a consumer group has not given up partitions within its rebalance timeout.
-    Revocation {
-        /// The group.
-        group_id: Arc<str>,
-        /// The member.
-        member_id: Arc<str>,
-    },
-    /// The time for members to join is over.
-    Join {
-        /// The group.
-        group_id: Arc<str>,
-    },
-    /// The time for members to fetch their assignment is over.
-    Sync {
-        /// The group.
-        group_id: Arc<str>,
-    },
-    /// Look for expired offsets.
+    /// The rebalance timeout within which a consumer group member must revoke partitions.
+    Revocation { group_id: Arc<str>, member_id: Arc<str> },
+    /// End of the join phase of a rebalance.
+    Join { group_id: Arc<str> },
+    /// Deadline for members to send SyncGroup.
+    Sync { group_id: Arc<str> },
+    /// The periodic check for expired offsets.
     Expiry,
 }
 
-/// A set of deadlines, each at most once, in order of time.
+/// A set of unique deadlines, ordered by due time.
 #[derive(Debug)]
 pub(crate) struct Deadlines<D = Deadline> {
     due: HashMap<D, i64>,
@@ -69,17 +57,16 @@ impl<D: Clone + Hash + Ord> Deadlines<D> {
         }
     }
 
-    /// Whether a deadline is set.
     pub(crate) fn is_set(&self, deadline: &D) -> bool {
         self.due.contains_key(deadline)
     }
 
-    /// When the next one falls due.
+    /// The due time of the earliest deadline.
     pub(crate) fn next(&self) -> Option<i64> {
         self.order.first().map(|(due_ms, _)| *due_ms)
     }
 
-    /// Moves all deadlines by `by_ms`, because the clock was set.
+    /// Shifts all deadlines by `by_ms` after a wall-clock jump.
     pub(crate) fn shift(&mut self, by_ms: i64) {
         self.due.values_mut().for_each(|due_ms| *due_ms = due_ms.saturating_add(by_ms));
         self.order = self.due.iter().map(|(deadline, due_ms)| (*due_ms, deadline.clone())).collect();

@@ -1,155 +1,144 @@
-//! Why a coordinator refuses, as facts; `broker` maps each variant to Kafka's code.
+//! Coordinator errors. The broker maps each variant to a Kafka error code.
 
 use std::sync::Arc;
 
-/// An error of `consumer-groups`, or of the host that runs its state machines.
+/// An error from the group coordinator, or from the broker code that runs it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// The group id is empty where it must not be, or null (24).
+    /// INVALID_GROUP_ID: the group ID is null, or empty where one is required.
     #[error("the group id is invalid")]
     InvalidGroupId,
-    /// The session timeout lies outside of the configured range (26).
+    /// INVALID_SESSION_TIMEOUT: outside the configured range.
     #[error("session timeout {timeout_ms} ms is outside of {min_ms}..={max_ms}")]
     InvalidSessionTimeout {
-        /// What was asked for.
+        /// The requested timeout.
         timeout_ms: i32,
         /// `group.min.session.timeout.ms`.
         min_ms: i32,
         /// `group.max.session.timeout.ms`.
         max_ms: i32,
     },
-    /// Join again with this member id (79, KIP-394).
+    /// MEMBER_ID_REQUIRED: the client must rejoin with this member ID (KIP-394).
     #[error("join again as {member_id}")]
     MemberIdRequired {
-        /// The id made for the member.
+        /// The ID generated for the member.
         member_id: Arc<str>,
     },
-    /// The group, or the member in it, is not known (25).
+    /// UNKNOWN_MEMBER_ID: the group or the member does not exist.
     #[error("the coordinator does not know this member")]
     UnknownMember,
-    /// Another member took over this group instance id (82, KIP-345).
+    /// FENCED_INSTANCE_ID: another member took over this group instance ID (KIP-345).
     #[error("another member uses this group instance id")]
     FencedInstance,
-    /// The generation is not the group's current one (22).
+    /// ILLEGAL_GENERATION: not the group's current generation.
     #[error("generation {generation} is not the current one")]
     IllegalGeneration {
-        /// What the request carried.
+        /// The generation in the request.
         generation: i32,
     },
-    /// The protocol type differs from the group's, or no protocol is common to all members (23).
+    /// INCONSISTENT_GROUP_PROTOCOL: the protocol type differs from the group's, or no protocol is common to all
+    /// members.
     #[error("the member's protocols do not fit the group's")]
     InconsistentProtocol,
-    /// The group rebalances: join again (27).
+    /// REBALANCE_IN_PROGRESS: the member must rejoin.
     #[error("the group is rebalancing")]
     RebalanceInProgress,
-    /// The group has `group.max.size` members (81).
+    /// GROUP_MAX_SIZE_REACHED: the group already has `group.max.size` members.
     #[error("the group holds its maximum of {max_size} members")]
     GroupFull {
         /// `group.max.size`.
         max_size: usize,
     },
-    /// No such group (69).
+    /// Maps to GROUP_ID_NOT_FOUND.
     #[error("no such group")]
     GroupNotFound,
-    /// Members of the group read the topic (86).
+    /// Maps to GROUP_SUBSCRIBED_TO_TOPIC.
     #[error("members of the group read this topic")]
     SubscribedToTopic,
-    /// The group has members (68).
+    /// NON_EMPTY_GROUP: the group still has members.
     #[error("the group is not empty")]
     NonEmptyGroup,
-    /// The metadata string of a commit is too long (12).
+    /// OFFSET_METADATA_TOO_LARGE: the commit's metadata string is too long.
     #[error("commit metadata of {bytes} bytes is longer than {max_bytes}")]
     OffsetMetadataTooLarge {
-        /// Its length.
         bytes: usize,
         /// `offset.metadata.max.bytes`.
         max_bytes: usize,
     },
-    /// The records of one commit would be larger than all of them may be (28).
+    /// INVALID_COMMIT_OFFSET_SIZE: the total size of the commit's records exceeds the limit.
     #[error("a commit of {bytes} bytes is larger than {max_bytes}")]
-    CommitTooLarge {
-        /// Bytes of its records.
-        bytes: usize,
-        /// The limit.
-        max_bytes: usize,
-    },
-    /// What the group would have to store is larger than a record may be (-1, as in Kafka).
+    CommitTooLarge { bytes: usize, max_bytes: usize },
+    /// UNKNOWN_SERVER_ERROR, as in Kafka: the group's state exceeds the maximum record size.
     #[error("the group's state of {bytes} bytes is larger than a record may be")]
-    GroupTooLarge {
-        /// Bytes of the record.
-        bytes: usize,
-    },
-    /// A group of another kind has this name (69).
-    #[error("a group of another kind has this name")]
+    GroupTooLarge { bytes: usize },
+    /// GROUP_ID_NOT_FOUND: the ID belongs to a group of a different type.
+    #[error("a group of a different type has this ID")]
     OtherKind,
-    /// The member has to give up its partitions and join again (110).
-    #[error("the member has to give up its partitions and join again")]
+    /// FENCED_MEMBER_EPOCH: the member must abandon its partitions and rejoin.
+    #[error("the member epoch is fenced; the member must abandon its partitions and rejoin")]
     FencedEpoch,
-    /// The member with this group instance id has not left (111).
+    /// UNRELEASED_INSTANCE_ID: the member with this group instance ID has not left.
     #[error("the member with this group instance id has not left")]
     UnreleasedInstance,
-    /// The member's epoch is not its current one (113).
-    #[error("the member's epoch is not its current one")]
+    /// Maps to STALE_MEMBER_EPOCH.
+    #[error("the member epoch is stale")]
     StaleEpoch,
-    /// Members of a consumer group commit in version 9 or later (35).
-    #[error("members of a consumer group commit in version 9 or later")]
+    /// UNSUPPORTED_VERSION: consumer group members must use OffsetCommit v9 or later.
+    #[error("consumer group members must use OffsetCommit version 9 or later")]
     OldCommit,
-    /// A later leader of the partition has loaded the queue (74).
-    #[error("a later leader of the partition has loaded the queue")]
+    /// FENCED_LEADER_EPOCH: a newer partition leader has loaded the queue.
+    #[error("a newer partition leader has loaded the queue")]
     FencedLeader,
-    /// The queue was moved, deleted or loaded again (124).
-    #[error("the queue was moved, deleted or loaded again")]
+    /// FENCED_STATE_EPOCH: the queue was reset, deleted or reloaded.
+    #[error("the queue was reset, deleted or reloaded")]
     FencedProgress,
-    /// The record is not locked for this reader; its lock may have run out (121).
-    #[error("the record is not locked for this reader; its lock may have run out")]
+    /// INVALID_RECORD_STATE: this consumer does not hold the record's acquisition lock, which may have expired.
+    #[error("the record is not locked by this consumer; its lock may have expired")]
     NotLocked,
-    /// The queue has not come to this record yet (42).
-    #[error("the queue has not come to this record yet")]
+    /// INVALID_REQUEST: the queue has not delivered this record yet.
+    #[error("the queue has not delivered this record yet")]
     NotDelivered,
-    /// The coordinator is still reading its partition (14).
+    /// COORDINATOR_LOAD_IN_PROGRESS: the coordinator is still replaying its partition.
     #[error("the coordinator is loading")]
     Loading,
-    /// This node does not coordinate the group (16).
+    /// Maps to NOT_COORDINATOR.
     #[error("this node is not the group's coordinator")]
     NotCoordinator,
-    /// There is no coordinator at present (15).
+    /// Maps to COORDINATOR_NOT_AVAILABLE.
     #[error("the coordinator is not available")]
     NotAvailable,
 }
 
-/// A record of `__consumer_offsets` that could not be read.
+/// Failure to decode a record of `__consumer_offsets`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// It ends before its fields do.
-    #[error("{what} ends early, at byte {position}")]
+    /// The data ends before its last field.
+    #[error("{what} is truncated at byte {position}")]
     Truncated {
-        /// Which key or value.
+        /// Describes the key or value being decoded.
         what: &'static str,
-        /// Where.
         position: usize,
     },
     /// A string is not UTF-8, or is null where it must not be.
     #[error("{what} holds an invalid string at byte {position}")]
     InvalidString {
-        /// Which key or value.
+        /// Describes the key or value being decoded.
         what: &'static str,
-        /// Where.
         position: usize,
     },
     /// A member id or an instance id occurs twice.
     #[error("{what} holds '{id}' twice")]
     Duplicate {
-        /// Which value.
+        /// Describes the value being decoded.
         what: &'static str,
-        /// Its member id or instance id.
+        /// The duplicated member ID or instance ID.
         id: Arc<str>,
     },
     /// Written by a newer version.
     #[error("version {version} of {what} is not known")]
     UnknownVersion {
-        /// Which value.
+        /// Describes the value being decoded.
         what: &'static str,
-        /// Its version.
         version: i16,
     },
 }

@@ -1,4 +1,5 @@
-//! Kafka's consumer groups and transactions as state machines without clock, thread, socket or randomness.
+//! Kafka's group and transaction coordinators as deterministic state machines: no clock, threads, sockets or
+//! randomness.
 //!
 //! ```text
 //!   request, now, entropy                         records of __consumer_offsets, in order of offset
@@ -7,14 +8,15 @@
 //!   Coordinator::handle, tick                            Coordinator::replay, loaded
 //!            |
 //!            v
-//!   Outcome { records to append, answers to send once they are committed }
+//!   Outcome { records to append, responses to send once they are committed }
 //! ```
-//! The caller owns the log and the time. It appends the records of each [`Outcome`] in the order of the calls, sends the
-//! answers when these records and everything before them are committed, calls [`Coordinator::tick`] at
+//! The caller owns the log and the clock. It appends the records of each [`Outcome`] in the order of the calls, sends the
+//! responses when these records and everything before them are committed, calls [`Coordinator::tick`] at
 //! [`Coordinator::next_deadline`], and throws the state away when an append fails.
 //!
-//! Invariants: every request is answered exactly once, at once or by a later outcome; replaying the returned records yields
-//! the offsets, and the groups as of their last finished rebalance; what is read reflects everything handled before.
+//! Invariants: every request gets exactly one response, immediately or in a later outcome. Replaying the returned
+//! records restores the offsets, and the groups as of their last completed rebalance. Reads reflect all previously
+//! handled requests.
 //!
 //! Reading order: [`request`], [`coordinator`], [`classic`], [`offsets`], `pending`, [`record`], `deadlines`, [`error`];
 //! [`assigned`], [`share`]; [`transactions`].
@@ -40,12 +42,12 @@ pub use record::{Key, Record};
 pub use request::{Request, Response, Token};
 pub use state::State;
 
-/// The partition of `__consumer_offsets`, of `partitions`, that stores a group, or that of `__transaction_state` for a transactional id: as
-/// Kafka's clients and tools compute it, from Java's hash of the id's UTF-16.
+/// Maps a group ID to its partition of `__consumer_offsets`, or a transactional ID to its partition of
+/// `__transaction_state`. Uses Java's `String.hashCode` (over UTF-16), as Kafka's clients and tools do.
 pub fn partition_for(group_id: &str, partitions: i32) -> i32 {
     let hash =
         group_id.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
-    // Kafka's `abs`: the smallest integer, which has no absolute value, becomes 0.
+    // Like Kafka's `Utils.abs`, map `i32::MIN` to 0.
     hash.checked_abs().unwrap_or(0) % partitions
 }
 

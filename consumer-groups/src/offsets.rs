@@ -1,9 +1,9 @@
-//! Stored offsets: how large their records are, and when they expire.
+//! Record sizes and expiration of committed offsets.
 //!
-//! An offset is removed when its retention has passed. That counts from the moment the group became empty; from the commit,
-//! if nobody ever joined the group (a consumer that only stores offsets) or if its members no longer read the topic. Offsets
-//! of topics that members read stay, and so do those of a group that is rebalancing. If the client asked for an expiry time
-//! (OffsetCommit v2 to v4), that one counts instead of the retention.
+//! An offset is removed when its retention period ends. The period starts when the group becomes empty. It starts at
+//! commit time instead if no member ever joined (a standalone consumer) or the group no longer subscribes to the topic.
+//! Offsets of subscribed topics and of rebalancing groups never expire. An expiry time requested by the client
+//! (OffsetCommit v2 to v4) overrides the retention period.
 //!
 //! Source: KIP-211.
 
@@ -37,13 +37,13 @@ pub(crate) fn expired(
     gone
 }
 
-/// Bytes of the key of an offset.
+/// Encoded size of an offset record's key.
 pub(crate) fn key_bytes(group_id: &str, topic: &str) -> usize {
     2 + 2 + group_id.len() + 2 + topic.len() + 4
 }
 
 impl CommittedOffset {
-    /// Bytes of [`CommittedOffset::encode`].
+    /// Length of the output of `encode`.
     pub fn encoded_len(&self) -> usize {
         let text = self.metadata.len();
         if self.expire_timestamp_ms.is_some() {
@@ -95,7 +95,7 @@ mod tests {
             response.clone()
         }
 
-        /// Lets time pass in steps, so that no check is missed.
+        /// Advances time in small steps, so that no expiration check is skipped.
         fn wait(&mut self, ms: i64) {
             for _ in 0..ms / 100 {
                 self.now_ms += 100;
@@ -121,7 +121,7 @@ mod tests {
                 member_id: member_id.into(),
                 instance_id: None,
                 generation,
-                knows_group_not_found: true,
+                supports_group_not_found: true,
                 retention_ms: None,
                 offsets: vec![offset],
             };
@@ -132,7 +132,7 @@ mod tests {
             self.coordinator.offsets().map(|stored| stored.topic.to_string()).collect()
         }
 
-        /// Makes a stable group of one member that reads `read`; returns the member's id.
+        /// Creates a stable group with one member subscribed to the topic "read". Returns the member ID.
         fn join(&mut self) -> String {
             let mut subscription = BytesMut::new();
             subscription.put_i16(0);
@@ -175,7 +175,7 @@ mod tests {
         }
     }
 
-    /// The offsets of a consumer that only stores offsets expire by the time of the last commit.
+    /// A standalone consumer's offsets expire relative to the last commit.
     ///
     /// Proves: O9.
     #[test]
@@ -190,8 +190,8 @@ mod tests {
         assert!(run.topics().is_empty());
     }
 
-    /// Offsets of a topic stay while members read it, however old they are; those of topics that no member reads any more expire; the
-    /// retention of the rest begins when the group becomes empty.
+    /// Offsets of subscribed topics are kept regardless of age, and their retention period starts when the group
+    /// becomes empty. Offsets of topics that are no longer subscribed expire.
     ///
     /// Proves: O9.
     #[test]
@@ -219,8 +219,8 @@ mod tests {
         assert!(run.topics().is_empty());
     }
 
-    /// Offsets of a deleted topic are removed. They are recognised by the topic's id at the commit, so those of a new topic of
-    /// the same name stay, and those whose topic's id is not known. A replay gives the same.
+    /// Offsets of a deleted topic are removed by the topic ID recorded at commit time. Offsets of a recreated topic
+    /// with the same name, or with an unknown topic ID, are kept. A replay gives the same result.
     ///
     /// Proves: O11.
     #[test]
@@ -257,19 +257,19 @@ mod tests {
         assert_eq!(left, ["anew", "kept", "unknown"]);
     }
 
-    /// Deleting a topic looks at its own offsets, however many others there are.
+    /// Deleting a topic visits only that topic's offsets, however many others exist.
     #[test]
-    fn a_deletion_costs_what_its_topic_has() {
+    fn topic_deletion_visits_only_its_own_offsets() {
         let costs = [0, 10, 1_000].map(|others| {
             let mut run = Run::new();
             for number in 0..others {
                 run.commit_of(&format!("other-{number}"), Uuid::from_u128(2), "", -1);
             }
             run.commit("deleted", "", -1);
-            let before = run.coordinator.looked_at.get();
+            let before = run.coordinator.offsets_visited.get();
             let outcome = run.coordinator.remove_topic("deleted", Uuid::from_u128(1));
             assert_eq!(outcome.records.len(), 1);
-            run.coordinator.looked_at.get() - before
+            run.coordinator.offsets_visited.get() - before
         });
         assert_eq!(costs, [1, 1, 1]);
     }

@@ -1,10 +1,11 @@
-//! Records of `__consumer_offsets` in a format of our own: consumer groups of KIP-848, share groups, and the progress of queues.
+//! Alluvium-specific records in `__consumer_offsets`: consumer groups (KIP-848), share groups and share partition
+//! state.
 //!
 //! ```text
 //! key    int16 1000, then the group's id and a [`Part`]
-//! value  int16 0, then what the part names
+//! value  int16 0, then the state of that part
 //! ```
-//! Both are encoded by `postcard`, so the order of fields and variants of these types is the format. Kafka's tools pass over keys of a
+//! Both are encoded by `postcard`, so the order of fields and variants of these types is the format. Kafka's tools skip keys of a
 //! version that they do not know.
 
 use bytes::Bytes;
@@ -12,10 +13,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{Record, RecordError, assigned::PartitionId};
 
-/// The version of these keys.
+/// The key version that marks an Alluvium-specific record.
 pub(crate) const KEY_VERSION: i16 = 1000;
 
-/// What of a group a record holds.
+/// Which part of a group's state a record holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Part {
     Head,
@@ -25,12 +26,12 @@ pub(crate) enum Part {
 }
 
 impl Part {
-    /// The record that stores a value; without one, the record that removes it.
+    /// Builds the record that stores `value`, or a tombstone for `None`.
     pub(crate) fn record(&self, group: &str, value: Option<&impl Serialize>) -> Record {
         Record::new(encode(KEY_VERSION, &(group, self)), value.map(|value| encode(0, value)))
     }
 
-    /// The group and the part that a key names.
+    /// Decodes a record key into its group ID and part.
     pub(crate) fn of(key: &[u8]) -> Result<(String, Self), RecordError> {
         decode(KEY_VERSION, key)
     }

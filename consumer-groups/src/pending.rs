@@ -1,6 +1,6 @@
-//! Offsets that belong to open transactions: they are stored once their producer's transaction is committed (KIP-98).
+//! Pending transactional offsets, which take effect when the producer's transaction commits (KIP-98).
 //!
-//! What is stored for a partition is what was written to the log last, whether its transaction is committed sooner or later than another's.
+//! For each partition, the offset written to the log last wins, regardless of the order in which transactions commit.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,75 +10,77 @@ use std::{
 use crate::{offsets, request::CommittedOffset};
 
 /// Group, topic and partition of an offset.
-pub(crate) type Place = (Arc<str>, Arc<str>, i32);
+pub(crate) type OffsetKey = (Arc<str>, Arc<str>, i32);
 
 #[derive(Debug)]
 pub(crate) struct PendingOffset {
     pub(crate) committed: CommittedOffset,
-    /// Something newer was stored for the partition.
+    /// A newer offset has been committed for the partition.
     is_superseded: bool,
-    /// Rises with each offset that is written.
+    /// Write sequence number; higher is newer.
     order: u64,
 }
 
-/// All of one partition of `__consumer_offsets`.
+/// The pending transactional offsets of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    /// By producer id, with its epoch.
-    transactions: BTreeMap<i64, (i16, BTreeMap<Place, PendingOffset>)>,
-    /// How many transactions have an offset for a place.
-    places: HashMap<Place, u32>,
+    /// Maps producer ID to the producer epoch and its pending offsets.
+    transactions: BTreeMap<i64, (i16, BTreeMap<OffsetKey, PendingOffset>)>,
+    /// Number of open transactions with a pending offset for each key.
+    offset_keys: HashMap<OffsetKey, u32>,
     order: u64,
 }
 
-fn bytes_of((group_id, topic, _): &Place, committed: &CommittedOffset) -> usize {
+fn bytes_of((group_id, topic, _): &OffsetKey, committed: &CommittedOffset) -> usize {
     offsets::key_bytes(group_id, topic) + committed.encoded_len()
 }
 
 impl Pending {
-    /// Adds an offset; returns by how many bytes the live state grows and shrinks.
+    /// Adds a pending offset. Returns the bytes (added to, removed from) the live state.
     pub(crate) fn put(
         &mut self,
         (producer_id, epoch): (i64, i16),
-        place: Place,
+        offset_key: OffsetKey,
         committed: CommittedOffset,
     ) -> (usize, usize) {
         self.order += 1;
         let (known, offsets) = self.transactions.entry(producer_id).or_default();
         *known = epoch;
-        let bytes = bytes_of(&place, &committed);
+        let bytes = bytes_of(&offset_key, &committed);
         let pending = PendingOffset { committed, is_superseded: false, order: self.order };
-        let before = offsets.insert(place.clone(), pending);
+        let before = offsets.insert(offset_key.clone(), pending);
         if before.is_none() {
-            *self.places.entry(place.clone()).or_default() += 1;
+            *self.offset_keys.entry(offset_key.clone()).or_default() += 1;
         }
-        (bytes, before.map_or(0, |before| bytes_of(&place, &before.committed)))
+        (bytes, before.map_or(0, |before| bytes_of(&offset_key, &before.committed)))
     }
 
     /// Whether this producer has exactly this offset pending.
     pub(crate) fn contains(
         &self,
         (producer_id, epoch): (i64, i16),
-        place: &Place,
+        offset_key: &OffsetKey,
         committed: &CommittedOffset,
     ) -> bool {
         let transaction = self.transactions.get(&producer_id).filter(|(known, _)| *known == epoch);
-        transaction.and_then(|(_, offsets)| offsets.get(place)).is_some_and(|it| it.committed == *committed)
+        transaction
+            .and_then(|(_, offsets)| offsets.get(offset_key))
+            .is_some_and(|it| it.committed == *committed)
     }
 
-    /// Whether a transaction may still change what is stored here.
-    pub(crate) fn has(&self, place: &Place) -> bool {
-        !self.places.is_empty() && self.places.contains_key(place)
+    /// Whether any open transaction has a pending offset for this key.
+    pub(crate) fn has(&self, offset_key: &OffsetKey) -> bool {
+        !self.offset_keys.is_empty() && self.offset_keys.contains_key(offset_key)
     }
 
-    /// Notes that an offset was stored for a place: what was written before it is not stored any more. `order` is that of a pending offset;
-    /// none for one that was written last of all.
-    pub(crate) fn supersede(&mut self, place: &Place, order: Option<u64>) {
-        if !self.has(place) {
+    /// Called when an offset takes effect for this key: marks pending offsets written before it as superseded. `order`
+    /// is that offset's write sequence number, or `None` if it is the latest write.
+    pub(crate) fn supersede(&mut self, offset_key: &OffsetKey, order: Option<u64>) {
+        if !self.has(offset_key) {
             return;
         }
         for (_, offsets) in self.transactions.values_mut() {
-            if let Some(pending) = offsets.get_mut(place)
+            if let Some(pending) = offsets.get_mut(offset_key)
                 && order.is_none_or(|order| pending.order < order)
             {
                 pending.is_superseded = true;
@@ -86,62 +88,64 @@ impl Pending {
         }
     }
 
-    /// Forgets a place, because its offset was removed. Returns the bytes of what it had.
-    pub(crate) fn forget(&mut self, place: &Place) -> usize {
-        if self.places.remove(place).is_none() {
+    /// Drops the pending offsets of a key whose committed offset was deleted. Returns the bytes freed.
+    pub(crate) fn forget(&mut self, offset_key: &OffsetKey) -> usize {
+        if self.offset_keys.remove(offset_key).is_none() {
             return 0;
         }
         let mut bytes = 0;
         self.transactions.retain(|_, (_, offsets)| {
-            if let Some(pending) = offsets.remove(place) {
-                bytes += bytes_of(place, &pending.committed);
+            if let Some(pending) = offsets.remove(offset_key) {
+                bytes += bytes_of(offset_key, &pending.committed);
             }
             !offsets.is_empty()
         });
         bytes
     }
 
-    /// Takes out the offsets of a transaction, because it has ended. Also returns their bytes.
-    pub(crate) fn take(&mut self, producer_id: i64) -> (Vec<(Place, CommittedOffset, u64)>, usize) {
+    /// Removes the offsets of an ended transaction. Returns those not superseded, and the bytes freed.
+    pub(crate) fn take(&mut self, producer_id: i64) -> (Vec<(OffsetKey, CommittedOffset, u64)>, usize) {
         let Some((_, offsets)) = self.transactions.remove(&producer_id) else { return (Vec::new(), 0) };
         let mut bytes = 0;
         let mut ended = Vec::with_capacity(offsets.len());
-        for (place, pending) in offsets {
-            bytes += bytes_of(&place, &pending.committed);
-            if let Some(count) = self.places.get_mut(&place) {
+        for (offset_key, pending) in offsets {
+            bytes += bytes_of(&offset_key, &pending.committed);
+            if let Some(count) = self.offset_keys.get_mut(&offset_key) {
                 *count -= 1;
                 if *count == 0 {
-                    self.places.remove(&place);
+                    self.offset_keys.remove(&offset_key);
                 }
             }
             if !pending.is_superseded {
-                ended.push((place, pending.committed, pending.order));
+                ended.push((offset_key, pending.committed, pending.order));
             }
         }
         (ended, bytes)
     }
 
     /// All offsets in the order in which they were written, each with its producer.
-    pub(crate) fn all(&self) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
+    pub(crate) fn all(&self) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
         self.select(|_| true)
     }
 
-    /// Those of [`Pending::all`] that are superseded, or those that are not.
-    pub(crate) fn superseded(&self, is_superseded: bool) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
+    /// Like `all`, filtered by whether the offset is superseded.
+    pub(crate) fn superseded(&self, is_superseded: bool) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
         self.select(|pending| pending.is_superseded == is_superseded)
     }
 
     fn select(
         &self,
         is_wanted: impl Fn(&PendingOffset) -> bool,
-    ) -> Vec<((i64, i16), &Place, &CommittedOffset)> {
+    ) -> Vec<((i64, i16), &OffsetKey, &CommittedOffset)> {
         let of_each = self.transactions.iter().flat_map(|(producer_id, (epoch, offsets))| {
-            offsets
-                .iter()
-                .map(move |(place, pending)| (pending.order, (*producer_id, *epoch), place, pending))
+            offsets.iter().map(move |(offset_key, pending)| {
+                (pending.order, (*producer_id, *epoch), offset_key, pending)
+            })
         });
         let mut all: Vec<_> = of_each.filter(|(.., pending)| is_wanted(pending)).collect();
         all.sort_unstable_by_key(|(order, ..)| *order);
-        all.into_iter().map(|(_, producer, place, pending)| (producer, place, &pending.committed)).collect()
+        all.into_iter()
+            .map(|(_, producer, offset_key, pending)| (producer, offset_key, &pending.committed))
+            .collect()
     }
 }

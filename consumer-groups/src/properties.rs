@@ -1,5 +1,6 @@
-//! Random requests at random times against a coordinator: whatever happens, its state does not contradict itself, every request is
-//! answered once, no generation has two assignments, and its records replay to the offsets that it has.
+//! Property test that sends random requests to a coordinator at random times. Its state must stay consistent, every
+//! request must get exactly one response, no generation may have two assignments, and replaying its records must
+//! restore its offsets.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +16,7 @@ use crate::{
     },
 };
 
-/// What one of a few clients does next.
+/// The next action of a simulated client.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Join { client: usize, is_static: bool, subscription: u8 },
@@ -44,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A client as it remembers itself.
+/// A simulated client's view of its membership.
 #[derive(Clone, Debug, Default)]
 struct Client {
     member_id: String,
@@ -56,8 +57,8 @@ struct Client {
 #[derive(Default)]
 struct World {
     clients: Vec<Client>,
-    asked: HashMap<Token, usize>,
-    answered: HashSet<Token>,
+    requested: HashMap<Token, usize>,
+    responded: HashSet<Token>,
     /// The assignment that each member got, by (generation, member).
     assignments: HashMap<(i32, String), Bytes>,
     records: Vec<crate::Record>,
@@ -67,8 +68,8 @@ impl World {
     fn take(&mut self, outcome: Outcome) {
         self.records.extend(outcome.records);
         for (token, response) in outcome.replies {
-            assert!(self.answered.insert(token), "{token:?} is answered twice");
-            let client = self.asked[&token];
+            assert!(self.responded.insert(token), "{token:?} is answered twice");
+            let client = self.requested[&token];
             match response {
                 Response::JoinGroup(Ok(joined)) => {
                     let members = joined.members.iter().map(|member| member.member_id.to_string()).collect();
@@ -156,7 +157,7 @@ fn request(step: Step, client: &Client) -> Option<(Request, usize)> {
                 member_id,
                 instance_id: None,
                 generation,
-                knows_group_not_found: true,
+                supports_group_not_found: true,
                 retention_ms: None,
                 offsets,
             };
@@ -173,7 +174,7 @@ fn request(step: Step, client: &Client) -> Option<(Request, usize)> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// See the module's documentation; proptest prints what failed and how to repeat it.
+    /// Checks the invariants in the module documentation. On failure, proptest prints how to reproduce it.
     ///
     /// Proves: O6.
     #[test]
@@ -193,7 +194,7 @@ proptest! {
             let outcome = match (request(step, &world.clients[at].clone()), step) {
                 (Some((request, client)), _) => {
                     let token = Token(number);
-                    world.asked.insert(token, client);
+                    world.requested.insert(token, client);
                     coordinator.handle(request, token, u128::from(number), now_ms)
                 }
                 (None, Step::Wait { ms }) => {
@@ -205,17 +206,17 @@ proptest! {
             world.take(outcome);
             coordinator.check_invariants();
         }
-        // Long after, no request waits any more: each has its answer.
+        // Once all timeouts have expired, every request must have a response.
         for _ in 0..20 {
             now_ms += 10_000;
             world.take(coordinator.tick(now_ms));
             coordinator.check_invariants();
         }
-        prop_assert_eq!(world.answered.len(), world.asked.len());
+        prop_assert_eq!(world.responded.len(), world.requested.len());
 
         let mut replayed = Coordinator::new(GroupConfig::default());
         for record in &world.records {
-            replayed.replay(&record.key, record.value.as_deref()).expect("a record of ours");
+            replayed.replay(&record.key, record.value.as_deref()).expect("a valid record");
         }
         let offsets = |coordinator: &Coordinator| -> Vec<(String, String, i32, i64)> {
             let stored = coordinator.offsets();

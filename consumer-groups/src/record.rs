@@ -17,7 +17,7 @@
 //!   member                      id string, instance id string?, client id string, client host string,
 //!                               rebalance timeout int32, session timeout int32, subscription bytes, assignment bytes
 //! ```
-//! Everything is big-endian. A record without a value removes what its key names. This crate writes version 4 of offsets
+//! Everything is big-endian. A record without a value is a tombstone. This crate writes version 4 of offsets
 //! (1 if the client set an expiry time) and 3 of groups, as Kafka 4.3 does; it reads all versions.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -30,48 +30,34 @@ use crate::{error::RecordError, request::CommittedOffset};
 /// A record to append to `__consumer_offsets`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The key.
     pub key: Bytes,
-    /// The value; `None` removes what the key names.
+    /// `None` is a tombstone.
     pub value: Option<Bytes>,
-    /// The producer of the transaction that it belongs to: it counts once that is committed.
+    /// Producer ID and epoch if the record is transactional. It then takes effect only when the transaction commits.
     pub transaction: Option<(i64, i16)>,
 }
 
 impl Record {
-    /// A record that counts at once.
+    /// Creates a non-transactional record.
     pub fn new(key: Bytes, value: Option<Bytes>) -> Self {
         Self { key, value, transaction: None }
     }
 
-    /// Bytes of key and value.
+    /// Size of the key plus the value, in bytes.
     pub fn size(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// What a key names.
+/// A decoded record key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// A stored offset.
-    Offset {
-        /// The group.
-        group_id: Arc<str>,
-        /// The topic.
-        topic: Arc<str>,
-        /// The partition.
-        partition: i32,
-    },
-    /// A group.
-    Group {
-        /// The group.
-        group_id: Arc<str>,
-    },
-    /// A record in our own format, or one of Kafka's that this version ignores.
-    Unknown {
-        /// The key's version.
-        version: i16,
-    },
+    /// Key of an offset commit record.
+    Offset { group_id: Arc<str>, topic: Arc<str>, partition: i32 },
+    /// Key of a group metadata record.
+    Group { group_id: Arc<str> },
+    /// Key of an Alluvium-specific record, or of a Kafka record type that is ignored.
+    Unknown { version: i16 },
 }
 
 impl Key {
@@ -92,7 +78,7 @@ impl Key {
                 out.put_i16(2);
                 put_string(&mut out, group_id);
             }
-            Self::Unknown { version } => panic!("a key of unknown version {version} is not written"),
+            Self::Unknown { version } => panic!("cannot encode a key of unknown version {version}"),
         }
         out.freeze()
     }
@@ -116,7 +102,7 @@ impl Key {
 }
 
 impl CommittedOffset {
-    /// Encodes it as the value of a [`Key::Offset`].
+    /// Encodes the value of an offset commit record.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(48 + self.metadata.len());
         if let Some(expire_timestamp_ms) = self.expire_timestamp_ms {
@@ -135,7 +121,7 @@ impl CommittedOffset {
             if self.topic_id.is_nil() {
                 out.put_u8(0);
             } else {
-                out.put_slice(&[1, 0, 16]); // one tagged field, number 0, of 16 bytes
+                out.put_slice(&[1, 0, 16]); // one tagged field: tag 0, 16 bytes
                 out.put_slice(self.topic_id.as_bytes());
             }
         }
@@ -172,46 +158,38 @@ impl CommittedOffset {
     }
 }
 
-/// The value of a [`Key::Group`]: the group as of its last finished rebalance.
+/// The value of a group metadata record: the group as of its last completed rebalance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMetadata {
-    /// `consumer`, `connect`, ...; empty where the group never had members.
+    /// For example `consumer` or `connect`; empty if the group never had members.
     pub protocol_type: Arc<str>,
-    /// The generation.
     pub generation: i32,
-    /// The protocol chosen.
     pub protocol: Option<Arc<str>>,
     /// The leader's member id.
     pub leader: Option<Arc<str>>,
-    /// Since when the group is in its state, or -1.
+    /// When the group entered its current state, or -1.
     pub state_timestamp_ms: i64,
-    /// The members.
     pub members: Vec<MemberMetadata>,
 }
 
 /// A member in [`GroupMetadata`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberMetadata {
-    /// Its id.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// The client's id.
     pub client_id: Arc<str>,
-    /// The client's address.
     pub client_host: Arc<str>,
-    /// Its rebalance timeout, or -1.
+    /// -1 if absent (version 0).
     pub rebalance_timeout_ms: i32,
-    /// Its session timeout.
     pub session_timeout_ms: i32,
-    /// What it sent for the chosen protocol.
+    /// The member's metadata for the selected protocol.
     pub subscription: Bytes,
-    /// What the leader assigned to it.
+    /// The member's assignment from the group leader.
     pub assignment: Bytes,
 }
 
 impl GroupMetadata {
-    /// Encodes it.
+    /// Encodes the record value in version 3.
     pub fn encode(&self) -> Bytes {
         let members =
             self.members.iter().map(|member| 128 + member.subscription.len() + member.assignment.len());
@@ -236,7 +214,7 @@ impl GroupMetadata {
         out.freeze()
     }
 
-    /// Decodes it.
+    /// Decodes a record value of version 0 to 4.
     ///
     /// # Errors
     /// [`RecordError`].
@@ -297,8 +275,8 @@ impl GroupMetadata {
     }
 }
 
-/// The topics that a member of protocol type `consumer` subscribes to: the prefix that all versions of its
-/// subscription share (`int16 version, array of string`). `None` where the bytes are something else.
+/// Parses the topics from a `consumer` protocol subscription, reading only the prefix common to all versions
+/// (`int16 version, array of string`). Returns `None` if it is malformed.
 pub(crate) fn subscribed_topics(metadata: &[u8]) -> Option<Vec<Arc<str>>> {
     let mut reader = Reader::new("a subscription", metadata);
     reader.int16().ok()?;
@@ -307,8 +285,12 @@ pub(crate) fn subscribed_topics(metadata: &[u8]) -> Option<Vec<Arc<str>>> {
 }
 
 pub(crate) fn put_string(out: &mut BytesMut, text: &str) {
-    // Group ids, member ids and metadata all came over the wire in strings of the same or a smaller limit.
-    assert!(text.len() <= i16::MAX as usize, "a string of {} bytes has no int16 length", text.len());
+    // Group IDs, member IDs and metadata all arrive in request strings with the same or a lower length limit.
+    assert!(
+        text.len() <= i16::MAX as usize,
+        "a string of {} bytes is too long for an int16 length",
+        text.len()
+    );
     out.put_i16(text.len() as i16);
     out.put_slice(text.as_bytes());
 }
@@ -387,7 +369,8 @@ impl<'a> Reader<'a> {
         Err(self.truncated())
     }
 
-    /// A length of `wide` or compact form; `None` is null.
+    /// Reads a length prefix: a varint in flexible versions, otherwise an int32 if `wide`, or an int16. `None` means
+    /// null.
     fn length(&mut self, wide: bool) -> Result<Option<usize>, RecordError> {
         if self.flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
@@ -416,7 +399,7 @@ impl<'a> Reader<'a> {
         Ok(Bytes::copy_from_slice(self.take(length)?))
     }
 
-    /// The length of an array, which has at least one byte for each element.
+    /// Reads an array length. Each element takes at least one byte, so a count above the remaining bytes is an error.
     pub(crate) fn array(&mut self) -> Result<usize, RecordError> {
         let count = self.length(true)?.unwrap_or(0);
         if count > self.bytes.len() - self.position { Err(self.truncated()) } else { Ok(count) }
@@ -446,9 +429,9 @@ mod tests {
             .collect()
     }
 
-    /// The bytes are those of Kafka's schemas, field by field.
+    /// The encoding matches Kafka's schemas, field by field.
     #[test]
-    fn keys_and_offsets_have_the_bytes_of_kafka() {
+    fn keys_and_offsets_match_kafkas_encoding() {
         let key = Key::Offset { group_id: "g".into(), topic: "to".into(), partition: 7 };
         assert_eq!(&key.encode()[..], &hex("0001 0001 67 0002 746f 00000007")[..]);
         assert_eq!(&Key::Group { group_id: "g".into() }.encode()[..], &hex("0002 0001 67")[..]);
@@ -561,7 +544,7 @@ mod tests {
         ) -> CommittedOffset {
             CommittedOffset {
                 offset,
-                // Version 1, which has the expiry time, has neither of the two.
+                // Version 1, used when there is an expiry time, has no leader epoch or topic ID.
                 leader_epoch: if expires.is_some() { -1 } else { leader_epoch },
                 metadata,
                 commit_timestamp_ms,
@@ -572,7 +555,6 @@ mod tests {
     }
 
     proptest! {
-        /// What is written is read back.
         #[test]
         fn round_trips(group in a_group(), offset in an_offset(), names in (text(), text()), partition: i32) {
             prop_assert_eq!(GroupMetadata::decode(&group.encode()).unwrap(), group);
@@ -583,7 +565,7 @@ mod tests {
             prop_assert_eq!(Key::decode(&key.encode()).unwrap(), key);
         }
 
-        /// Damaged bytes are refused or read as something else; nothing panics, nothing large is allocated.
+        /// Corrupt input is rejected or decodes to another value, without a panic or a large allocation.
         #[test]
         fn damage_is_an_error(group in a_group(), cut: prop::sample::Index, flip: prop::sample::Index, junk in raw()) {
             let mut bytes = group.encode().to_vec();

@@ -1,8 +1,8 @@
-//! The requests to a coordinator and its answers, free of protocol versions.
+//! Coordinator requests and responses, independent of protocol version.
 //!
-//! The broker turns Kafka's requests into these: what a version lacks is filled in there (the session timeout for a
-//! missing rebalance timeout, one member for an old LeaveGroup). Strings and bytes are owned and not slices of a frame,
-//! because much of them stays in memory as long as the group does.
+//! The broker converts Kafka requests to these types and fills in fields that older versions lack (the session timeout
+//! for a missing rebalance timeout, a one-member list for an old LeaveGroup). Strings and bytes are copied out of the
+//! request frame, because many of them live as long as the group.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,397 +14,325 @@ use uuid::Uuid;
 
 use crate::{GroupError, State, transactions::Partitions};
 
-/// Identifies a request to its asker; chosen by the caller, unique among the requests not yet answered.
+/// Correlates a response with its request. Chosen by the caller; unique among pending requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
 /// A request to the coordinator.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Become or stay a member.
     JoinGroup(JoinGroup),
-    /// Deliver or ask for the assignment.
     SyncGroup(SyncGroup),
-    /// Stay alive.
     Heartbeat(Heartbeat),
-    /// Leave the group.
     LeaveGroup(LeaveGroup),
-    /// Store offsets.
     OffsetCommit(OffsetCommit),
-    /// Store offsets once the transaction of this producer is committed.
+    /// TxnOffsetCommit, with the producer ID and epoch. The offsets take effect when the transaction commits.
     TransactionalCommit(OffsetCommit, (i64, i16)),
-    /// Read offsets.
     OffsetFetch(OffsetFetch),
-    /// Show one group.
     DescribeGroup(Arc<str>),
-    /// Show all groups.
     ListGroups(ListGroups),
-    /// Remove an empty group with its offsets.
+    /// Deletes an empty group and its offsets.
     DeleteGroup(Arc<str>),
-    /// Remove some of its offsets.
     OffsetDelete(OffsetDelete),
 }
 
-/// The answer to the [`Request`] of the same name.
+/// The response to the [`Request`] of the same name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// Join.
     JoinGroup(Result<JoinedGroup, GroupError>),
-    /// Sync.
     SyncGroup(Result<SyncedGroup, GroupError>),
-    /// Heartbeat.
     Heartbeat(Result<(), GroupError>),
-    /// Leave: one result per member asked for, in order.
+    /// One result per member, in request order.
     LeaveGroup(Result<Vec<Result<(), GroupError>>, GroupError>),
-    /// Commit, transactional or not: one result per partition asked for, in order.
+    /// One result per partition, in request order. Also used for transactional commits.
     OffsetCommit(Result<Vec<Result<(), GroupError>>, GroupError>),
-    /// Fetch: what is stored; a partition without a commit is absent. Then partitions that a transaction may still change, if the request
-    /// asks for them.
+    /// The committed offsets (partitions without one are omitted) and, if requested, the partitions with pending
+    /// transactional offsets.
     OffsetFetch(OffsetsByTopic, Partitions),
-    /// Describe; `None` where the group does not exist.
+    /// `None` if the group does not exist.
     DescribeGroup(Option<GroupDescription>),
-    /// List.
     ListGroups(Vec<ListedGroup>),
-    /// Delete.
     DeleteGroup(Result<(), GroupError>),
-    /// Delete offsets: one result per partition asked for, in order.
+    /// One result per partition, in request order.
     OffsetDelete(Result<Vec<Result<(), GroupError>>, GroupError>),
 }
 
-/// JoinGroup.
 #[derive(Clone, Debug)]
 pub struct JoinGroup {
-    /// The group.
     pub group_id: Arc<str>,
     /// The member's id; empty on its first join.
     pub member_id: Arc<str>,
-    /// The static member's name (KIP-345).
+    /// The `group.instance.id` of a static member (KIP-345).
     pub instance_id: Option<Arc<str>>,
-    /// The client's id, which begins the ids of its members.
+    /// Used as the prefix of a generated member ID.
     pub client_id: Arc<str>,
-    /// The client's address.
     pub client_host: Arc<str>,
-    /// A member that sends nothing for so long is removed.
+    /// A member that sends no heartbeat for this long is removed.
     pub session_timeout_ms: i32,
     /// How long the other members wait for this one to rejoin.
     pub rebalance_timeout_ms: i32,
-    /// `consumer`, `connect`, ...
+    /// For example `consumer` or `connect`.
     pub protocol_type: Arc<str>,
-    /// (name, metadata), preferred first.
+    /// (name, metadata) pairs, in order of preference.
     pub protocols: Vec<(Arc<str>, Bytes)>,
-    /// v4+: a dynamic member without an id gets its id first, and joins again with it (KIP-394).
+    /// v4+: a dynamic member without an ID gets MEMBER_ID_REQUIRED and must rejoin with the assigned ID (KIP-394).
     pub requires_known_member_id: bool,
-    /// v9+: understands `skip_assignment` (KIP-814).
+    /// v9+: the client supports `skip_assignment` (KIP-814).
     pub supports_skip_assignment: bool,
-    /// Why the client joins, in its words (KIP-800).
+    /// The client-supplied reason for joining (KIP-800).
     pub reason: Option<Arc<str>>,
 }
 
-/// A finished join.
+/// A successful JoinGroup response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinedGroup {
-    /// The generation.
     pub generation: i32,
-    /// The group's protocol type.
     pub protocol_type: Option<Arc<str>>,
-    /// The protocol chosen.
     pub protocol: Option<Arc<str>>,
     /// The leader's member id.
     pub leader: Arc<str>,
-    /// The leader must not assign (v9+).
+    /// Tells the leader to skip computing the assignment (v9+).
     pub skip_assignment: bool,
-    /// The asker's member id.
+    /// The ID of the member that sent the request.
     pub member_id: Arc<str>,
-    /// All members if the asker is the leader, else none.
+    /// All members in the leader's response; empty for followers.
     pub members: Vec<JoinedMember>,
 }
 
-/// A member as the leader sees it.
+/// A member entry in the leader's JoinGroup response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinedMember {
-    /// Its id.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// What it sent for the chosen protocol.
+    /// The member's metadata for the selected protocol.
     pub metadata: Bytes,
 }
 
-/// SyncGroup.
 #[derive(Clone, Debug)]
 pub struct SyncGroup {
-    /// The group.
     pub group_id: Arc<str>,
-    /// The member.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// The generation it joined.
     pub generation: i32,
-    /// v5+: what it believes the protocol type to be.
+    /// v5+: the protocol type that the member expects.
     pub protocol_type: Option<Arc<str>>,
-    /// v5+: what it believes the protocol to be.
+    /// v5+: the protocol that the member expects.
     pub protocol: Option<Arc<str>>,
-    /// From the leader: (member id, assignment).
+    /// (member ID, assignment) pairs; only the leader sends them.
     pub assignments: Vec<(Arc<str>, Bytes)>,
 }
 
-/// A finished sync.
+/// A successful SyncGroup response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncedGroup {
-    /// The group's protocol type.
     pub protocol_type: Option<Arc<str>>,
-    /// The protocol chosen.
     pub protocol: Option<Arc<str>>,
-    /// The member's assignment.
     pub assignment: Bytes,
 }
 
-/// Heartbeat.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    /// The group.
     pub group_id: Arc<str>,
-    /// The member.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// The generation it is in.
     pub generation: i32,
 }
 
-/// LeaveGroup.
 #[derive(Clone, Debug)]
 pub struct LeaveGroup {
-    /// The group.
     pub group_id: Arc<str>,
-    /// The members that leave.
     pub members: Vec<LeavingMember>,
 }
 
 /// A member that leaves, or that an administrator removes.
 #[derive(Clone, Debug)]
 pub struct LeavingMember {
-    /// Its id; empty to name a static member by its instance id alone.
+    /// May be empty to identify a static member by its instance ID alone.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// Why, in the client's words (KIP-800).
+    /// The client-supplied reason for leaving (KIP-800).
     pub reason: Option<Arc<str>>,
 }
 
-/// OffsetCommit. The caller has answered unknown topics and partitions itself.
+/// An OffsetCommit request. The caller has already rejected unknown topics and partitions.
 #[derive(Clone, Debug)]
 pub struct OffsetCommit {
-    /// The group.
     pub group_id: Arc<str>,
-    /// The member; empty for consumers that only store offsets.
+    /// Empty for standalone consumers, which commit offsets without joining the group.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// Its generation; negative for consumers that only store offsets.
+    /// The generation or member epoch; negative for standalone consumers.
     pub generation: i32,
-    /// v9+: the error for an unknown group says so, and does not name a wrong generation.
-    pub knows_group_not_found: bool,
+    /// v9+: an unknown group is reported as GROUP_ID_NOT_FOUND instead of ILLEGAL_GENERATION.
+    pub supports_group_not_found: bool,
     /// v2 to v4: how long to keep the offsets; `None` means the broker's setting.
     pub retention_ms: Option<i64>,
-    /// What to store.
     pub offsets: Vec<PartitionCommit>,
 }
 
-/// One offset to store.
+/// The offset to commit for one partition.
 #[derive(Clone, Debug)]
 pub struct PartitionCommit {
-    /// The topic.
     pub topic: Arc<str>,
-    /// Its id at present; nil where it is not known.
+    /// The topic's current ID; nil if unknown.
     pub topic_id: Uuid,
-    /// The partition.
     pub partition: i32,
     /// The next offset to read.
     pub offset: i64,
-    /// The leader epoch of the record before it, or -1.
+    /// The leader epoch of the last consumed record, or -1.
     pub leader_epoch: i32,
     /// Text that the client stores with the offset.
     pub metadata: Arc<str>,
 }
 
-/// A stored offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedOffset {
     /// The next offset to read.
     pub offset: i64,
-    /// The leader epoch of the record before it, or -1.
+    /// The leader epoch of the last consumed record, or -1.
     pub leader_epoch: i32,
     /// Text that the client stored with the offset.
     pub metadata: Arc<str>,
-    /// When it was stored, milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     pub commit_timestamp_ms: i64,
-    /// When it expires, if the client asked for a time (v2 to v4).
+    /// Set only if the client requested a retention time (OffsetCommit v2 to v4).
     pub expire_timestamp_ms: Option<i64>,
-    /// The id that the topic had; nil where it was not known.
+    /// The topic's ID at commit time; nil if unknown.
     pub topic_id: Uuid,
 }
 
-/// Stored offsets by topic and partition.
+/// Committed offsets by topic and partition.
 pub type OffsetsByTopic = BTreeMap<Arc<str>, BTreeMap<i32, CommittedOffset>>;
 
-/// OffsetFetch of one group.
+/// An OffsetFetch request for one group.
 #[derive(Clone, Debug)]
 pub struct OffsetFetch {
-    /// The group.
     pub group_id: Arc<str>,
-    /// The partitions asked for by topic; `None` means all that is stored.
+    /// The requested partitions by topic; `None` requests all committed offsets.
     pub topics: Option<Vec<(Arc<str>, Vec<i32>)>>,
-    /// Whether to name partitions whose offset a transaction may still change (KIP-447).
-    pub names_unstable: bool,
+    /// Whether to report partitions that have pending transactional offsets (KIP-447).
+    pub report_unstable: bool,
 }
 
-/// OffsetDelete. The caller has answered unknown topics and partitions itself.
+/// An OffsetDelete request. The caller has already rejected unknown topics and partitions.
 #[derive(Clone, Debug)]
 pub struct OffsetDelete {
-    /// The group.
     pub group_id: Arc<str>,
     /// Topics and partitions whose offsets are to be removed.
     pub offsets: Vec<(Arc<str>, i32)>,
 }
 
-/// ListGroups: the groups that pass the filters.
+/// The filters of a ListGroups request.
 #[derive(Clone, Debug, Default)]
 pub struct ListGroups {
-    /// State names, any case; empty means all.
+    /// State names, case-insensitive; empty matches all.
     pub states: Vec<Arc<str>>,
-    /// Group types, any case; empty means all.
+    /// Group types, case-insensitive; empty matches all.
     pub types: Vec<Arc<str>>,
 }
 
-/// A group in the list.
+/// A group in a ListGroups response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedGroup {
     /// `classic`, `consumer` or `share`.
     pub kind: &'static str,
-    /// The group.
     pub group_id: Arc<str>,
-    /// Its protocol type; empty for one that only stores offsets.
+    /// Empty for a group that is only used to commit offsets.
     pub protocol_type: Arc<str>,
-    /// Its state.
     pub state: State,
 }
 
-/// Everything that DescribeGroups answers.
+/// A group in a DescribeGroups response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupDescription {
-    /// The group.
     pub group_id: Arc<str>,
-    /// Its state.
     pub state: State,
-    /// The generation.
     pub generation: i32,
-    /// Its protocol type; empty for one that only stores offsets.
+    /// Empty for a group that is only used to commit offsets.
     pub protocol_type: Arc<str>,
     /// The protocol chosen; empty unless the group is stable.
     pub protocol: Arc<str>,
-    /// Its members by id.
+    /// Sorted by member ID.
     pub members: Vec<MemberDescription>,
 }
 
-/// A member as DescribeGroups answers it.
+/// A member in a DescribeGroups response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberDescription {
-    /// Its id.
     pub member_id: Arc<str>,
-    /// Its static name.
     pub instance_id: Option<Arc<str>>,
-    /// The client's id.
     pub client_id: Arc<str>,
-    /// The client's address.
     pub client_host: Arc<str>,
-    /// What it sent for the chosen protocol; empty unless the group is stable.
+    /// The member's metadata for the selected protocol; empty unless the group is stable.
     pub metadata: Bytes,
-    /// What the leader assigned to it.
+    /// The member's assignment from the group leader.
     pub assignment: Bytes,
 }
 
-/// One rebalance: when it began, from which generation, and why.
+/// An entry in a group's rebalance history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rebalance {
-    /// Milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     pub started_ms: i64,
-    /// The generation that it ended.
+    /// The generation before the rebalance.
     pub generation: i32,
-    /// Why.
     pub cause: RebalanceCause,
 }
 
 /// Why a group rebalances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebalanceCause {
-    /// A member joined.
     MemberJoined {
-        /// Its id.
         member_id: Arc<str>,
-        /// The client's words.
+        /// The client-supplied reason (KIP-800).
         reason: Option<Arc<str>>,
     },
     /// A member left, or was removed.
     MemberLeft {
-        /// Its id.
         member_id: Arc<str>,
-        /// The client's words.
+        /// The client-supplied reason (KIP-800).
         reason: Option<Arc<str>>,
     },
-    /// A member was silent for its session timeout.
-    SessionExpired {
-        /// Its id.
-        member_id: Arc<str>,
-    },
-    /// Members did not fetch their assignment within the rebalance timeout.
-    SyncExpired {
-        /// Their ids.
-        member_ids: Vec<Arc<str>>,
-    },
-    /// A member rejoined with other metadata, as when its subscription changes.
+    /// A member sent no heartbeat within its session timeout.
+    SessionExpired { member_id: Arc<str> },
+    /// Members did not send SyncGroup within the rebalance timeout.
+    SyncExpired { member_ids: Vec<Arc<str>> },
+    /// A member rejoined with different metadata, such as a new subscription.
     MetadataChanged {
-        /// Its id.
         member_id: Arc<str>,
-        /// The client's words.
+        /// The client-supplied reason (KIP-800).
         reason: Option<Arc<str>>,
     },
-    /// The leader rejoined, as when the partitions of a topic change.
+    /// The leader rejoined, for example because a topic's partition count changed.
     LeaderRejoined {
-        /// Its id.
         member_id: Arc<str>,
-        /// The client's words.
+        /// The client-supplied reason (KIP-800).
         reason: Option<Arc<str>>,
     },
-    /// A static member came back in a way that changes the assignment.
+    /// A static member restarted and could not simply keep its assignment.
     StaticMemberReplaced {
-        /// Its new id.
+        /// The new member ID.
         member_id: Arc<str>,
-        /// Its static name.
         instance_id: Arc<str>,
     },
-    /// The assignment could not be stored.
+    /// The assignment exceeded the maximum record size.
     AssignmentTooLarge,
-    /// The group as loaded is larger than `group.max.size`.
+    /// The group exceeded `group.max.size` when it was loaded.
     OverCapacity,
     /// A subscribed topic was created or deleted, or got more partitions.
     TopicsChanged,
-    /// Only members of the classic protocol are left.
+    /// The group was downgraded because only classic protocol members remain.
     ProtocolChanged,
-    /// A member did not give up partitions within its rebalance timeout.
-    RevocationExpired {
-        /// The member.
-        member_id: Arc<str>,
-    },
+    /// A member did not revoke partitions within its rebalance timeout.
+    RevocationExpired { member_id: Arc<str> },
 }
 
 /// How many rebalances are remembered per group.
 const REBALANCES_KEPT: usize = 50;
 
 impl Rebalance {
-    /// Adds it to the last ones of its group.
-    pub(crate) fn keep_in(self, last: &mut VecDeque<Self>) {
+    /// Appends this rebalance to a group's history, evicting the oldest entry if it is full.
+    pub(crate) fn append_to(self, last: &mut VecDeque<Self>) {
         if last.len() == REBALANCES_KEPT {
             last.pop_front();
         }
@@ -414,41 +342,41 @@ impl Rebalance {
 
 impl std::fmt::Display for RebalanceCause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let told = |f: &mut std::fmt::Formatter<'_>, reason: &Option<Arc<str>>| match reason {
+        let write_reason = |f: &mut std::fmt::Formatter<'_>, reason: &Option<Arc<str>>| match reason {
             Some(reason) => write!(f, " ({reason})"),
             None => Ok(()),
         };
         match self {
             Self::MemberJoined { member_id, reason } => {
                 write!(f, "member {member_id} joined")?;
-                told(f, reason)
+                write_reason(f, reason)
             }
             Self::MemberLeft { member_id, reason } => {
                 write!(f, "member {member_id} left")?;
-                told(f, reason)
+                write_reason(f, reason)
             }
             Self::SessionExpired { member_id } => {
-                write!(f, "member {member_id} was silent for its session timeout")
+                write!(f, "the session of member {member_id} timed out")
             }
             Self::SyncExpired { member_ids } => {
                 write!(f, "members {} did not sync in time", member_ids.join(", "))
             }
             Self::MetadataChanged { member_id, reason } => {
                 write!(f, "member {member_id} changed its metadata")?;
-                told(f, reason)
+                write_reason(f, reason)
             }
             Self::LeaderRejoined { member_id, reason } => {
                 write!(f, "leader {member_id} rejoined")?;
-                told(f, reason)
+                write_reason(f, reason)
             }
             Self::StaticMemberReplaced { member_id, instance_id } => {
-                write!(f, "static member {instance_id} came back as {member_id}")
+                write!(f, "static member {instance_id} rejoined as {member_id}")
             }
             Self::AssignmentTooLarge => write!(f, "the assignment is too large to be stored"),
-            Self::TopicsChanged => write!(f, "its topics changed"),
+            Self::TopicsChanged => write!(f, "the subscribed topics changed"),
             Self::ProtocolChanged => write!(f, "only members of the classic protocol are left"),
             Self::RevocationExpired { member_id } => {
-                write!(f, "member {member_id} did not give up partitions in time")
+                write!(f, "member {member_id} did not revoke its partitions in time")
             }
             Self::OverCapacity => write!(f, "the loaded group is larger than group.max.size"),
         }

@@ -1,23 +1,25 @@
-//! Runs the scripts in `scripts/`: each line that begins with `> ` is a command, the lines below it are the expected result. With
-//! `ALLUVIUM_UPDATE_SCRIPTS=1` the files are written anew; read the difference before committing it.
+//! Runs the test scripts in `scripts/`. A line that starts with `> ` is a command, and the lines below it are its
+//! expected output. `ALLUVIUM_UPDATE_SCRIPTS=1` regenerates the files; review the diff before committing.
 //!
 //! ```text
-//! > join a                  member a joins (v4+: it gets its id first, and joins again by itself); options below
-//! > sync a a=x b=y          the leader brings the assignment; followers give none
-//! > heartbeat a             options: generation=N
-//! > leave a                 by its member id, or instance=I
-//! > commit a topic 0 7      topic, partition, offset; `commit - ...` for a consumer without a group; generation=N
-//! > forget topic 0          deletes its offset
+//! > join a              member a joins (v4+: gets its ID, then rejoins automatically); options below
+//! > sync a a=x b=y      the leader sends the assignment; followers send none
+//! > heartbeat a         option: generation=N
+//! > leave a             by member ID, or instance=I
+//! > commit a topic 0 7  topic, partition, offset; `commit - ...` for a standalone consumer;
+//!                       option: generation=N
+//! > forget topic 0      deletes the partition's offset
 //! > fetch | list | delete
-//! > describe              options: metadata, to see that of the members, too
-//! > reload                  the coordinator is thrown away, and what it stored is loaded again
-//! > wait 500                time passes, without a deadline missed
-//! > set 500                 the clock is set forward by so much
-//! > doubt 500               the clock may be so much ahead
-//! options of join: instance=I protocols=p1,p2 session=MS rebalance=MS metadata=TEXT member=NAME old (v3 and before)
-//!                  reads=TOPIC type=TYPE (of protocol) fill=BYTES (so much metadata), once (does not join again with its id)
+//! > describe            option: metadata, to include member metadata
+//! > reload              drops the coordinator and replays its stored records
+//! > wait 500            advances time by 500 ms, firing every deadline on the way
+//! > set 500             makes the clock jump forward by 500 ms
+//! > doubt 500           tells the coordinator that the clock may be 500 ms ahead
+//! join options: instance=I protocols=p1,p2 session=MS rebalance=MS metadata=TEXT member=NAME
+//!               old (v3 or earlier) reads=TOPIC type=PROTOCOL_TYPE fill=BYTES (metadata size)
+//!               once (do not rejoin with the assigned ID)
 //! ```
-//! Members are shown by the name under which they joined; a name that joins again with a new id is shown as `a'`.
+//! The output shows members by their name in the script. If `a` rejoins with a new ID, it appears as `a'`.
 
 use std::{collections::HashMap, fmt::Write as _, sync::Arc};
 
@@ -32,22 +34,22 @@ use crate::{
     },
 };
 
-/// One script's group, its clients, and what was printed.
+/// The state of one script run: coordinator, clients and output.
 struct Script {
     coordinator: Coordinator,
     now_ms: i64,
     requests: u64,
-    /// All that was appended.
+    /// All records appended so far.
     stored: Vec<Record>,
-    /// The name that asked, and its request, by token.
-    asked: HashMap<Token, (String, Request)>,
-    /// Member id and generation of each name.
+    /// The sender's name and the request, by token.
+    requested: HashMap<Token, (String, Request)>,
+    /// Member ID and generation, by the member's name in the script.
     members: HashMap<String, (Arc<str>, i32)>,
-    /// Every id that was given out, and its name.
+    /// Every member ID issued, with its name in the output.
     names: Vec<(Arc<str>, String)>,
-    /// Whether the member of this command does not join again with the id that it gets.
+    /// The current command's `once` option: do not rejoin after MEMBER_ID_REQUIRED.
     once: bool,
-    /// Whether this description shows the metadata.
+    /// Whether the current `describe` command prints member metadata.
     with_metadata: bool,
     out: String,
 }
@@ -61,7 +63,7 @@ fn empty() -> Coordinator {
     })
 }
 
-/// What a consumer of one topic sends as its metadata.
+/// Encodes a consumer protocol subscription to one topic.
 fn subscription(topic: &str) -> Bytes {
     let length = (topic.len() as u16).to_be_bytes();
     let parts: [&[u8]; 5] = [&[0; 2], &[0, 0, 0, 1], &length, topic.as_bytes(), &[0xff; 4]];
@@ -75,7 +77,7 @@ impl Script {
             now_ms: 0,
             requests: 0,
             stored: Vec::new(),
-            asked: HashMap::new(),
+            requested: HashMap::new(),
             members: HashMap::new(),
             names: Vec::new(),
             once: false,
@@ -161,7 +163,7 @@ impl Script {
                 member_id,
                 instance_id,
                 generation,
-                knows_group_not_found: true,
+                supports_group_not_found: true,
                 retention_ms: None,
                 offsets: vec![PartitionCommit {
                     topic: words[2].into(),
@@ -176,16 +178,16 @@ impl Script {
                 group_id,
                 offsets: vec![(words[1].into(), number(words[2]) as i32)],
             }),
-            "fetch" => Request::OffsetFetch(OffsetFetch { group_id, topics: None, names_unstable: false }),
+            "fetch" => Request::OffsetFetch(OffsetFetch { group_id, topics: None, report_unstable: false }),
             "describe" => Request::DescribeGroup(group_id),
             "list" => Request::ListGroups(ListGroups::default()),
             "delete" => Request::DeleteGroup(group_id),
             "wait" => return self.wait(number(words[1])),
             "set" => {
                 self.now_ms += number(words[1]);
-                return self.coordinator.clock_was_set(number(words[1]));
+                return self.coordinator.on_clock_jump(number(words[1]));
             }
-            "doubt" => return self.coordinator.doubt_clock(number(words[1])),
+            "doubt" => return self.coordinator.delay_expiry(number(words[1])),
             "reload" => return self.reload(),
             other => panic!("there is no command '{other}'"),
         };
@@ -206,7 +208,7 @@ impl Script {
     fn ask(&mut self, who: &str, request: Request) {
         self.requests += 1;
         let token = Token(self.requests);
-        self.asked.insert(token, (who.to_owned(), request.clone()));
+        self.requested.insert(token, (who.to_owned(), request.clone()));
         let outcome = self.coordinator.handle(request, token, u128::from(self.requests), self.now_ms);
         self.show(outcome);
     }
@@ -223,12 +225,12 @@ impl Script {
 
     fn name(&self, id: &str) -> String {
         let found = self.names.iter().find(|(known, _)| **known == *id);
-        // An id that no member got so far is shown by its beginning, the client's or the instance's name.
+        // An ID not yet returned to any member is shown as its prefix: the client ID or instance ID.
         let beginning = || id.split_once("-00000000").map_or(id, |(name, _)| name).to_owned();
         found.map_or_else(beginning, |(_, name)| name.clone())
     }
 
-    /// Remembers the id that a name goes by from now on.
+    /// Records the current member ID and generation of the script member `who`.
     fn learn(&mut self, who: &str, id: &Arc<str>, generation: i32) {
         if !self.names.iter().any(|(known, _)| known == id) {
             let earlier = self.names.iter().filter(|(_, name)| name.trim_end_matches('\'') == who).count();
@@ -254,7 +256,7 @@ impl Script {
             self.line(&text);
         }
         for (token, response) in outcome.replies {
-            let (who, request) = self.asked.remove(&token).expect("every request is answered once");
+            let (who, request) = self.requested.remove(&token).expect("every request is answered once");
             let text = match response {
                 Response::JoinGroup(Err(GroupError::MemberIdRequired { member_id })) => {
                     self.learn(&who, &member_id, -1);
@@ -344,11 +346,11 @@ impl Script {
     }
 }
 
-/// Every transition of a group's state, as the scripts show it.
+/// Runs all scripts, which cover every group state transition.
 ///
 /// Proves: G1, G2, G4, G5, G6, G7, G8, G9, G10, G11, G12, G13, G14, G15, G17, G19, O2, O3, O4, O9, O10.
 #[test]
-fn scripts_say_what_happens() {
+fn scripts_produce_the_expected_output() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");
     let mut files: Vec<_> = std::fs::read_dir(&folder)
         .expect("the scripts")

@@ -1,12 +1,13 @@
-//! Queues: what a share group has done with the records of a partition (KIP-932).
+//! Queues: the delivery state of a partition's records for a share group (a share partition in KIP-932).
 //!
 //! ```text
-//!  partition's leader                                   group's coordinator
-//!  [`queue::Queue`]: locks, delays, priorities  ── [`Progress`] ──>  [`ledger::Ledger`]: records of `__consumer_offsets`
+//!  partition leader                                  group coordinator
+//!  Queue: locks, delays, priorities ── Progress ──>  Ledger: records in __consumer_offsets
 //! ```
-//! Progress is an offset up to which the log was read, and one bit for each record below it that is not finished. The bits are kept in
-//! pages, and a page without any is dropped. So a record that waits for a month costs one page, however many pass it meanwhile.
-//! Locks are not stored: a new leader delivers all unfinished records again.
+//! `Progress` is the offset up to which the log has been read, plus one bit for each unfinished record
+//! below it, meaning one not yet accepted, dead-lettered or dropped. The bits are grouped in pages, and
+//! empty pages are removed, so a record delayed for a month costs one page however many records overtake
+//! it. Acquisition locks are not persisted: a new leader redelivers all unfinished records.
 
 pub mod ledger;
 pub mod queue;
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Offsets in a page.
+/// Number of consecutive offsets that one page of delivery state covers.
 const PAGE: i64 = 1024;
 
 /// One bit for each offset of a page.
@@ -44,57 +45,58 @@ impl Bits {
     }
 }
 
-/// The unfinished records among 1,024 offsets.
+/// The persisted state of the unfinished records in a range of 1,024 offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     open: Bits,
-    /// None of them is due before this time.
+    /// No record in the page is due for delivery before this time.
     due_ms: i64,
-    /// Those that were delivered before, by offset.
-    tried: Vec<(i64, Tried)>,
+    /// The records with failed delivery attempts, in offset order.
+    tried: Vec<(i64, FailedDeliveries)>,
 }
 
-/// What became of the deliveries of an unfinished record.
+/// The failed delivery attempts of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Tried {
+struct FailedDeliveries {
     count: i16,
-    /// When it is due again.
+    /// When the record is due for redelivery.
     due_ms: i64,
-    /// Why it is on its way to the dead letters, if it is.
+    /// The cause of the final failure, if the record is waiting to be dead-lettered.
     cause: Option<Cause>,
 }
 
 /// Why the last delivery of a record failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// Its reader rejected it.
+    /// The consumer rejected the record.
     Rejected,
-    /// Its reader gave it back.
+    /// The consumer released the record.
     Released,
-    /// Its lock ran out.
+    /// The acquisition lock expired.
     Expired,
-    /// Its reader's session ended.
+    /// The consumer's session ended.
     Abandoned,
 }
 
-/// The progress of a queue, or a change of it.
+/// The persisted delivery state of a queue, or an incremental update to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The first offset that was never looked at.
+    /// The first offset that the queue has not read from the log.
     end: i64,
-    /// The setting with which the pages' times were computed.
+    /// The default delivery delay that was used to compute the pages' due times.
     delay_ms: i64,
-    /// By first offset; `None` where all records are finished now.
+    /// Keyed by base offset. `None` deletes a page whose records are all finished.
     pages: BTreeMap<i64, Option<Page>>,
-    /// How many records have gone to the dead letters.
+    /// Number of records written to the dead-letter topic.
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
 }
 
-/// Reads a last field that earlier versions do not write. They ignore the bytes behind the fields that they know.
+/// Deserializes a trailing field that older versions do not write, using the default if it is absent. Older versions
+/// ignore trailing bytes.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 pub fn or_default<'a, D: Deserializer<'a>, T: Default + Deserialize<'a>>(field: D) -> Result<T, D::Error> {
     Ok(T::deserialize(field).unwrap_or_default())
 }

@@ -1,17 +1,17 @@
 //! The states of groups.
 
-/// The state of a group; displayed as Kafka writes it.
+/// The state of a group, displayed with Kafka's names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// No members; perhaps offsets.
+    /// The group has no members, but may have committed offsets.
     Empty,
-    /// Members are asked to join the next generation.
+    /// Waiting for members to join the next generation.
     PreparingRebalance,
-    /// The generation is fixed; its leader works out the assignment.
+    /// Waiting for the leader to send the assignment.
     CompletingRebalance,
-    /// The members of a consumer group are to get new targets.
+    /// A consumer group's target assignment needs to be recomputed.
     Assigning,
-    /// They move towards their targets.
+    /// A consumer group's members are converging to the target assignment.
     Reconciling,
     /// Every member has, or can ask for, its assignment.
     Stable,

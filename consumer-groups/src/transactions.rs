@@ -1,17 +1,19 @@
-//! The state machine of one partition of `__transaction_state`: which producer has a transactional id, and how far its transaction is.
+//! The transaction coordinator's state machine for one partition of `__transaction_state`. Tracks the producer and
+//! transaction state of each transactional ID.
 //!
 //! ```text
-//!                 first partition                decided                     every partition has its marker
-//!  Empty ─────────────────────────> Ongoing ───────────────> PrepareCommit ───────────────────────────────> CompleteCommit
-//!    ^                                 │ ^                    PrepareAbort                                   CompleteAbort
-//!    │                                 │ └─────────────────────── first partition of the next one ─────────────────┘ │
-//!    │            time-out, or another producer takes the id: abort under the next epoch                             │
-//!    └──────────────────────────────────── a producer takes the id, under the next epoch ────────────────────────────┘
+//!         partition added          EndTxn                 all markers written
+//!  Empty ────────────────> Ongoing ──────> PrepareCommit ────────────────────> CompleteCommit
+//!    ^                        ^            PrepareAbort                        CompleteAbort
+//!    │                        └────── partition added to the next transaction ────┘ │
+//!    └─────────────────────────────── InitProducerId bumps the epoch ───────────────┘
 //! ```
-//! A decision counts from the moment its record is committed; the caller then writes the markers and says so ([`Request::Complete`]). After a
-//! failover [`Request::Decided`] names what is left to do.
+//! In `Ongoing`, a timeout or InitProducerId bumps the epoch and aborts the transaction. The decision to
+//! commit or abort is final once its record is committed. The caller then writes the markers and sends
+//! `Request::Complete`. After a failover, `Request::Decided` lists the transactions that still need markers.
 //!
-//! Producers of Kafka 4 get a new epoch with the end of each transaction (`bumps`, KIP-890): a batch that comes late has an old one.
+//! Kafka 4 producers get an epoch bump at the end of each transaction (`bumps`, KIP-890), so a late batch carries a
+//! stale epoch.
 //!
 //! Source: KIP-98, KIP-360, KIP-890; `TransactionCoordinator` and `TransactionMetadata` of Kafka.
 
@@ -32,7 +34,7 @@ pub type Producer = (i64, i16);
 /// Topics and partitions.
 pub type Partitions = BTreeMap<Arc<str>, BTreeSet<i32>>;
 
-/// The highest epoch is kept for fencing: producers get a new id instead.
+/// The highest epoch given to a producer, after which it gets a new producer ID. `i16::MAX` is reserved for fencing.
 const LAST_EPOCH: i16 = i16::MAX - 1;
 
 /// The settings of transactions.
@@ -44,25 +46,24 @@ pub struct TransactionConfig {
     pub id_expiration_ms: i64,
 }
 
-/// How far a transaction is; the numbers are those of Kafka's records.
+/// The state of a transaction. The discriminants match Kafka's record format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TransactionState {
-    /// None since a producer took the id.
+    /// No transaction has started since InitProducerId.
     Empty = 0,
-    /// It has partitions.
+    /// Partitions have been added to the transaction.
     Ongoing = 1,
-    /// It is to be committed: markers are being written.
+    /// Commit markers are being written.
     PrepareCommit = 2,
-    /// It is to be aborted: markers are being written.
+    /// Abort markers are being written.
     PrepareAbort = 3,
-    /// The last one was committed.
+    /// The last transaction was committed.
     CompleteCommit = 4,
-    /// The last one was aborted.
+    /// The last transaction was aborted.
     CompleteAbort = 5,
 }
 
 impl TransactionState {
-    /// All of them.
     pub const ALL: [Self; 6] = [
         Self::Empty,
         Self::Ongoing,
@@ -72,7 +73,7 @@ impl TransactionState {
         Self::CompleteAbort,
     ];
 
-    /// Kafka's name.
+    /// The state's name in the Kafka protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -84,11 +85,11 @@ impl TransactionState {
         }
     }
 
-    fn prepares(self) -> bool {
+    fn is_preparing(self) -> bool {
         matches!(self, Self::PrepareCommit | Self::PrepareAbort)
     }
 
-    /// How the transaction was ended, or is to be.
+    /// `Some(true)` if committing or committed, `Some(false)` if aborting or aborted.
     fn commits(self) -> Option<bool> {
         match self {
             Self::PrepareCommit | Self::CompleteCommit => Some(true),
@@ -101,142 +102,125 @@ impl TransactionState {
 /// A request to the coordinator of a transactional id.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// A producer takes the id. Ends the transaction of the one before.
+    /// InitProducerId. Aborts any ongoing transaction of the previous producer.
     Begin {
-        /// The transactional id.
         id: Arc<str>,
-        /// How long its transactions may take.
+        /// The producer's `transaction.timeout.ms`.
         timeout_ms: i32,
-        /// What the producer has, if it goes on after an error (KIP-360).
+        /// The producer's current ID and epoch, if it is recovering from an error (KIP-360).
         producer: Option<Producer>,
-        /// A producer id that nobody has.
+        /// An unused producer ID, in case a new one is needed.
         new_id: i64,
     },
-    /// Adds partitions to the transaction, which begins if there is none.
+    /// Adds partitions to the transaction, starting one if none is ongoing.
     Add {
-        /// The transactional id.
         id: Arc<str>,
-        /// The producer.
         producer: Producer,
-        /// What to add.
         partitions: Partitions,
-        /// Whether the end of the transaction gives the producer a new epoch.
+        /// Whether ending the transaction bumps the producer epoch (KIP-890).
         bumps: bool,
     },
-    /// Asks whether partitions belong to the transaction.
-    Find {
-        /// The transactional id.
-        id: Arc<str>,
-        /// The producer.
-        producer: Producer,
-        /// Which.
-        partitions: Partitions,
-    },
+    /// Verifies that partitions have been added to the transaction.
+    Find { id: Arc<str>, producer: Producer, partitions: Partitions },
     /// Commits or aborts the transaction.
     End {
-        /// The transactional id.
         id: Arc<str>,
-        /// The producer.
         producer: Producer,
-        /// Whether to commit.
+        /// `true` to commit, `false` to abort.
         commits: bool,
-        /// Whether the producer gets a new epoch.
+        /// Whether to bump the producer epoch (KIP-890).
         bumps: bool,
-        /// A producer id that nobody has, for when the epochs are used up.
+        /// An unused producer ID, in case the epoch is exhausted.
         new_id: i64,
     },
-    /// The transactions that are decided, and whose markers may be missing.
+    /// Lists the transactions in PrepareCommit or PrepareAbort, whose markers may still need to be written.
     Decided,
-    /// The markers of a decided transaction are written.
+    /// Reports that all markers of a transaction have been written.
     Complete(Decision),
-    /// Shows one transactional id.
+    /// Describes one transactional ID.
     Describe(Arc<str>),
-    /// Shows all.
+    /// Lists all transactional IDs.
     List,
 }
 
-/// The answer to the [`Request`] of the same name.
+/// The response to the [`Request`] of the same name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// Begin: what the producer has from now on.
+    /// The producer ID and epoch to use from now on.
     Begin(Result<Producer, TransactionError>),
-    /// Add.
     Add(Result<(), TransactionError>),
-    /// Find: those that do not belong to it.
+    /// The requested partitions that are not in the transaction.
     Find(Result<Partitions, TransactionError>),
-    /// End: what the producer has from now on, and what is left to do.
+    /// The producer ID and epoch to use from now on, and the markers to write, if any.
     End(Result<(Producer, Option<Decision>), TransactionError>),
-    /// Decided.
     Decided(Vec<Decision>),
-    /// Complete.
     Complete,
-    /// Describe; `None` if nobody took the id.
+    /// `None` if the transactional ID is unknown.
     Describe(Option<Transaction>),
-    /// List.
     List(Vec<(Arc<str>, Transaction)>),
 }
 
-/// A transaction that is decided: each partition needs a marker.
+/// A transaction in PrepareCommit or PrepareAbort. Each of its partitions needs a marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
     /// The transactional id.
     pub id: Arc<str>,
-    /// The producer id, and the epoch of the markers.
+    /// The producer ID and epoch to write in the markers.
     pub producer: Producer,
-    /// Whether it was committed.
+    /// `true` for commit, `false` for abort.
     pub commits: bool,
-    /// Whether the markers have a later epoch than the batches.
+    /// Whether the markers have a higher producer epoch than the transaction's batches (KIP-890).
     pub bumps: bool,
-    /// Where markers go.
+    /// The partitions that need a marker.
     pub partitions: Partitions,
-    /// When it was decided: a later transaction of the same producer may look the same.
+    /// When the commit or abort was decided. Distinguishes this transaction from an otherwise identical later one.
     pub decided_ms: i64,
 }
 
-/// Why the coordinator of a transactional id refuses; `broker` maps each to Kafka's code.
+/// Transaction coordinator errors. The broker maps each to a Kafka error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionError {
-    /// The transactional id is the empty string (42).
+    /// Maps to INVALID_REQUEST.
     #[error("the transactional id is empty")]
     EmptyId,
-    /// The timeout is not above 0, or longer than allowed (50).
-    #[error("a transaction may take 1 to {max_ms} ms")]
+    /// INVALID_TRANSACTION_TIMEOUT: the timeout is not positive, or exceeds the maximum.
+    #[error("the transaction timeout must be between 1 and {max_ms} ms")]
     InvalidTimeout {
         /// `transaction.max.timeout.ms`.
         max_ms: i32,
     },
-    /// The transactional id is not this producer's (49).
+    /// Maps to INVALID_PRODUCER_ID_MAPPING.
     #[error("the transactional id belongs to another producer id")]
     OtherProducer,
-    /// Another producer took the transactional id (90, before that 47).
+    /// PRODUCER_FENCED (INVALID_PRODUCER_EPOCH in older versions): another producer took over the transactional ID.
     #[error("another producer has this transactional id")]
     Fenced,
-    /// The last transaction is still being ended: try again (51).
-    #[error("the last transaction is still being ended")]
+    /// CONCURRENT_TRANSACTIONS: the client should retry.
+    #[error("the previous transaction is still completing")]
     Ending,
-    /// There is no transaction that could end like this (48).
-    #[error("there is no transaction that could end like this")]
+    /// Maps to INVALID_TXN_STATE.
+    #[error("the transaction's state does not allow this commit or abort")]
     InvalidState,
-    /// The coordinator is still reading its partition (14).
+    /// COORDINATOR_LOAD_IN_PROGRESS: the coordinator is still replaying its partition.
     #[error("the coordinator is loading")]
     Loading,
-    /// This node does not coordinate the transactional id (16).
+    /// Maps to NOT_COORDINATOR.
     #[error("this node is not the coordinator of this transactional id")]
     NotCoordinator,
-    /// There is no coordinator at present (15).
+    /// Maps to COORDINATOR_NOT_AVAILABLE.
     #[error("the coordinator is not available")]
     NotAvailable,
 }
 
-/// The transactional ids of one partition.
+/// The transaction coordinator for one partition of `__transaction_state`.
 ///
-/// As with groups, a change takes effect at once, in memory. The caller appends the records in order, sends an answer once everything before
-/// it is committed, and drops the state if an append fails.
+/// As in the group coordinator, changes apply in memory immediately. The caller appends the records in order, sends a
+/// response once all preceding records are committed, and drops the state if an append fails.
 #[derive(Debug)]
 pub struct Transactions {
     config: TransactionConfig,
     ids: BTreeMap<Arc<str>, Transaction>,
-    /// The ids whose transactions are being ended.
+    /// The transactional IDs in PrepareCommit or PrepareAbort.
     ending: BTreeSet<Arc<str>>,
     /// The IDs whose transactions were being ended when the coordinator was loaded.
     inherited: BTreeSet<Arc<str>>,
@@ -245,7 +229,7 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// Without any id, to be filled by [`Transactions::replay`].
+    /// Creates an empty coordinator, to be filled by `replay`.
     pub fn new(config: TransactionConfig) -> Self {
         let (ids, ending) = (BTreeMap::new(), BTreeSet::new());
         Self {
@@ -258,12 +242,12 @@ impl Transactions {
         }
     }
 
-    /// About how much memory the IDs take.
+    /// Estimated memory use of all transactional IDs.
     pub fn memory(&self) -> usize {
         crate::MEMORY_PER_BYTE * (self.live_bytes + self.ids.len() * size_of::<Transaction>())
     }
 
-    /// About how much memory it adds to initialize a producer with this ID.
+    /// Estimated memory that InitProducerId would add for this transactional ID.
     pub fn growth(&self, id: &str) -> usize {
         if self.ids.contains_key(id) {
             0
@@ -272,10 +256,10 @@ impl Transactions {
         }
     }
 
-    /// Applies one record of the partition; called in order of offset.
+    /// Replays one record of the partition. Must be called in offset order.
     ///
     /// # Errors
-    /// [`RecordError`] if it cannot be read; it has no effect then.
+    /// [`RecordError`] if the record cannot be decoded; the state is then unchanged.
     pub fn replay(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
         let Some(id) = stored::decode_key(key)? else { return Ok(()) };
         self.put(&id, value.map(Transaction::decode).transpose()?);
@@ -294,17 +278,18 @@ impl Transactions {
         self.inherited.contains(id)
     }
 
-    /// When [`Transactions::tick`] is due next; may change with every call of the other methods.
+    /// When `tick` should next be called. Any other call may change this time.
     pub fn next_deadline(&self) -> Option<i64> {
         self.deadlines.next()
     }
 
-    /// The clock was set: moves all deadlines by `by_ms`, so that timeouts keep their length.
-    pub fn clock_was_set(&mut self, by_ms: i64) {
+    /// Shifts all deadlines by `by_ms` after a wall-clock jump, so that timeouts keep their duration.
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.deadlines.shift(by_ms);
     }
 
-    /// Aborts transactions that took too long, and forgets ids that nobody used for long. [`Request::Decided`] names the aborted ones.
+    /// Aborts timed-out transactions and removes expired transactional IDs. `Request::Decided` then lists the aborted
+    /// transactions.
     pub fn tick(&mut self, now_ms: i64) -> Outcome<Response> {
         let mut outcome = Outcome::default();
         while let Some(id) = self.deadlines.pop(now_ms) {
@@ -322,7 +307,7 @@ impl Transactions {
         outcome
     }
 
-    /// Handles a request; the answer is in the outcome.
+    /// Handles a request. The returned outcome contains the response.
     pub fn handle(&mut self, request: Request, token: Token, now_ms: i64) -> Outcome<Response> {
         let mut outcome = Outcome::default();
         let response = match request {
@@ -333,12 +318,12 @@ impl Transactions {
             Request::Add { id, producer, partitions, bumps } => {
                 Response::Add(self.add(&id, producer, partitions, bumps, now_ms, &mut outcome))
             }
-            Request::Find { id, producer, partitions } => {
-                Response::Find(self.of(&id, producer).map(|transaction| transaction.lacks(partitions)))
-            }
+            Request::Find { id, producer, partitions } => Response::Find(
+                self.of(&id, producer).map(|transaction| transaction.missing_partitions(partitions)),
+            ),
             Request::End { id, producer, commits, bumps, new_id } => {
-                let wish = End { producer, commits, bumps, new_id };
-                Response::End(self.end(&id, &wish, now_ms, &mut outcome))
+                let end_request = End { producer, commits, bumps, new_id };
+                Response::End(self.end(&id, &end_request, now_ms, &mut outcome))
             }
             Request::Decided => {
                 let decided = self.ending.iter().filter_map(|id| self.ids.get(id)?.decision(id));
@@ -361,18 +346,18 @@ impl Transactions {
         outcome
     }
 
-    /// Whether there are decisions to carry out.
+    /// Whether any transaction is waiting for its markers to be written.
     pub fn has_decided(&self) -> bool {
         !self.ending.is_empty()
     }
 
-    /// Whether a decision is still to be carried out.
+    /// Whether this transaction is still waiting for its markers to be written.
     pub fn is_decided(&self, decision: &Decision) -> bool {
         let decided = self.ids.get(&decision.id).and_then(|transaction| transaction.decision(&decision.id));
         decided.as_ref() == Some(decision)
     }
 
-    /// Bytes of [`Transactions::snapshot_records`].
+    /// Total size of the records in `snapshot_records`.
     pub fn live_bytes(&self) -> usize {
         self.live_bytes
     }
@@ -384,7 +369,8 @@ impl Transactions {
             .map(|(id, transaction)| Record::new(stored::encode_key(id), Some(transaction.encode())))
     }
 
-    /// The transaction of a producer, if it still has the transactional id, and none is being ended.
+    /// Looks up a producer's transaction. Fails if the producer no longer owns the transactional ID, or a commit or
+    /// abort is in progress.
     fn of(&self, id: &str, (producer_id, epoch): Producer) -> Result<&Transaction, TransactionError> {
         let transaction = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
         if transaction.is_next_id(producer_id) {
@@ -396,7 +382,7 @@ impl Transactions {
         if transaction.epoch != epoch {
             return Err(TransactionError::Fenced);
         }
-        if transaction.state.prepares() { Err(TransactionError::Ending) } else { Ok(transaction) }
+        if transaction.state.is_preparing() { Err(TransactionError::Ending) } else { Ok(transaction) }
     }
 
     fn begin(
@@ -417,7 +403,7 @@ impl Transactions {
             self.store(id, begun, outcome);
             return Ok((new_id, 0));
         };
-        // the answer to a producer that used up its epochs may have been lost
+        // A producer that exhausted its epoch may have missed the response with its new producer ID.
         let had = |(id, epoch): Producer| id == known.previous_id && epoch >= LAST_EPOCH;
         let has = |id: i64| id == known.producer_id || known.is_next_id(id);
         if producer.is_some_and(|producer| !has(producer.0) && !had(producer)) {
@@ -427,13 +413,13 @@ impl Transactions {
             TransactionState::PrepareCommit | TransactionState::PrepareAbort => Err(TransactionError::Ending),
             TransactionState::Ongoing => {
                 self.store(id, known.clone().fenced(producer.is_some(), now_ms), outcome);
-                // the producer asks again once the markers are written
+                // The producer retries until the abort markers are written.
                 Err(TransactionError::Ending)
             }
             _ => {
                 let mut begun = known.clone();
                 match producer {
-                    // the epoch was raised already, and the producer does not know it yet
+                    // The epoch was already bumped, but the producer has not learned that yet.
                     Some((_, epoch)) if epoch == known.last_epoch && epoch != known.epoch => {}
                     Some((_, epoch)) if epoch != known.epoch => return Err(TransactionError::Fenced),
                     _ if known.epoch >= LAST_EPOCH => begun.renew(new_id),
@@ -461,7 +447,7 @@ impl Transactions {
     ) -> Result<(), TransactionError> {
         let known = self.of(id, producer)?;
         let is_ongoing = known.state == TransactionState::Ongoing;
-        if is_ongoing && known.lacks(partitions.clone()).is_empty() {
+        if is_ongoing && known.missing_partitions(partitions.clone()).is_empty() {
             return Ok(());
         }
         let mut larger = known.clone();
@@ -481,21 +467,22 @@ impl Transactions {
     fn end(
         &mut self,
         id: &Arc<str>,
-        wish: &End,
+        end_request: &End,
         now_ms: i64,
         outcome: &mut Outcome<Response>,
     ) -> Result<(Producer, Option<Decision>), TransactionError> {
         let known = self.ids.get(id).ok_or(TransactionError::OtherProducer)?;
-        if !wish.check(known)? {
+        if !end_request.check(known)? {
             let mut known = known.clone();
-            // A time-out has used the epoch that is kept for markers, so the producer's next transaction could not end.
-            if wish.bumps && known.epoch > LAST_EPOCH {
-                known.renew(wish.new_id);
+            // A timeout abort used the epoch reserved for markers. Without a new producer ID, the next transaction
+            // could not end.
+            if end_request.bumps && known.epoch > LAST_EPOCH {
+                known.renew(end_request.new_id);
                 self.store(id, known.clone(), outcome);
             }
             return Ok(((known.producer_id, known.epoch), None));
         }
-        let mut decided = known.clone().decided(wish, now_ms);
+        let mut decided = known.clone().decided(end_request, now_ms);
         let producer = match decided.next_id {
             -1 => (decided.producer_id, decided.epoch),
             next_id => (next_id, 0),
@@ -517,7 +504,7 @@ impl Transactions {
     fn put(&mut self, id: &Arc<str>, transaction: Option<Transaction>) {
         let bytes = |transaction: &Transaction| stored::encode_key(id).len() + transaction.encode().len();
         self.live_bytes += transaction.as_ref().map_or(0, bytes);
-        match transaction.as_ref().is_some_and(|transaction| transaction.state.prepares()) {
+        match transaction.as_ref().is_some_and(|transaction| transaction.state.is_preparing()) {
             true => self.ending.insert(Arc::clone(id)),
             false => self.ending.remove(id),
         };
@@ -533,7 +520,7 @@ impl Transactions {
             TransactionState::Ongoing => {
                 Some(transaction.started_ms.saturating_add(transaction.timeout_ms.into()))
             }
-            state if state.prepares() => None,
+            state if state.is_preparing() => None,
             _ => Some(transaction.updated_ms.saturating_add(self.config.id_expiration_ms)),
         });
         match due_ms {
@@ -543,7 +530,7 @@ impl Transactions {
     }
 }
 
-/// What a producer wants at the end of its transaction.
+/// The parameters of an EndTxn request.
 struct End {
     producer: Producer,
     commits: bool,
@@ -552,12 +539,13 @@ struct End {
 }
 
 impl End {
-    /// Whether there is something to decide; `false`: it was done before, and the answer may have been lost.
+    /// Validates the request. Returns `true` if the transaction should end now, or `false` for a retry of an EndTxn
+    /// that already completed.
     fn check(&self, known: &Transaction) -> Result<bool, TransactionError> {
         let (producer_id, epoch) = self.producer;
         let is_current = self.producer == (known.producer_id, known.epoch);
-        // the producer is in its next transaction already, and the markers of the last one are still being written
-        if known.is_next_id(producer_id) || self.bumps && is_current && known.state.prepares() {
+        // The producer is already in its next transaction, but the previous one's markers are still being written.
+        if known.is_next_id(producer_id) || self.bumps && is_current && known.state.is_preparing() {
             return Err(TransactionError::Ending);
         }
         let is_repeated = self.bumps
@@ -570,21 +558,22 @@ impl End {
         match (known.state, self.bumps) {
             _ if !is_current && !is_repeated => Err(TransactionError::Fenced),
             (TransactionState::Ongoing, _) if is_current => Ok(true),
-            (state, false) if state.prepares() && is_same == Some(true) => Err(TransactionError::Ending),
+            (state, false) if state.is_preparing() && is_same == Some(true) => Err(TransactionError::Ending),
             (TransactionState::CompleteCommit | TransactionState::CompleteAbort, false)
                 if is_same == Some(true) =>
             {
                 Ok(false)
             }
             (_, false) => Err(TransactionError::InvalidState),
-            (state, true) if state.prepares() && is_repeated && is_same == Some(true) => {
+            (state, true) if state.is_preparing() && is_repeated && is_same == Some(true) => {
                 Err(TransactionError::Ending)
             }
             (TransactionState::Ongoing | TransactionState::Empty, true) if is_repeated => {
                 Err(TransactionError::Fenced)
             }
             (_, true) if is_repeated && is_same == Some(true) => Ok(false),
-            // Java aborts after any failure, and counts on the new epoch
+            // The Java client aborts after any failure, even without an ongoing transaction, and relies on the epoch
+            // bump.
             (_, true) if is_current && !self.commits => Ok(true),
             (_, true) => Err(TransactionError::InvalidState),
         }
@@ -592,8 +581,8 @@ impl End {
 }
 
 impl Transaction {
-    /// Those of these partitions that do not belong to it.
-    fn lacks(&self, mut partitions: Partitions) -> Partitions {
+    /// Returns the given partitions that are not in the transaction.
+    fn missing_partitions(&self, mut partitions: Partitions) -> Partitions {
         partitions.retain(|topic, indexes| {
             if let Some(known) = self.partitions.get(topic) {
                 indexes.retain(|index| !known.contains(index));
@@ -603,19 +592,19 @@ impl Transaction {
         partitions
     }
 
-    /// Whether EndTxn gave the producer this id, which counts only once the markers are written.
+    /// Whether this is the new producer ID returned by EndTxn, which takes effect only once the markers are written.
     fn is_next_id(&self, producer_id: i64) -> bool {
         self.next_id != -1 && self.next_id == producer_id
     }
 
-    /// The producer gets another id, because its epochs are used up.
+    /// Switches to a new producer ID because the epoch is exhausted.
     fn renew(&mut self, new_id: i64) {
         self.previous_id = self.producer_id;
         (self.producer_id, self.epoch) = (new_id, 0);
     }
 
-    /// To be aborted because it took too long or another producer came: under the next epoch, which shuts its own producer out.
-    /// With `may_resume` no new producer took the id, so the old one gets that epoch if it asks (KIP-360).
+    /// Starts an abort after a timeout or InitProducerId, bumping the epoch to fence the current producer. `may_resume`
+    /// means that no new producer took over, so the old one can obtain the new epoch with InitProducerId (KIP-360).
     fn fenced(mut self, may_resume: bool, now_ms: i64) -> Self {
         self.last_epoch = if may_resume && self.epoch < LAST_EPOCH { self.epoch } else { -1 };
         self.epoch = self.epoch.saturating_add(1);
@@ -624,20 +613,23 @@ impl Transaction {
         self
     }
 
-    fn decided(mut self, wish: &End, now_ms: i64) -> Self {
+    fn decided(mut self, end_request: &End, now_ms: i64) -> Self {
         if self.state != TransactionState::Ongoing {
-            // a transaction without partitions begins with its abort
+            // An empty transaction has no start time yet, so use the time of the abort.
             self.started_ms = now_ms;
         }
-        self.state =
-            if wish.commits { TransactionState::PrepareCommit } else { TransactionState::PrepareAbort };
-        self.bumps = wish.bumps;
+        self.state = if end_request.commits {
+            TransactionState::PrepareCommit
+        } else {
+            TransactionState::PrepareAbort
+        };
+        self.bumps = end_request.bumps;
         self.updated_ms = now_ms;
-        if wish.bumps {
+        if end_request.bumps {
             self.last_epoch = self.epoch;
             self.epoch = self.epoch.saturating_add(1);
             if self.epoch > LAST_EPOCH {
-                self.next_id = wish.new_id;
+                self.next_id = end_request.new_id;
             }
         }
         self
@@ -658,7 +650,7 @@ impl Transaction {
     }
 
     fn decision(&self, id: &Arc<str>) -> Option<Decision> {
-        let commits = self.state.commits().filter(|_| self.state.prepares())?;
+        let commits = self.state.commits().filter(|_| self.state.is_preparing())?;
         Some(Decision {
             id: Arc::clone(id),
             producer: (self.producer_id, self.epoch),

@@ -1,4 +1,4 @@
-//! Measures what a batch costs in the log: append, the write into its segment, reads of the hot tail, reopening.
+//! Measures the per-batch cost of appending, writing to the segment, reading the cached tail and reopening the log.
 //!
 //! `cargo run --release -p alluvium-log-store --example log_costs -- <directory> [batches] [batch bytes]`
 //! leaves the log in the directory, which must not exist, for Kafka's `DumpLogSegments`.
@@ -25,7 +25,7 @@ fn batch(bytes: usize, time: i64) -> RecordBatch {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let dir = arguments.first().ok_or("name a directory that does not exist yet")?;
+    let dir = arguments.first().ok_or("specify a directory that does not exist yet")?;
     let count: u64 = arguments.get(1).map_or(Ok(100_000), |text| text.parse())?;
     let bytes: usize = arguments.get(2).map_or(Ok(16 << 10), |text| text.parse())?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = LogConfig { segment_bytes: 512 << 20, ..LogConfig::default() };
     let log = Log::create(&pool, &path, &state, config.clone())?;
     let template = batch(bytes, 1_700_000_000_000);
-    let (mut appending, mut writing, mut telling) = (0, 0, 0);
+    let (mut appending, mut writing, mut marking) = (0, 0, 0);
     let (mut queue, mut dirty) = (Vec::new(), Vec::new());
     const ROUND: u64 = 8;
     for round in 0..count / ROUND {
@@ -58,14 +58,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         appending += (appended - begun).as_nanos();
         writing += (written - appended).as_nanos();
-        telling += written.elapsed().as_nanos();
+        marking += written.elapsed().as_nanos();
     }
     let per_batch = |nanoseconds: u128| nanoseconds as f64 / count as f64;
     println!(
         "append {:.0} ns, write {:.0} ns, marks {:.0} ns a batch",
         per_batch(appending),
         per_batch(writing),
-        per_batch(telling)
+        per_batch(marking)
     );
 
     let begun = Instant::now();
@@ -95,7 +95,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     state.end = log.end();
     state.terms = log.terms();
-    for (name, unchecked) in [("after a stop", Some(&state.end)), ("everything in doubt", None)] {
+    for (name, unchecked) in [("after a clean shutdown", Some(&state.end)), ("with full verification", None)]
+    {
         let begun = Instant::now();
         let opened = Log::open(&pool, &path, &state, unchecked, config.clone(), 1)?;
         println!("opened {name}: {:?}, {} segments", begun.elapsed(), opened.segments().len());

@@ -1,4 +1,4 @@
-//! Record batch v2 as bytes: header, CRC-32C, writing offsets in place, and the checks of a produced batch.
+//! The record batch v2 format: header, CRC-32C, in-place offset assignment, and validation of produced batches.
 //!
 //! ```text
 //!  0 baseOffset            int64   outside the CRC: written by the leader's append
@@ -18,7 +18,7 @@
 //! ```
 //! A batch is stored as the client sent it. The broker writes only the base offset and the leader epoch, into the 61 bytes
 //! of the header that [`RecordBatch`] owns; the records remain a slice of the frame in which they arrived. Only
-//! [`validate`] may change more: a wrong largest timestamp, the LogAppendTime, and the codec if the topic sets one.
+//! [`validate`] may change more: an incorrect max timestamp, the LogAppendTime, and the codec if the topic sets one.
 //!
 //! [`record`] encodes records, [`compression`] has the codecs, and [`marker`] the transaction markers. `stream` reads batches
 //! that are too large to decompress into memory.
@@ -34,13 +34,12 @@ mod validate;
 use bytes::{Buf, Bytes, BytesMut};
 
 use self::{
-    compression::{Codec, CompressionError, Inflater, MAX_INFLATED},
+    compression::{Codec, CompressionError, MAX_DECOMPRESSED, RecordDecompressor},
     record::{Header, MalformedRecord, Records},
 };
-pub use stream::{RecordPlace, RecordStream};
+pub use stream::{OffsetAndTimestamp, RecordStream};
 pub use validate::{LongBatch, ProduceRules, Validated, validate, validate_short};
 
-/// Bytes of a batch's header.
 pub const HEADER_BYTES: usize = 61;
 /// Bytes before the part of the batch that `batchLength` counts.
 pub const LENGTH_OVERHEAD: usize = 12;
@@ -52,9 +51,9 @@ pub const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
 pub const TRANSACTIONAL_BIT: i16 = 1 << 4;
 /// Attribute bit: the batch holds a transaction marker.
 pub const CONTROL_BIT: i16 = 1 << 5;
-/// Attribute bit: the base timestamp is the deadline of tombstones (KIP-534).
+/// Attribute bit: the base timestamp holds the delete horizon for tombstones (KIP-534).
 pub const DELETE_HORIZON_BIT: i16 = 1 << 6;
-/// The bits that name the codec.
+/// The attribute bits that select the compression codec.
 pub(crate) const CODEC_MASK: i16 = 7;
 
 const LENGTH_AT: usize = 8;
@@ -81,7 +80,7 @@ fn field<const N: usize>(head: &[u8; HEADER_BYTES], at: usize) -> [u8; N] {
 pub struct BatchHeader {
     /// Offset of the first record.
     pub base_offset: i64,
-    /// Bytes of the batch after this field (the whole batch less 12).
+    /// Size in bytes of the batch after this field (total size minus 12).
     pub batch_length: i32,
     /// Term under which the leader appended the batch.
     pub partition_leader_epoch: i32,
@@ -89,25 +88,24 @@ pub struct BatchHeader {
     pub crc: u32,
     /// Compression, timestamp type, transactional, control and delete-horizon bits.
     pub attributes: i16,
-    /// Offset of the last record less the base offset.
+    /// Offset of the last record minus the base offset.
     pub last_offset_delta: i32,
     /// Timestamp of the first record, milliseconds.
     pub base_timestamp: i64,
     /// Largest timestamp of the batch, milliseconds.
     pub max_timestamp: i64,
-    /// The producer, or -1.
+    /// The producer ID, or -1.
     pub producer_id: i64,
     /// The producer's epoch, or -1.
     pub producer_epoch: i16,
     /// Sequence of the first record, or -1.
     pub base_sequence: i32,
-    /// Records in the batch.
     pub record_count: i32,
 }
 
 impl BatchHeader {
-    /// Reads the header at the start of `bytes` and checks what does not need the rest: that it is whole, its magic, and
-    /// that its length covers at least the header.
+    /// Parses the header at the start of `bytes`. Checks that the header is complete, that the magic is supported, and
+    /// that the batch length covers at least the header.
     ///
     /// # Errors
     /// [`BatchError::Truncated`], [`BatchError::UnsupportedMagic`], [`BatchError::Length`].
@@ -128,7 +126,7 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// Decodes the fields as they are; nothing is checked.
+    /// Decodes the fields without validating them.
     pub fn decode(head: &[u8; HEADER_BYTES]) -> Self {
         Self {
             base_offset: i64::from_be_bytes(field(head, 0)),
@@ -165,12 +163,12 @@ impl BatchHeader {
         head
     }
 
-    /// Bytes of the whole batch, header included.
+    /// Total size in bytes, including the header.
     pub fn size(&self) -> usize {
         LENGTH_OVERHEAD + usize::try_from(self.batch_length).unwrap_or(0)
     }
 
-    /// Offset of the last record (of the batch's range, where records were compacted away).
+    /// The last offset of the batch's range. Compaction may have removed the record at that offset.
     pub fn last_offset(&self) -> i64 {
         self.base_offset.wrapping_add(i64::from(self.last_offset_delta))
     }
@@ -201,12 +199,12 @@ impl BatchHeader {
         self.attributes & LOG_APPEND_TIME_BIT != 0
     }
 
-    /// Whether it belongs to a transaction.
+    /// Whether the batch belongs to a transaction.
     pub fn is_transactional(&self) -> bool {
         self.attributes & TRANSACTIONAL_BIT != 0
     }
 
-    /// Whether it is a transaction marker.
+    /// Whether this is a control batch (a transaction marker).
     pub fn is_control(&self) -> bool {
         self.attributes & CONTROL_BIT != 0
     }
@@ -217,8 +215,8 @@ impl BatchHeader {
     }
 }
 
-/// A batch: its header's bytes, owned so that offsets can be written into them, and its records as a slice of
-/// the frame in which they came.
+/// A record batch. The header is owned so that offsets can be assigned in place; the records are a zero-copy slice of
+/// the frame they arrived in.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecordBatch {
     /// The header's 61 bytes as they go to disk and over the wire.
@@ -234,7 +232,7 @@ impl std::fmt::Debug for RecordBatch {
 }
 
 impl RecordBatch {
-    /// Makes a batch of `bytes`, which must be exactly one. Checks its length and magic, but not its CRC.
+    /// Parses `bytes` as exactly one batch. Checks the length and magic, but not the CRC.
     ///
     /// # Errors
     /// As [`BatchHeader::parse`]; [`BatchError::Truncated`] or [`BatchError::TrailingBytes`] where `bytes` is shorter or
@@ -250,8 +248,8 @@ impl RecordBatch {
         Ok(Self::split(bytes))
     }
 
-    /// Takes the next batch off the front of `bytes`. `None` if less than a whole batch is left, which stays there: Kafka
-    /// may cut the last batch of a fetch at the size limit.
+    /// Removes the first batch from `bytes`. Returns `None` and leaves `bytes` unchanged if only a partial batch
+    /// remains: Kafka may truncate the last batch of a fetch at the size limit.
     ///
     /// # Errors
     /// As [`BatchHeader::parse`].
@@ -270,12 +268,11 @@ impl RecordBatch {
         Self { head, records: bytes }
     }
 
-    /// The decoded header.
     pub fn header(&self) -> BatchHeader {
         BatchHeader::decode(&self.head)
     }
 
-    /// Bytes of the whole batch.
+    /// Total size in bytes, including the header.
     pub fn size(&self) -> usize {
         HEADER_BYTES + self.records.len()
     }
@@ -285,7 +282,7 @@ impl RecordBatch {
         (self.head, self.records)
     }
 
-    /// The whole batch in one piece (a copy).
+    /// Copies the batch into one contiguous buffer.
     pub fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(self.size());
         bytes.extend_from_slice(&self.head);
@@ -303,7 +300,7 @@ impl RecordBatch {
         i32::from_be_bytes(field(&self.head, EPOCH_AT))
     }
 
-    /// Offset of the last record less the base offset.
+    /// Offset of the last record minus the base offset.
     pub fn last_offset_delta(&self) -> i32 {
         i32::from_be_bytes(field(&self.head, LAST_OFFSET_DELTA_AT))
     }
@@ -328,12 +325,11 @@ impl RecordBatch {
         i64::from_be_bytes(field(&self.head, MAX_TIMESTAMP_AT))
     }
 
-    /// The producer, or -1.
+    /// The producer ID, or -1.
     pub fn producer_id(&self) -> i64 {
         i64::from_be_bytes(field(&self.head, PRODUCER_ID_AT))
     }
 
-    /// Records in the batch.
     pub fn record_count(&self) -> i32 {
         i32::from_be_bytes(field(&self.head, RECORD_COUNT_AT))
     }
@@ -356,32 +352,36 @@ impl RecordBatch {
         digest.finalize() as u32
     }
 
-    /// Whether the CRC in the header is right.
-    pub fn crc_holds(&self) -> bool {
+    /// Whether the stored CRC matches the contents.
+    pub fn is_crc_valid(&self) -> bool {
         self.computed_crc() == u32::from_be_bytes(field(&self.head, CRC_AT))
     }
 
-    /// All records, in memory; compressed ones are inflated by `inflater` to up to [`MAX_INFLATED`] bytes.
-    /// [`RecordBatch::stream`] keeps only one record at a time in memory.
+    /// Iterates over the records in memory, decompressing at most `MAX_DECOMPRESSED` bytes with `decompressor`. In contrast,
+    /// `RecordBatch::stream` holds only one record at a time.
     ///
     /// # Errors
-    /// The records cannot be inflated.
-    pub fn records_in<'a>(&'a self, inflater: &'a mut Inflater) -> Result<Records<'a>, CompressionError> {
+    /// The records cannot be decompressed.
+    pub fn records_in<'a>(
+        &'a self,
+        decompressor: &'a mut RecordDecompressor,
+    ) -> Result<Records<'a>, CompressionError> {
         let header = self.header();
-        let bytes = inflater.inflate(self.payload_codec()?, &self.records, MAX_INFLATED)?;
+        let bytes = decompressor.decompress(self.payload_codec()?, &self.records, MAX_DECOMPRESSED)?;
         let append_time = header.is_log_append_time().then_some(header.max_timestamp);
         Ok(Records::new(bytes, header.base_offset, header.base_timestamp, append_time))
     }
 
-    /// Reads the records one after another while they are inflated.
+    /// Streams the records, decompressing incrementally.
     ///
     /// # Errors
-    /// The records cannot be inflated.
+    /// The records cannot be decompressed.
     pub fn stream(&self) -> Result<RecordStream<'_>, CompressionError> {
         RecordStream::new(self)
     }
 
-    /// Compaction of older versions left the codec in batches that it emptied. Their payload is not valid for any codec.
+    /// The codec to decode the payload with. Older versions left the codec bits set in batches emptied by compaction,
+    /// although an empty payload is not valid for any codec.
     fn payload_codec(&self) -> Result<Codec, CompressionError> {
         let header = self.header();
         let is_emptied = header.record_count == 0 && self.records.is_empty();
@@ -398,12 +398,12 @@ impl RecordBatch {
     }
 }
 
-/// CRC-32C (Castagnoli) of one piece.
+/// CRC-32C (Castagnoli) of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
-/// CRC-32C of pieces that follow each other.
+/// Incremental CRC-32C.
 #[derive(Debug)]
 pub struct Crc32c(crc_fast::Digest);
 
@@ -414,12 +414,11 @@ impl Default for Crc32c {
 }
 
 impl Crc32c {
-    /// Adds the next piece.
     pub fn update(&mut self, piece: &[u8]) {
         self.0.update(piece);
     }
 
-    /// The checksum of all pieces so far.
+    /// The checksum of all input so far.
     pub fn finish(&self) -> u32 {
         self.0.finalize() as u32
     }
@@ -441,7 +440,7 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// A builder of a batch from base offset 0, without producer.
+    /// Starts a batch with base offset 0 and no producer ID.
     pub fn new(codec: Codec) -> Self {
         let header = BatchHeader {
             base_offset: 0,
@@ -460,7 +459,7 @@ impl BatchBuilder {
         Self { header, codec, level: None, records: Vec::new() }
     }
 
-    /// The codec's level.
+    /// Sets the compression level.
     pub fn level(mut self, level: i32) -> Self {
         self.level = Some(level);
         self
@@ -501,17 +500,15 @@ impl BatchBuilder {
         self
     }
 
-    /// Records so far.
     pub fn len(&self) -> usize {
         self.header.record_count as usize
     }
 
-    /// Whether there is none yet.
     pub fn is_empty(&self) -> bool {
         self.header.record_count == 0
     }
 
-    /// Bytes of the batch so far, before compression.
+    /// Current batch size in bytes, before compression.
     pub fn uncompressed_size(&self) -> usize {
         HEADER_BYTES + self.records.len()
     }
@@ -520,7 +517,7 @@ impl BatchBuilder {
     pub fn build(self) -> RecordBatch {
         let records = match self.codec {
             Codec::None => self.records,
-            codec => compression::deflate(codec, self.level, &self.records),
+            codec => compression::compress(codec, self.level, &self.records),
         };
         let mut header = self.header;
         header.batch_length = i32::try_from(HEADER_BYTES - LENGTH_OVERHEAD + records.len())
@@ -531,160 +528,102 @@ impl BatchBuilder {
     }
 }
 
-/// Why a batch was refused. The number in parentheses is Kafka's error code.
+/// Why a batch was rejected. Each variant names the Kafka error code it maps to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// The bytes end before the batch does (87).
-    #[error("the record batch needs {need} bytes, there are {have}")]
-    Truncated {
-        /// Bytes there are.
-        have: u64,
-        /// Bytes needed.
-        need: u64,
-    },
-    /// No batch format but 2 is known (87).
+    /// The input ends in the middle of the batch (INVALID_RECORD).
+    #[error("the record batch needs {need} bytes, but only {have} are present")]
+    Truncated { have: u64, need: u64 },
+    /// The magic is not 2 (INVALID_RECORD).
     #[error("record format {magic} is not supported, only 2")]
-    UnsupportedMagic {
-        /// The format found.
-        magic: i8,
-    },
-    /// The length does not cover the header (2).
+    UnsupportedMagic { magic: i8 },
+    /// The batch length is smaller than the header (CORRUPT_MESSAGE).
     #[error("a record batch cannot have length {batch_length}")]
-    Length {
-        /// The length found.
-        batch_length: i32,
-    },
-    /// Another batch or other bytes follow the batch (87).
-    #[error("{bytes} bytes follow the record batch, exactly one is allowed")]
-    TrailingBytes {
-        /// How many.
-        bytes: u64,
-    },
-    /// No batch at all (87).
+    Length { batch_length: i32 },
+    /// Another batch or other bytes follow the batch (INVALID_RECORD).
+    #[error("{bytes} bytes follow the record batch; exactly one batch is allowed")]
+    TrailingBytes { bytes: u64 },
+    /// The input is empty (INVALID_RECORD).
     #[error("there is no record batch")]
     Empty,
-    /// The CRC does not hold (2).
+    /// CRC mismatch (CORRUPT_MESSAGE).
     #[error("the record batch is corrupt (stored CRC {stored:08x}, computed {computed:08x})")]
-    Crc {
-        /// What the header says.
-        stored: u32,
-        /// What the bytes give.
-        computed: u32,
-    },
-    /// Larger than the topic's `max.message.bytes` (10).
+    Crc { stored: u32, computed: u32 },
+    /// Larger than the topic's `max.message.bytes` (MESSAGE_TOO_LARGE).
     #[error("the record batch of {size} bytes is larger than max.message.bytes = {limit}")]
-    TooLarge {
-        /// Bytes of the batch.
-        size: u64,
-        /// The limit.
-        limit: u64,
-    },
-    /// Larger than the topic's `segment.bytes` (18).
+    TooLarge { size: u64, limit: u64 },
+    /// Larger than the topic's `segment.bytes` (RECORD_LIST_TOO_LARGE).
     #[error("the record batch of {size} bytes is larger than segment.bytes = {limit}")]
-    LargerThanSegment {
-        /// Bytes of the batch.
-        size: u64,
-        /// The limit.
-        limit: u64,
-    },
-    /// Clients number the records of a batch from 0 (87).
+    LargerThanSegment { size: u64, limit: u64 },
+    /// A produced batch must have base offset 0 (INVALID_RECORD).
     #[error("the base offset of a produced batch must be 0, not {base_offset}")]
-    BaseOffset {
-        /// The base offset found.
-        base_offset: i64,
-    },
-    /// Last offset delta + 1 must equal the record count, which is above 0 (87).
+    BaseOffset { base_offset: i64 },
+    /// The record count must be positive and equal the last offset delta + 1 (INVALID_RECORD).
     #[error("last offset delta {last_offset_delta} does not agree with a record count of {record_count}")]
-    OffsetRange {
-        /// The delta found.
-        last_offset_delta: i32,
-        /// The count found.
-        record_count: i32,
-    },
-    /// Clients may not write transaction markers (87).
+    OffsetRange { last_offset_delta: i32, record_count: i32 },
+    /// Clients may not write transaction markers (INVALID_RECORD).
     #[error("clients may not write control records")]
     Control,
-    /// Producer id, epoch and sequence must be set together (87).
+    /// Producer id, epoch and sequence must be set together (INVALID_RECORD).
     #[error("producer id {producer_id} with epoch {producer_epoch} and sequence {base_sequence}")]
-    Producer {
-        /// The producer id found.
-        producer_id: i64,
-        /// The epoch found.
-        producer_epoch: i16,
-        /// The sequence found.
-        base_sequence: i32,
-    },
-    /// A transactional batch in a request that does not belong to a transaction (53), or without a producer id (87).
+    Producer { producer_id: i64, producer_epoch: i16, base_sequence: i32 },
+    /// A transactional batch in a non-transactional request (TRANSACTIONAL_ID_AUTHORIZATION_FAILED), or without a
+    /// producer ID (INVALID_RECORD).
     #[error("a transactional record batch needs a transactional id and a producer id")]
-    Transactional {
-        /// Whether the producer id is set.
-        has_producer: bool,
-    },
-    /// zstd in a Produce request with a version below 7 (76).
+    Transactional { has_producer: bool },
+    /// zstd in a Produce request with a version below 7 (UNSUPPORTED_COMPRESSION_TYPE).
     #[error("zstd needs Produce version 7 or later")]
-    ZstdTooEarly,
-    /// The compressed records cannot be read (87).
+    ZstdUnsupported,
+    /// The records cannot be decompressed (INVALID_RECORD).
     #[error(transparent)]
     Compression(#[from] CompressionError),
-    /// A record is malformed (87).
+    /// A record is malformed (INVALID_RECORD).
     #[error(transparent)]
     Record(#[from] MalformedRecord),
-    /// The header's count is not that of the records (87).
+    /// The header's record count does not match the records (INVALID_RECORD).
     #[error("the header says {record_count} records, the batch holds {found}")]
     RecordCount {
-        /// What the header says.
+        /// The count in the header.
         record_count: i32,
-        /// What the batch holds.
+        /// The actual number of records.
         found: i32,
     },
-    /// The records' offset deltas are not 0, 1, 2 and so on (87).
+    /// The records' offset deltas are not 0, 1, 2 and so on (INVALID_RECORD).
     #[error("the records' offset deltas are not 0, 1, 2, ..")]
     OffsetDeltas,
-    /// A record's timestamp does not fit 64 bits (32).
-    #[error("base timestamp {base_timestamp} and timestamp delta {delta} give no timestamp")]
-    TimestampOverflow {
-        /// The batch's base timestamp.
-        base_timestamp: i64,
-        /// The record's delta.
-        delta: i64,
-    },
-    /// Records that the topic does not accept (32 if a timestamp is among the reasons, else 87, with `record_errors`).
-    #[error("{} record(s) refused, the first: record {}, {}", .0.len(), .0[0].index, .0[0].reason)]
-    Refused(Vec<RefusedRecord>),
+    /// A record's timestamp overflows 64 bits (INVALID_TIMESTAMP).
+    #[error("base timestamp {base_timestamp} plus timestamp delta {delta} overflows")]
+    TimestampOverflow { base_timestamp: i64, delta: i64 },
+    /// Records that the topic does not accept, reported in `record_errors` (INVALID_TIMESTAMP if any has a timestamp
+    /// error, otherwise INVALID_RECORD).
+    #[error("{} record(s) rejected; first: record {}, {}", .0.len(), .0[0].index, .0[0].reason)]
+    Rejected(Vec<RejectedRecord>),
 }
 
 /// A record that the topic does not accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RefusedRecord {
-    /// Its place in the batch, from 0.
+pub struct RejectedRecord {
+    /// Zero-based index in the batch.
     pub index: i32,
-    /// What is wrong with it.
-    pub reason: RefusalReason,
+    pub reason: RejectionReason,
 }
 
-/// What is wrong with a record.
+/// Why a record was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RefusalReason {
-    /// A compacted topic accepts no record without a key.
+pub enum RejectionReason {
+    /// A compacted topic requires every record to have a key.
     #[error("a compacted topic cannot accept a record without key")]
     NullKey,
     /// The timestamp is too far from the broker's clock.
     #[error("timestamp {timestamp} is outside of {earliest}..={latest}")]
-    Timestamp {
-        /// The record's timestamp.
-        timestamp: i64,
-        /// The earliest allowed.
-        earliest: i64,
-        /// The latest allowed.
-        latest: i64,
-    },
-    /// The producer set the timestamp type that only the broker sets.
+    Timestamp { timestamp: i64, earliest: i64, latest: i64 },
+    /// The producer set LogAppendTime, which only the broker may set.
     #[error("a producer must not set the timestamp type LogAppendTime")]
     LogAppendTime,
 }
 
-impl RefusalReason {
-    /// Whether it makes the whole batch INVALID_TIMESTAMP (32) instead of INVALID_RECORD (87).
+impl RejectionReason {
+    /// Whether the batch fails with INVALID_TIMESTAMP instead of INVALID_RECORD.
     pub fn is_timestamp(self) -> bool {
         matches!(self, Self::Timestamp { .. } | Self::LogAppendTime)
     }

@@ -1,22 +1,20 @@
-//! Compaction: which records of a log stay, because they are the newest ones of their keys.
+//! Log compaction: retains the latest record for each key.
 //!
 //! ```text
-//!  [ compacted before | dirty: not looked at yet | too young, or not committed, or the end of the log ]
-//!                       1  `Keys` takes in the last offset of each key
-//!    2  `Filter` goes through all batches, oldest first, and leaves out
-//!         a record with a later one of its key          a record without key
-//!         a record of an aborted transaction            a deletion whose time is over
-//!  3  batches that lost all records become one batch without records (`BatchHeader::entries`)
+//!  [ clean | dirty: not yet compacted | uncleanable: too recent, uncommitted, or the end of the log ]
+//!            1  `OffsetMap` maps each key to its latest offset
+//!    2  `Filter` scans all batches, oldest first, and removes
+//!         records superseded by a later one             records without a key
+//!         records of aborted transactions               expired tombstones
+//!  3  consecutive emptied batches merge into one empty batch (`BatchHeader::entries`)
 //! ```
-//! Offsets and timestamps of what stays never change. A *deletion* (a record without value) stays for `delete.retention.ms` after the
-//! first compaction that meets it, so that a reader which takes less time for the whole log hears of each. Its deadline stands in the
-//! batch, as in Kafka (KIP-534). It also stays until every other replica has compacted its own log that far. Else a replica that missed it, or a new one that got
-//! the older record from another leader, would keep that record for ever.
+//! Retained records keep their offsets and timestamps. A tombstone is retained for `delete.retention.ms` after the first compaction that sees it, so a consumer that reads the whole log within that time sees every tombstone. The delete horizon is stored in the batch, as in Kafka (KIP-534). A tombstone is also retained until every other replica has compacted past it. Otherwise a replica that missed it, or a new replica that got the older record from another leader, would keep that record forever.
 //!
-//! Markers of committed transactions go in the same way, once their records are gone on every replica. Those of aborted ones stay: a reader that was told of
-//! an aborted transaction takes all later records of its producer for aborted until it meets the marker.
+//! Commit markers expire the same way, once their records are gone from every replica. Abort markers are kept: a
+//! consumer that knows of an aborted transaction treats all later records of that producer as aborted until it sees the
+//! marker.
 //!
-//! `Keys` has a fixed size. If it has no room for all keys, it ends earlier, and the next compaction goes on there.
+//! `OffsetMap` has a fixed size. If it fills up, compaction stops early and the next run resumes from there.
 
 use std::{
     collections::HashSet,
@@ -34,24 +32,25 @@ use crate::{
     },
 };
 
-/// The last offset of each key, by hashes of 128 bits. Their seeds are random, so that nobody can choose two keys with the same hash.
+/// Maps the 128-bit hash of each key to its latest offset. The hash seeds are random, so clients cannot craft
+/// collisions.
 #[derive(Debug)]
-pub(crate) struct Keys {
-    /// (hash, hash, offset); -1 = free.
+pub(crate) struct OffsetMap {
+    /// (first hash, second hash, offset); an offset of -1 marks a free slot.
     slots: Vec<(u64, u64, i64)>,
     used: usize,
     hashers: [RandomState; 2],
 }
 
-impl Keys {
-    /// Room for so many keys, in at most `max_bytes`.
-    pub(crate) fn with_room_for(keys: u64, max_bytes: usize) -> Self {
-        let most = max_bytes / size_of::<(u64, u64, i64)>();
-        let slots = usize::try_from(keys.saturating_mul(3) / 2).unwrap_or(usize::MAX).clamp(64, most.max(64));
+impl OffsetMap {
+    /// Sizes the map for `keys` keys, using at most `max_bytes`.
+    pub(crate) fn with_key_capacity(keys: u64, max_bytes: usize) -> Self {
+        let max = max_bytes / size_of::<(u64, u64, i64)>();
+        let slots = usize::try_from(keys.saturating_mul(3) / 2).unwrap_or(usize::MAX).clamp(64, max.max(64));
         Self { slots: vec![(0, 0, -1); slots], used: 0, hashers: [RandomState::new(), RandomState::new()] }
     }
 
-    fn place(&self, key: &[u8]) -> (usize, (u64, u64)) {
+    fn find_slot(&self, key: &[u8]) -> (usize, (u64, u64)) {
         let hash = (self.hashers[0].hash_one(key), self.hashers[1].hash_one(key));
         let mut at = ((u128::from(hash.0) * self.slots.len() as u128) >> 64) as usize;
         loop {
@@ -63,9 +62,9 @@ impl Keys {
         }
     }
 
-    /// Takes in a record, which must be later than all before; `false`: there is no room.
+    /// Records the offset of `key`. Offsets must be inserted in increasing order. Returns `false` if the map is full.
     fn insert(&mut self, key: &[u8], offset: i64) -> bool {
-        let (at, hash) = self.place(key);
+        let (at, hash) = self.find_slot(key);
         if self.slots[at].2 < 0 {
             if self.used >= self.slots.len() / 5 * 4 {
                 return false;
@@ -77,12 +76,12 @@ impl Keys {
     }
 
     fn last(&self, key: &[u8]) -> Option<i64> {
-        let (at, _) = self.place(key);
+        let (at, _) = self.find_slot(key);
         Some(self.slots[at].2).filter(|offset| *offset >= 0)
     }
 
-    /// Takes in the records of a batch from `from` on; `false`: there is no room for all.
-    pub(crate) fn take_in(&mut self, batch: &RecordBatch, from: i64) -> Result<bool, BatchError> {
+    /// Inserts the batch's records at or after offset `from`. Returns `false` if the map fills up.
+    pub(crate) fn insert_batch(&mut self, batch: &RecordBatch, from: i64) -> Result<bool, BatchError> {
         let mut records = batch.stream()?;
         while let Some(record) = records.next_record() {
             let Record { offset, key, .. } = record?;
@@ -97,127 +96,136 @@ impl Keys {
     }
 }
 
-/// What decides, besides the keys, whether a record stays.
+/// Inputs other than the offset map that decide whether compaction retains a record.
 pub struct Rules<'a> {
     /// Wall clock, milliseconds.
     pub now_ms: i64,
     /// `delete.retention.ms`.
     pub delete_retention_ms: i64,
-    /// Every other replica has compacted what is before this offset.
-    pub copied_upto: i64,
+    /// Every other replica has compacted its log up to this offset (exclusive).
+    pub peers_compacted_upto: i64,
     /// Whether a batch of a transaction was aborted.
     pub is_aborted: &'a dyn Fn(&BatchHeader) -> bool,
-    /// Whether it is the last that the log has of a producer which may go on: its sequence has to stay.
-    pub is_last_trace: &'a dyn Fn(&BatchHeader) -> bool,
+    /// Whether the batch is the last one of a producer that may still be active, so its sequence number must be
+    /// retained.
+    pub is_last_of_active_producer: &'a dyn Fn(&BatchHeader) -> bool,
 }
 
-/// What is left of a batch.
+/// The part of a batch that compaction retains.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Left {
+pub(crate) enum Retained {
     All,
     Some(RecordBatch),
     Nothing,
 }
 
-/// Goes through a log, oldest batch first.
+/// Decides which records to retain. Batches must be passed in offset order.
 pub(crate) struct Filter<'a> {
-    pub(crate) keys: &'a Keys,
+    pub(crate) keys: &'a OffsetMap,
     pub(crate) rules: &'a Rules<'a>,
     pub(crate) log_start: i64,
-    /// `keys` has no record from this offset on. A deletion there must get no deadline: older records of its key are still in the log.
+    /// `keys` covers only offsets below this one. Later tombstones must not get a delete horizon, because older records
+    /// with their key are still in the log.
     pub(crate) upto: i64,
-    /// The compaction before this one took its keys from below this offset.
+    /// The previous compaction's offset map ended at this offset.
     pub(crate) compacted_before: i64,
-    /// Producers with records or sequences of a transaction whose marker comes later.
+    /// Producers with transactional records or retained sequence numbers whose marker has not been reached yet.
     pub(crate) in_transactions: HashSet<i64>,
 }
 
 impl Filter<'_> {
-    pub(crate) fn apply(&mut self, batch: &RecordBatch) -> Result<Left, BatchError> {
+    pub(crate) fn apply(&mut self, batch: &RecordBatch) -> Result<Retained, BatchError> {
         let header = batch.header();
         if header.base_offset >= self.upto {
-            return Ok(Left::All);
+            return Ok(Retained::All);
         }
         if header.is_control() {
             return self.apply_to_marker(batch, &header);
         }
-        let is_last_trace = header.has_producer() && (self.rules.is_last_trace)(&header);
-        if header.is_transactional() && (header.record_count > 0 || is_last_trace) {
+        let is_last_of_active_producer =
+            header.has_producer() && (self.rules.is_last_of_active_producer)(&header);
+        if header.is_transactional() && (header.record_count > 0 || is_last_of_active_producer) {
             self.in_transactions.insert(header.producer_id);
         }
         if header.record_count == 0 {
-            return Ok(match is_last_trace {
-                // as older versions wrote it
+            return Ok(match is_last_of_active_producer {
+                // Older versions left the codec bits set in emptied batches.
                 true if header.codec()? != Codec::None => {
-                    Left::Some(rewrite(batch, header.base_offset, None, |_| false)?)
+                    Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
                 }
-                true => Left::All,
-                false => Left::Nothing,
+                true => Retained::All,
+                false => Retained::Nothing,
             });
         }
-        let (mut stay, mut deletions) = (0, false);
+        let (mut retained, mut has_tombstones) = (0, false);
         if !header.is_transactional() || !(self.rules.is_aborted)(&header) {
             let mut records = batch.stream()?;
             while let Some(record) = records.next_record() {
                 let record = record?;
-                if self.stays(&header, &record) {
-                    stay += 1;
-                    deletions |= record.value.is_none();
+                if self.should_retain(&header, &record) {
+                    retained += 1;
+                    has_tombstones |= record.value.is_none();
                 }
             }
         }
-        let deadline = self.deadline(&header).filter(|_| deletions);
-        Ok(match stay {
-            0 if is_last_trace => Left::Some(rewrite(batch, header.base_offset, None, |_| false)?),
-            0 => Left::Nothing,
-            stay if stay == header.record_count && deadline.is_none() => Left::All,
-            _ => Left::Some(rewrite(batch, header.base_offset, deadline, |it| self.stays(&header, it))?),
+        let deadline = self.deadline(&header).filter(|_| has_tombstones);
+        Ok(match retained {
+            0 if is_last_of_active_producer => {
+                Retained::Some(rewrite(batch, header.base_offset, None, |_| false)?)
+            }
+            0 => Retained::Nothing,
+            retained if retained == header.record_count && deadline.is_none() => Retained::All,
+            _ => Retained::Some(rewrite(batch, header.base_offset, deadline, |it| {
+                self.should_retain(&header, it)
+            })?),
         })
     }
 
-    fn stays(&self, header: &BatchHeader, record: &Record<'_>) -> bool {
+    fn should_retain(&self, header: &BatchHeader, record: &Record<'_>) -> bool {
         let Some(key) = record.key else { return false };
         record.offset >= self.log_start
             && self.keys.last(key).is_none_or(|last| last <= record.offset)
-            && (record.value.is_some() || !self.is_over(header))
+            && (record.value.is_some() || !self.is_past_delete_horizon(header))
     }
 
-    /// The deadline for what has to stay for a while; `None` if the batch has one.
+    /// The delete horizon to assign to the batch; `None` if it already has one.
     fn deadline(&self, header: &BatchHeader) -> Option<i64> {
         let deadline = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms);
         (header.attributes & DELETE_HORIZON_BIT == 0).then_some(deadline)
     }
 
-    /// Whether the deadline of a batch is over, and all replicas have compacted it.
-    fn is_over(&self, header: &BatchHeader) -> bool {
+    /// Whether the batch's delete horizon has passed and all replicas have compacted the batch.
+    fn is_past_delete_horizon(&self, header: &BatchHeader) -> bool {
         header.attributes & DELETE_HORIZON_BIT != 0
             && header.base_timestamp <= self.rules.now_ms
-            && header.last_offset() < self.rules.copied_upto
+            && header.last_offset() < self.rules.peers_compacted_upto
     }
 
-    fn apply_to_marker(&mut self, batch: &RecordBatch, header: &BatchHeader) -> Result<Left, BatchError> {
+    fn apply_to_marker(&mut self, batch: &RecordBatch, header: &BatchHeader) -> Result<Retained, BatchError> {
         let is_needed = self.in_transactions.remove(&header.producer_id)
             || !Marker::read(batch).is_ok_and(|marker| marker.commits)
-            || (self.rules.is_last_trace)(header);
-        // Later records have replaced the transaction's here. A replica that has not compacted as far may still have these, and a new
-        // replica could get them from there and the rest of its log from here.
-        let is_gone_everywhere =
-            header.last_offset() < self.compacted_before && self.compacted_before <= self.rules.copied_upto;
+            || (self.rules.is_last_of_active_producer)(header);
+        // The transaction's records are gone from this replica, but a replica that has compacted less may still have
+        // them. A new replica could get the records from there and the rest of its log from here, so it would need the
+        // marker.
+        let is_gone_everywhere = header.last_offset() < self.compacted_before
+            && self.compacted_before <= self.rules.peers_compacted_upto;
         Ok(match self.deadline(header) {
-            _ if is_needed => Left::All,
-            Some(deadline) => Left::Some(rewrite(batch, header.base_offset, Some(deadline), |_| true)?),
-            None if self.is_over(header) && is_gone_everywhere => Left::Nothing,
-            None => Left::All,
+            _ if is_needed => Retained::All,
+            Some(deadline) => Retained::Some(rewrite(batch, header.base_offset, Some(deadline), |_| true)?),
+            None if self.is_past_delete_horizon(header) && is_gone_everywhere => Retained::Nothing,
+            None => Retained::All,
         })
     }
 }
 
-/// A batch with some of its records, from another offset on, and with a deadline for deletions in place of its base timestamp.
+/// Rebuilds a batch with the records selected by `should_retain` and a new base offset. If `deadline` is given, it becomes the
+/// delete horizon.
 fn rewrite(
     batch: &RecordBatch,
     base_offset: i64,
     deadline: Option<i64>,
-    stays: impl Fn(&Record<'_>) -> bool,
+    should_retain: impl Fn(&Record<'_>) -> bool,
 ) -> Result<RecordBatch, BatchError> {
     let mut header = batch.header();
     let codec = header.codec()?;
@@ -230,7 +238,7 @@ fn rewrite(
     };
     header.last_offset_delta = i32::try_from(last - base_offset).map_err(|_| too_far)?;
     if header.base_sequence >= 0 {
-        // the last sequence stays what it is
+        // Keep the last sequence number unchanged.
         header.base_sequence = header.base_sequence.wrapping_sub(earlier) & i32::MAX;
     }
     if let Some(deadline) = deadline {
@@ -242,7 +250,7 @@ fn rewrite(
     let mut records = batch.stream()?;
     while let Some(record) = records.next_record() {
         let record = record?;
-        if !stays(&record) {
+        if !should_retain(&record) {
             continue;
         }
         let timestamp_delta = match header.is_log_append_time() {
@@ -260,12 +268,12 @@ fn rewrite(
     }
     let records = match codec {
         _ if header.record_count == 0 => {
-            // some clients decompress the empty payload, and fail
+            // Clear the codec: some clients fail when they try to decompress an empty payload.
             header.attributes &= !CODEC_MASK;
             Vec::new()
         }
         Codec::None => bytes,
-        codec => compression::deflate(codec, None, &bytes),
+        codec => compression::compress(codec, None, &bytes),
     };
     Ok(finish(header, records))
 }
@@ -279,7 +287,7 @@ fn finish(mut header: BatchHeader, records: Vec<u8>) -> RecordBatch {
     batch
 }
 
-/// Batches that follow each other and lost all their records.
+/// A run of consecutive batches that compaction emptied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
     base_offset: i64,
@@ -298,15 +306,15 @@ impl Gap {
         }
     }
 
-    /// Both as one, if a batch can stand for them.
+    /// Merges two adjacent gaps if a single batch can represent both.
     pub(crate) fn and(self, next: Self) -> Option<Self> {
         let entries = self.entries.checked_add(next.entries)?;
         let is_short = next.next_offset - self.base_offset <= i64::from(i32::MAX);
-        let is_one = self.epoch == next.epoch && i32::try_from(entries).is_ok() && is_short;
-        is_one.then_some(Self { next_offset: next.next_offset, entries, ..self })
+        let can_merge = self.epoch == next.epoch && i32::try_from(entries).is_ok() && is_short;
+        can_merge.then_some(Self { next_offset: next.next_offset, entries, ..self })
     }
 
-    /// The batch that stands for them.
+    /// The empty batch that represents the gap.
     pub(crate) fn into_batch(self) -> RecordBatch {
         let header = BatchHeader {
             base_offset: self.base_offset,
@@ -326,11 +334,12 @@ impl Gap {
     }
 }
 
-/// The batch of another replica's log as it follows here, where the next offset is `next_offset`.
+/// Adjusts a batch received from another replica so that it starts at the local log end offset, `next_offset`.
 ///
-/// Replicas compact by themselves, so they name the places between entries without records differently ([`BatchHeader::entry`]). A replica
-/// that gets the entries of such a gap one after another, perhaps from several leaders, is never ahead of the true places: there each
-/// entry has one offset or more. What follows the gap begins earlier here by what is missing.
+/// Replicas compact independently, so they assign different offsets to the emptied entries within a gap
+/// (`BatchHeader::entry`). A replica that receives those entries one by one, perhaps from several leaders, never gets
+/// ahead of the original offsets, because each original entry had at least one offset. The batch after the gap is
+/// extended backwards to cover any shortfall.
 ///
 /// # Errors
 /// The records cannot be read.
@@ -346,14 +355,15 @@ pub fn follow(batch: RecordBatch, next_offset: i64) -> Result<RecordBatch, Batch
     }
     match header.base_offset > next_offset {
         true => rewrite(&batch, next_offset, None, |_| true),
-        // the caller finds that it does not follow
+        // Overlapping offsets: the caller detects the mismatch.
         false => Ok(batch),
     }
 }
 
 impl BatchHeader {
-    /// How many entries of Raft's log this batch stands for. Compaction puts one batch without records in the place of many, and writes their
-    /// number, negated, where other batches without a producer have -1 for "no sequence". Clients look at it only where there is a producer.
+    /// The number of Raft log entries this batch represents. Compaction replaces a run of batches with one empty batch
+    /// and stores their count, negated, in the base sequence. That field is normally -1 in batches without a producer
+    /// ID, and clients ignore it there.
     pub fn entries(&self) -> u32 {
         match self.record_count == 0 && self.producer_id < 0 && self.base_sequence < -1 {
             true => self.base_sequence.unsigned_abs(),
@@ -361,8 +371,8 @@ impl BatchHeader {
         }
     }
 
-    /// The batch without records that stands for entry number `at` of [`BatchHeader::entries`]: each has one offset, the last one the rest.
-    /// This is how a log names the places between them, whatever the batches were that are gone.
+    /// Builds the empty batch for entry `at` of a merged batch (see `BatchHeader::entries`). Each entry gets one offset
+    /// and the last gets the remainder, regardless of the original batch boundaries.
     pub fn entry(&self, at: u32) -> RecordBatch {
         let first = self.base_offset + i64::from(at);
         let next_offset = if at + 1 == self.entries() { self.next_offset() } else { first + 1 };
@@ -378,9 +388,9 @@ mod tests {
     const RULES: Rules<'static> = Rules {
         now_ms: 1000,
         delete_retention_ms: 100,
-        copied_upto: i64::MAX,
+        peers_compacted_upto: i64::MAX,
         is_aborted: &|_| false,
-        is_last_trace: &|_| false,
+        is_last_of_active_producer: &|_| false,
     };
 
     fn batch(base: i64, codec: Codec, records: &[(&str, Option<&str>)]) -> RecordBatch {
@@ -409,7 +419,7 @@ mod tests {
         records
     }
 
-    fn filtered(keys: &Keys, rules: &Rules<'_>, batch: &RecordBatch) -> Left {
+    fn filtered(keys: &OffsetMap, rules: &Rules<'_>, batch: &RecordBatch) -> Retained {
         Filter {
             keys,
             rules,
@@ -428,23 +438,26 @@ mod tests {
         for codec in [Codec::None, Codec::Gzip, Codec::Zstd] {
             let old = batch(10, codec, &[("a", Some("1")), ("b", Some("1")), ("c", Some("1"))]);
             let new = batch(20, codec, &[("a", Some("2")), ("b", None)]);
-            let mut keys = Keys::with_room_for(5, 1 << 20);
-            assert!(keys.take_in(&old, 0).unwrap() && keys.take_in(&new, 0).unwrap());
-            let Left::Some(left) = filtered(&keys, &RULES, &old) else { panic!("one record is left") };
-            assert!(left.crc_holds());
+            let mut keys = OffsetMap::with_key_capacity(5, 1 << 20);
+            assert!(keys.insert_batch(&old, 0).unwrap() && keys.insert_batch(&new, 0).unwrap());
+            let Retained::Some(left) = filtered(&keys, &RULES, &old) else { panic!("one record is left") };
+            assert!(left.is_crc_valid());
             assert_eq!(records(&left), [(12, 502, "c".to_owned())]);
             let (before, after) = (old.header(), left.header());
             assert_eq!((after.base_offset, after.last_offset_delta), (10, 2));
             assert_eq!((after.record_count, after.max_timestamp), (1, 502));
             assert_eq!(after.partition_leader_epoch, before.partition_leader_epoch);
 
-            // the deletion gets a deadline, and goes after it
-            let Left::Some(left) = filtered(&keys, &RULES, &new) else { panic!("it has a deadline now") };
+            // The tombstone gets a delete horizon and is removed once that has passed.
+            let Retained::Some(left) = filtered(&keys, &RULES, &new) else { panic!("it has a deadline now") };
             assert_eq!(left.header().base_timestamp, 1100);
             assert_eq!(records(&left), records(&new));
-            assert_eq!(filtered(&keys, &Rules { now_ms: 1099, ..RULES }, &left), Left::All);
-            assert_eq!(filtered(&keys, &Rules { now_ms: 1100, copied_upto: 21, ..RULES }, &left), Left::All);
-            let Left::Some(left) = filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &left) else {
+            assert_eq!(filtered(&keys, &Rules { now_ms: 1099, ..RULES }, &left), Retained::All);
+            assert_eq!(
+                filtered(&keys, &Rules { now_ms: 1100, peers_compacted_upto: 21, ..RULES }, &left),
+                Retained::All
+            );
+            let Retained::Some(left) = filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &left) else {
                 panic!("the deletion goes")
             };
             assert_eq!(records(&left), [(20, 500, "a".to_owned())]);
@@ -461,15 +474,17 @@ mod tests {
         marker.set_base_offset(2);
         let mut later = batch(3, Codec::None, &[("a", Some("2"))]);
         later.set_leader_epoch(0);
-        let mut keys = Keys::with_room_for(5, 1 << 20);
-        assert!(keys.take_in(&later, 0).unwrap());
+        let mut keys = OffsetMap::with_key_capacity(5, 1 << 20);
+        assert!(keys.insert_batch(&later, 0).unwrap());
 
         let aborted = Rules { is_aborted: &|_| true, ..RULES };
-        assert_eq!(filtered(&Keys::with_room_for(1, 0), &aborted, &data), Left::Nothing);
-        let Left::Some(left) = filtered(&Keys::with_room_for(1, 0), &RULES, &data) else { panic!("the key") };
+        assert_eq!(filtered(&OffsetMap::with_key_capacity(1, 0), &aborted, &data), Retained::Nothing);
+        let Retained::Some(left) = filtered(&OffsetMap::with_key_capacity(1, 0), &RULES, &data) else {
+            panic!("the key")
+        };
         assert_eq!(left.header().record_count, 1);
 
-        // the records go, and the marker with a deadline once there were none
+        // The records are removed first. The marker gets a delete horizon in a pass that finds none of them.
         let mut filter = Filter {
             keys: &keys,
             rules: &RULES,
@@ -478,52 +493,52 @@ mod tests {
             log_start: 0,
             in_transactions: HashSet::new(),
         };
-        assert_eq!(filter.apply(&data), Ok(Left::Nothing));
-        assert_eq!(filter.apply(&marker), Ok(Left::All));
-        let Ok(Left::Some(dated)) = filter.apply(&marker) else { panic!("it gets a deadline") };
+        assert_eq!(filter.apply(&data), Ok(Retained::Nothing));
+        assert_eq!(filter.apply(&marker), Ok(Retained::All));
+        let Ok(Retained::Some(dated)) = filter.apply(&marker) else { panic!("it gets a deadline") };
         assert_eq!(Marker::read(&dated), Marker::read(&marker));
-        assert_eq!(filter.apply(&dated), Ok(Left::All));
-        assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Left::Nothing);
-        let lagging = Rules { now_ms: 1100, copied_upto: 3, ..RULES };
+        assert_eq!(filter.apply(&dated), Ok(Retained::All));
+        assert_eq!(filtered(&keys, &Rules { now_ms: 1100, ..RULES }, &dated), Retained::Nothing);
+        let lagging = Rules { now_ms: 1100, peers_compacted_upto: 3, ..RULES };
         assert_eq!(
             filtered(&keys, &lagging, &dated),
-            Left::All,
+            Retained::All,
             "a replica has compacted the marker, but not the later record"
         );
         let abort = Marker { commits: false, coordinator_epoch: 1 }.into_batch(7, 1, 0);
-        assert_eq!(filtered(&keys, &RULES, &abort), Left::All);
+        assert_eq!(filtered(&keys, &RULES, &abort), Retained::All);
 
-        // the last sequence of a producer that may go on stays, without records
-        let live = Rules { is_last_trace: &|_| true, ..RULES };
-        let Left::Some(left) = filtered(&keys, &live, &data) else { panic!("the sequence stays") };
+        // An empty batch preserves the last sequence number of an active producer.
+        let live = Rules { is_last_of_active_producer: &|_| true, ..RULES };
+        let Retained::Some(left) = filtered(&keys, &live, &data) else { panic!("the sequence stays") };
         let header = left.header();
         assert_eq!((header.record_count, header.last_sequence(), left.size()), (0, 41, HEADER_BYTES));
-        assert_eq!(filtered(&keys, &live, &left), Left::All);
-        assert_eq!(filtered(&keys, &RULES, &left), Left::Nothing);
+        assert_eq!(filtered(&keys, &live, &left), Retained::All);
+        assert_eq!(filtered(&keys, &RULES, &left), Retained::Nothing);
     }
 
     #[test]
     fn an_emptied_batch_names_no_codec() {
-        let mut keys = Keys::with_room_for(5, 1 << 20);
-        assert!(keys.take_in(&batch(9, Codec::None, &[("a", Some("2"))]), 0).unwrap());
-        let live = Rules { is_last_trace: &|_| true, ..RULES };
+        let mut keys = OffsetMap::with_key_capacity(5, 1 << 20);
+        assert!(keys.insert_batch(&batch(9, Codec::None, &[("a", Some("2"))]), 0).unwrap());
+        let live = Rules { is_last_of_active_producer: &|_| true, ..RULES };
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
             let mut builder = BatchBuilder::new(codec).producer(7, 1, 40);
             builder.append(0, Some(b"a"), Some(b"1"), &[]);
             let data = builder.build();
-            let Left::Some(emptied) = filtered(&keys, &live, &data) else { panic!("the sequence stays") };
+            let Retained::Some(emptied) = filtered(&keys, &live, &data) else { panic!("the sequence stays") };
             assert_eq!((emptied.header().codec(), emptied.size()), (Ok(Codec::None), HEADER_BYTES));
             let older =
                 finish(BatchHeader { attributes: data.header().attributes, ..emptied.header() }, Vec::new());
-            assert!(keys.take_in(&older, 0).unwrap());
-            assert_eq!(older.records_in(&mut compression::Inflater::default()).unwrap().count(), 0);
-            assert_eq!(filtered(&keys, &live, &older), Left::Some(emptied));
+            assert!(keys.insert_batch(&older, 0).unwrap());
+            assert_eq!(older.records_in(&mut compression::RecordDecompressor::default()).unwrap().count(), 0);
+            assert_eq!(filtered(&keys, &live, &older), Retained::Some(emptied));
         }
     }
 
     #[test]
-    fn keys_have_a_bound() {
-        let mut keys = Keys::with_room_for(1_000_000, 24 * 1000);
+    fn the_offset_map_is_bounded() {
+        let mut keys = OffsetMap::with_key_capacity(1_000_000, 24 * 1000);
         let taken = (0..2000).take_while(|number: &i64| keys.insert(&number.to_be_bytes(), *number)).count();
         assert_eq!(taken, 800);
         assert!(keys.insert(&0_i64.to_be_bytes(), 5000), "a known key needs no room");
@@ -536,7 +551,7 @@ mod tests {
         let first = Gap::of(&batch(10, Codec::None, &[("a", None), ("b", None)]).header());
         let second = Gap::of(&batch(12, Codec::None, &[("a", None), ("b", None), ("c", None)]).header());
         let both = first.and(second).unwrap().into_batch();
-        assert!(both.crc_holds());
+        assert!(both.is_crc_valid());
         let header = both.header();
         assert_eq!((header.entries(), header.base_offset, header.next_offset()), (2, 10, 15));
         let entries = [0, 1].map(|at| header.entry(at).header());

@@ -1,11 +1,9 @@
-//! Settings of a topic: Kafka's table of them, their checks, and the typed [`LogConfig`] that the log uses.
+//! Topic configuration: Kafka's settings, their validation, and the typed `LogConfig` that the log uses.
 //!
 //! ```text
-//! set on the topic > the broker's setting of the same meaning (the first synonym that is set) > default
+//! topic override > broker default (the first synonym that is set) > built-in default
 //! ```
-//! [`TOPIC_SETTINGS`] has every topic setting of Kafka 4.3. Those without effect here are accepted, checked and shown, too,
-//! because tools set them and check the result. The check of a value never depends on another setting, except for the two
-//! compaction lags.
+//! `TOPIC_SETTINGS` lists every topic setting of Kafka 4.3. Settings that have no effect in Alluvium are still accepted, validated and reported, because tools set them and check the result. Each value is validated independently, except for the two compaction lags.
 //!
 //! `table` lists the settings, `setting` validates values, and `suggestions` finds the closest name to a misspelt one.
 
@@ -30,37 +28,37 @@ use crate::batch::compression::Codec;
 pub struct CleanupPolicy {
     /// Whole segments are removed by time and size.
     pub delete: bool,
-    /// Only the latest record of each key stays.
+    /// Only the latest record of each key is retained.
     pub compact: bool,
 }
 
 /// `message.timestamp.type`: whose timestamp a record carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampType {
-    /// The producer's.
+    /// Set by the producer.
     #[default]
     CreateTime,
-    /// The broker's, of the append.
+    /// Set by the broker on append.
     LogAppendTime,
 }
 
-/// Settings of one log, by Kafka's names in snake case.
+/// Configuration of one log. Field names follow Kafka's setting names.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogConfig {
-    /// `segment.bytes`: a segment is closed before it would grow beyond.
+    /// `segment.bytes`: a segment rolls before it would exceed this size.
     pub segment_bytes: u64,
-    /// `segment.ms`: a segment is closed once it spans more than this.
+    /// `segment.ms`: a segment rolls once it spans more than this.
     pub segment_ms: i64,
-    /// `segment.jitter.ms`: a segment may be closed up to this much earlier than `segment.ms`, so that segments do not all
-    /// close at once.
+    /// `segment.jitter.ms`: a segment may roll up to this much earlier than `segment.ms`, so that segments do not all
+    /// roll at once.
     pub segment_jitter_ms: i64,
-    /// `segment.index.bytes`: a segment is closed once an index is full.
+    /// `segment.index.bytes`: a segment rolls once an index is full.
     pub segment_index_bytes: u32,
     /// `index.interval.bytes`: bytes of batches per index entry.
     pub index_interval_bytes: u32,
-    /// `retention.ms`; `None` = for ever.
+    /// `retention.ms`; `None` = unlimited.
     pub retention_ms: Option<i64>,
-    /// `retention.bytes`; `None` = without bound.
+    /// `retention.bytes`; `None` = unlimited.
     pub retention_bytes: Option<u64>,
     /// `cleanup.policy`.
     pub cleanup_policy: CleanupPolicy,
@@ -70,25 +68,25 @@ pub struct LogConfig {
     pub compression: Option<Codec>,
     /// `compression.gzip.level`; -1 is the codec's default.
     pub compression_gzip_level: i32,
-    /// `compression.lz4.level`: shown, but the LZ4 encoder has no levels.
+    /// `compression.lz4.level`: reported but unused, because the LZ4 encoder has no levels.
     pub compression_lz4_level: i32,
     /// `compression.zstd.level`.
     pub compression_zstd_level: i32,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
-    /// `message.timestamp.before.max.ms`: how far a timestamp may lie before the broker's clock.
+    /// `message.timestamp.before.max.ms`: how far a timestamp may be behind the broker's clock.
     pub timestamp_before_max_ms: i64,
-    /// `message.timestamp.after.max.ms`: how far after it.
+    /// `message.timestamp.after.max.ms`: how far a timestamp may be ahead of the broker's clock.
     pub timestamp_after_max_ms: i64,
     /// `min.insync.replicas`.
     pub min_insync_replicas: u32,
-    /// `min.cleanable.dirty.ratio`: the log is compacted once more than this part of it was not.
+    /// `min.cleanable.dirty.ratio`: the log is compacted once its uncompacted fraction exceeds this.
     pub min_cleanable_dirty_ratio: f64,
     /// `min.compaction.lag.ms`: younger records are not compacted.
     pub min_compaction_lag_ms: i64,
-    /// `max.compaction.lag.ms`: older records are, whatever their part is.
+    /// `max.compaction.lag.ms`: older records are compacted regardless of the dirty ratio.
     pub max_compaction_lag_ms: i64,
-    /// `delete.retention.ms`: for how long compaction keeps deletions.
+    /// `delete.retention.ms`: how long compaction retains tombstones.
     pub delete_retention_ms: i64,
 }
 
@@ -122,17 +120,17 @@ impl Default for LogConfig {
 }
 
 impl LogConfig {
-    /// The settings of a topic: `defaults` (the broker's), changed by what is set on the topic itself.
+    /// Applies a topic's overrides to the broker's `defaults`.
     ///
     /// # Errors
-    /// A name that is unknown, or a value that its setting does not take.
+    /// An unknown name or an invalid value.
     pub fn from_settings(
         settings: &BTreeMap<String, String>,
         defaults: &LogConfig,
     ) -> Result<Self, SettingError> {
         let mut config = defaults.clone();
         let settings = normalized(settings)?;
-        // `internal.segment.bytes` beats `segment.bytes`, but comes first in the order of names: apply it again at the end.
+        // `internal.segment.bytes` overrides `segment.bytes` but sorts before it, so apply it again at the end.
         let internal = settings.get_key_value("internal.segment.bytes");
         for (name, value) in settings.iter().chain(internal) {
             config.set(TopicSetting::find(name)?, value);
@@ -140,10 +138,10 @@ impl LogConfig {
         Ok(config)
     }
 
-    /// The broker's defaults for its topics, from the broker's settings by name.
+    /// Builds the default topic configuration from the broker's settings.
     ///
     /// # Errors
-    /// A value that the topic setting does not take; the error names the broker's setting.
+    /// An invalid value; the error names the broker's setting.
     pub fn from_broker_settings(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, SettingError> {
         let mut config = Self::default();
         let mut settings = BTreeMap::new();
@@ -157,10 +155,10 @@ impl LogConfig {
         Ok(config)
     }
 
-    /// Sets a value that is already in its normal form.
+    /// Sets an already normalized value.
     fn set(&mut self, setting: &TopicSetting, value: &str) {
         fn number<T: std::str::FromStr>(value: &str) -> T {
-            value.parse().unwrap_or_else(|_| unreachable!("'{value}' was checked to be such a number"))
+            value.parse().unwrap_or_else(|_| unreachable!("'{value}' was validated as a number of this type"))
         }
         match setting.name {
             "cleanup.policy" => {
@@ -202,7 +200,9 @@ impl LogConfig {
             "segment.index.bytes" => self.segment_index_bytes = number(value),
             "segment.jitter.ms" => self.segment_jitter_ms = number(value),
             "segment.ms" => self.segment_ms = number(value),
-            _ => debug_assert!(!setting.has_effect, "{} is said to have an effect", setting.name),
+            _ => {
+                debug_assert!(!setting.has_effect, "{} is marked has_effect but is not applied", setting.name)
+            }
         }
     }
 
@@ -217,12 +217,12 @@ impl LogConfig {
     }
 }
 
-/// The settings of a topic in Kafka's normal form. This is the only place that decides whether a topic may have these
-/// settings. The normal form matters because tools compare what they wrote with what they read, and alter a topic again and
-/// again if a blank or a capital differs.
+/// Validates topic settings and normalizes them as Kafka does. All topic configuration validation goes through here.
+/// Normalization matters because tools compare what they wrote with what they read back, and keep altering the topic if
+/// whitespace or case differs.
 ///
 /// # Errors
-/// All faults at once.
+/// Reports all invalid settings together.
 pub fn normalized(settings: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, SettingError> {
     let mut errors = Vec::new();
     let mut normal = BTreeMap::new();
@@ -295,7 +295,7 @@ mod tests {
                 continue;
             }
             let changed = from(&[(setting.name, &other)]).unwrap() != LogConfig::default();
-            // The level of LZ4 is kept for DescribeConfigs although the encoder has none.
+            // The LZ4 level is stored for DescribeConfigs, although the encoder ignores it.
             assert_eq!(
                 changed,
                 setting.has_effect || setting.name == "compression.lz4.level",
@@ -327,7 +327,7 @@ mod tests {
         );
     }
 
-    /// Proves: D24 (the names that Kafka 4.0 dropped are refused by name), D11 (the lags).
+    /// Proves: D24 (settings removed in Kafka 4.0 are rejected by name), D11 (compaction lags).
     #[test]
     fn unknown_removed_and_ill_typed_settings_say_what_is_wrong() {
         let text = |settings: &[(&str, &str)]| from(settings).unwrap_err().to_string();
@@ -344,11 +344,11 @@ mod tests {
         }
         assert_eq!(
             text(&[("segment.bytes", "1048575")]),
-            "'1048575' is no value for 'segment.bytes': expected a whole number from 1048576 to 2147483647"
+            "'1048575' is not a valid value for 'segment.bytes': expected a whole number from 1048576 to 2147483647"
         );
         assert_eq!(
             text(&[("compression.type", "brotli")]),
-            "'brotli' is no value for 'compression.type': expected one of uncompressed, zstd, lz4, snappy, gzip, producer"
+            "'brotli' is not a valid value for 'compression.type': expected one of uncompressed, zstd, lz4, snappy, gzip, producer"
         );
         assert_eq!(
             text(&[("min.compaction.lag.ms", "5"), ("max.compaction.lag.ms", "4")]),
@@ -383,7 +383,7 @@ mod tests {
         }
     }
 
-    /// As Kafka 4.3.1 gives back what was set so.
+    /// The expected values are those that Kafka 4.3.1 returns for the same input.
     #[test]
     fn values_come_back_in_kafkas_normal_form() {
         for (name, value, normal) in [
@@ -413,10 +413,10 @@ mod tests {
         }
     }
 
-    /// A suggestion with another meaning loses data: `log.retention.ms` does not mean `local.retention.ms`, and 24 hours
+    /// A wrong suggestion could cause data loss: `log.retention.ms` does not mean `local.retention.ms`, and 24 hours
     /// are not 24 ms.
     #[test]
-    fn a_brokers_setting_leads_to_the_topics_of_the_same_meaning() {
+    fn a_broker_setting_suggests_the_equivalent_topic_setting() {
         for setting in TOPIC_SETTINGS {
             for (synonym, factor) in setting.synonyms {
                 match TopicSetting::find(synonym) {
@@ -432,18 +432,18 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_is_wrong_is_said_at_once() {
+    fn all_errors_are_reported_together() {
         let error =
             from(&[("retention.sm", "1"), ("preallocate", "maybe"), ("segment.ms", "0")]).unwrap_err();
         let text = error.to_string();
         assert!(
-            ["'retention.ms'?", "'maybe'", "'0' is no value"].iter().all(|part| text.contains(part)),
+            ["'retention.ms'?", "'maybe'", "'0' is not a valid value"].iter().all(|part| text.contains(part)),
             "{text}"
         );
     }
 
     #[test]
-    fn of_the_brokers_synonyms_the_strongest_that_is_set_counts() {
+    fn the_highest_precedence_broker_synonym_wins() {
         let retention = |settings: &[(&str, &str)]| broker(settings).unwrap().retention_ms;
         let hours = ("log.retention.hours", "2");
         let minutes = ("log.retention.minutes", "3");

@@ -3,19 +3,18 @@
 //!
 //! ```text
 //!   <data>/.lock       locked (flock) while a process uses the directory
-//!   <data>/meta.toml   format_version, cluster_id, node_id, directory_id: written at the end of the first start. A node of
-//!                      several gets its cluster_id a moment later, when it has met the others
-//!   <wal.dir>/owner    the directory_id, so that no node uses the write-ahead log of another data directory
-//!   <data>/<topic>-<n>/partition.metadata   Kafka's: the topic id
-//!   <data>/<topic>-<n>/producers.raft       a cache: the producers' state as of a checkpoint
-//!   <data>/last-round  what the write-ahead log must reach, see `last_round`
-//!   <data>/promises    in a cluster: how much other nodes have said that they wrote, and what was committed
-//!   <data>/recovering  exists while `alluvium recover` runs, and after it was interrupted
+//!   <data>/meta.toml   format_version, cluster_id, node_id, directory_id: written at the end of the first start. In a
+//!                      multi-node cluster, cluster_id is added once the node has contacted its peers
+//!   <wal.dir>/owner    the directory_id, so that no node uses the WAL of another data directory
+//!   <data>/<topic>-<n>/partition.metadata   the topic ID, in Kafka's format
+//!   <data>/<topic>-<n>/producers.raft       cached producer state as of a checkpoint
+//!   <data>/last-round  the WAL round that recovery must reach, see `last_round`
+//!   <data>/promises    in a cluster: the write progress that peers have reported, and what was committed
+//!   <data>/recovering  exists while `alluvium recover` runs, or if it was interrupted
 //!   <data>/rejoining   exists while a node that lost records or votes waits for new replicas
-//!   <data>/unclaimed/  directories that no durable record names, see `unclaimed`
+//!   <data>/unclaimed/  directories that no durable record refers to, see `unclaimed`
 //! ```
-//! The first start writes `meta.toml` last. A directory without it contains nothing that was ever acknowledged: an
-//! interrupted first start is simply repeated, and a directory with other files but no `meta.toml` is refused.
+//! The first start writes `meta.toml` last, so a directory without it holds no acknowledged data. An interrupted first start is simply repeated; a directory with other files but no `meta.toml` is rejected.
 
 use std::{
     path::{Path, PathBuf},
@@ -37,19 +36,18 @@ use crate::{
     },
 };
 
-/// The format that is written; this one and older ones are read.
+/// The on-disk format version written. Older versions can also be read.
 pub const FORMAT_VERSION: u32 = 1;
 /// The identity file.
 pub const META: &str = "meta.toml";
-/// The lock file.
 pub const LOCK: &str = ".lock";
-/// How much other nodes have said that they wrote.
+/// File that stores the write progress reported by peers, used to detect lost writes.
 pub const PROMISES: &str = "promises";
 /// Marks a directory that `alluvium recover` has not finished.
 pub const RECOVERING: &str = "recovering";
-/// Marks a survivor that takes another one's metadata at its next start.
+/// Marks a surviving node that adopts another survivor's metadata at its next start.
 pub const SUPERSEDED: &str = "metadata-superseded";
-/// Marks a node that was told that it lost records or votes, until it has rejoined its cluster.
+/// Marks a node known to have lost records or votes, until it has rejoined its cluster.
 pub const REJOINING: &str = "rejoining";
 /// The file that names the data directory to which a write-ahead log belongs.
 const OWNER: &str = "owner";
@@ -57,24 +55,21 @@ const OWNER: &str = "owner";
 /// The cluster and the node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// The cluster's id, as Kafka writes one.
+    /// The cluster ID, in Kafka's format.
     pub cluster_id: String,
-    /// The node's id.
     pub node_id: i32,
-    /// The directory's own id.
     pub directory_id: Uuid,
 }
 
-/// The node that opens the directory.
+/// Parameters for opening a data directory.
 #[derive(Clone, Debug)]
 pub struct Opener {
-    /// The node's id.
     pub node_id: i32,
-    /// The cluster id of a new directory.
+    /// The cluster ID to use if the directory is new.
     pub new_cluster_id: String,
-    /// The id of a new directory.
+    /// The directory ID to use if the directory is new.
     pub new_directory_id: Uuid,
-    /// The write-ahead log's directory, where it is not `<data>/wal`.
+    /// Overrides the default WAL directory, `<data>/wal`.
     pub wal_dir: Option<PathBuf>,
 }
 
@@ -86,25 +81,26 @@ pub struct DataDirectory {
     wal_dir: PathBuf,
     meta: Meta,
     fresh: bool,
-    /// If the directory was new when it was opened: it and the write-ahead log's, each with the names that it had, if it existed.
-    found_empty: Vec<(PathBuf, Option<Vec<DirEntry>>)>,
+    /// For `undo_first_start`: the WAL and data directories with their entries before opening (`None` if the directory
+    /// did not exist). Empty unless this is the first start.
+    initial_entries: Vec<(PathBuf, Option<Vec<DirEntry>>)>,
     _locks: Vec<Arc<dyn DiskFile>>,
 }
 
 impl DataDirectory {
-    /// Checks and locks a directory, and creates it if it is missing. Writes nothing else, and nothing at all where the
-    /// directory is refused for its content.
+    /// Validates and locks a data directory, creating it if missing. Writes nothing else, and nothing at all if its
+    /// contents are rejected.
     ///
     /// # Errors
-    /// [`LogStoreError::Refused`] where it is in use, belongs to another node, or has a newer format;
+    /// [`LogStoreError::Rejected`] if the directory is in use, belongs to another node, or has a newer format;
     /// [`LogStoreError::Io`].
     pub fn open(disk: Arc<dyn Disk>, path: &Path, opener: &Opener) -> Result<Self, LogStoreError> {
         let wal_dir = opener.wal_dir.clone().unwrap_or_else(|| path.join("wal"));
-        // Check before locking, so that a refused directory gets no lock file. Check again below: another process may have
-        // used the directory before it was locked.
+        // Check before locking, so that a rejected directory gets no lock file. Check again below: another process may
+        // have used the directory before it was locked.
         check(&*disk, path, &wal_dir, opener)?;
         let as_found = |dir: &Path| (dir.to_owned(), disk.list(dir).ok());
-        let mut found_empty = vec![as_found(&wal_dir), as_found(path)];
+        let mut initial_entries = vec![as_found(&wal_dir), as_found(path)];
         make_dirs(&*disk, path)?;
         let mut locks = vec![lock(&*disk, path)?];
         make_dirs(&*disk, &wal_dir)?;
@@ -113,21 +109,19 @@ impl DataDirectory {
         }
         let known = check(&*disk, path, &wal_dir, opener)?;
         let fresh = known.is_none();
-        found_empty.retain(|_| fresh);
+        initial_entries.retain(|_| fresh);
         let meta = known.unwrap_or_else(|| Meta {
             cluster_id: opener.new_cluster_id.clone(),
             node_id: opener.node_id,
             directory_id: opener.new_directory_id,
         });
-        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, found_empty, _locks: locks })
+        Ok(Self { disk, path: path.to_owned(), wal_dir, meta, fresh, initial_entries, _locks: locks })
     }
 
-    /// The disk it is on.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -137,18 +131,18 @@ impl DataDirectory {
         &self.wal_dir
     }
 
-    /// The cluster and the node that it belongs to.
+    /// The cluster and node that own this directory.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Whether its first start is not finished: then nothing in it was ever acknowledged.
+    /// Whether the first start is still incomplete. If so, the directory holds no acknowledged data.
     pub fn is_fresh(&self) -> bool {
         self.fresh
     }
 
-    /// Ends the first start: from now on a missing checkpoint or write-ahead log counts as damage. The caller has made
-    /// everything else durable.
+    /// Completes the first start: from now on, a missing checkpoint or WAL counts as corruption. The caller must have
+    /// made everything else durable.
     pub(crate) fn finish_first_start(&mut self) -> Result<(), LogStoreError> {
         if !self.fresh {
             return Ok(());
@@ -159,7 +153,7 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Notes the cluster that the node has joined, if the directory belongs to none yet.
+    /// Persists the cluster ID if the directory does not have one yet.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -170,7 +164,7 @@ impl DataDirectory {
         }
     }
 
-    /// Writes another cluster ID. [`DataDirectory::meta`] keeps the one from the start.
+    /// Overwrites the cluster ID on disk. `DataDirectory::meta` still returns the ID read at startup.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -183,19 +177,19 @@ impl DataDirectory {
     /// # Errors
     /// [`LogStoreError::Io`].
     pub fn undo_first_start(self) -> Result<(), LogStoreError> {
-        if self.found_empty.is_empty() {
+        if self.initial_entries.is_empty() {
             return Ok(());
         }
-        // In this order every step leaves a directory that is valid, or new.
+        // With this order, a crash at any step leaves a directory that is either valid or treated as new.
         let disk = &*self.disk;
         for name in [LAST_ROUND, META] {
             remove_file(disk, &self.path.join(name))?;
             disk.sync_dir(&self.path).map_err(LogStoreError::io("sync", &self.path))?;
         }
-        for (dir, before) in &self.found_empty {
+        for (dir, before) in &self.initial_entries {
             let is_new =
                 |entry: &DirEntry| !entry.is_dir && before.iter().flatten().all(|it| it.name != entry.name);
-            for entry in list_if_there(disk, dir)?.into_iter().filter(is_new) {
+            for entry in list_if_exists(disk, dir)?.into_iter().filter(is_new) {
                 remove_file(disk, &dir.join(entry.name))?;
             }
             disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
@@ -218,7 +212,7 @@ impl DataDirectory {
     }
 }
 
-/// Makes a directory and its parents. Each new name is durable when it returns.
+/// Durably creates a directory and its missing parents.
 fn make_dirs(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
     let mut missing = Vec::new();
     let mut dir = path;
@@ -235,8 +229,8 @@ fn make_dirs(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
         disk.sync_dir(parent).map_err(LogStoreError::io("sync", parent))?;
     }
     if missing.is_empty() {
-        // After a kill -9 the directory's name may be in the page cache only. A parent that cannot be read existed before
-        // that.
+        // After kill -9, the directory entry may exist only in the page cache. Errors are ignored: an unreadable parent
+        // predates that run.
         _ = disk.sync_dir(parent_of(path));
     }
     Ok(())
@@ -250,8 +244,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>, LogStoreError>
     let path = dir.join(LOCK);
     disk.lock(&path).map_err(|error| {
         if error.kind() == std::io::ErrorKind::WouldBlock {
-            LogStoreError::Refused(format!(
-                "{} is in use by another process: stop that one, or choose another data directory",
+            LogStoreError::Rejected(format!(
+                "{} is in use by another process: stop that process, or choose another data directory",
                 dir.display()
             ))
         } else {
@@ -260,17 +254,16 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>, LogStoreError>
     })
 }
 
-/// The cluster and the node that a data directory belongs to; `None` if its first start was never finished. Changes
-/// nothing.
+/// Reads the cluster and node that own a data directory; `None` if its first start never completed. Read-only.
 ///
 /// # Errors
-/// [`LogStoreError::Refused`] where its identity cannot be read or is of a newer format; [`LogStoreError::Io`].
+/// [`LogStoreError::Rejected`] if the identity file is unreadable or has a newer format; [`LogStoreError::Io`].
 pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError> {
     read_meta(disk, dir)
 }
 
-/// Creates a directory for the write-ahead log of a data directory that lost its own. A directory that belongs to another
-/// data directory is left as it is; opening it is refused.
+/// Recreates a lost WAL directory. A WAL directory owned by another data directory is left untouched, and opening it
+/// later fails.
 ///
 /// # Errors
 /// [`LogStoreError::Io`].
@@ -306,9 +299,9 @@ fn read_meta(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError>
     if let Some(version) = version
         && version > i64::from(FORMAT_VERSION)
     {
-        return Err(LogStoreError::Refused(format!(
-            "{} has format {version}, this version of Alluvium knows formats up to {FORMAT_VERSION}: start the version \
-             that wrote it, or a later one",
+        return Err(LogStoreError::Rejected(format!(
+            "{} has format {version}, but this version of Alluvium supports formats up to {FORMAT_VERSION}: start the \
+             version that wrote it, or a later one",
             dir.display()
         )));
     }
@@ -321,7 +314,7 @@ fn read_meta(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError>
         })
     })();
     meta.map(Some).ok_or_else(|| {
-        LogStoreError::Refused(format!(
+        LogStoreError::Rejected(format!(
             "{} cannot be read: it needs format_version, cluster_id, node_id and directory_id. Restore it from a copy of \
              the data directory",
             path.display()
@@ -329,7 +322,7 @@ fn read_meta(disk: &dyn Disk, dir: &Path) -> Result<Option<Meta>, LogStoreError>
     })
 }
 
-/// The directory's identity; `None` if it is a new one. Refuses a directory of another node. Changes nothing.
+/// Returns the directory's identity, or `None` if it is new. Rejects another node's directory. Read-only.
 fn check(
     disk: &dyn Disk,
     dir: &Path,
@@ -355,21 +348,21 @@ fn check_meta(dir: &Path, meta: &Meta, opener: &Opener) -> Result<(), LogStoreEr
     if theirs == ours {
         return Ok(());
     }
-    Err(LogStoreError::Refused(format!(
+    Err(LogStoreError::Rejected(format!(
         "{} belongs to node {theirs}, this is node {ours}: start it with --node-id {theirs}, or choose the data directory of node {ours}",
         dir.display()
     )))
 }
 
-/// A directory without identity may contain what an interrupted first start left, and nothing else.
+/// A directory without `meta.toml` may contain only the leftovers of an interrupted first start.
 fn check_new(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
-    for entry in list_if_there(disk, dir)? {
+    for entry in list_if_exists(disk, dir)? {
         let name = entry.name.to_string_lossy();
         let ours = [LOCK, CHECKPOINT, CHECKPOINT_COPY, "wal", "lost+found"].contains(&&*name);
         if !ours && !name.ends_with(".tmp") {
-            return Err(LogStoreError::Refused(format!(
-                "{} is no data directory: it has no {META} but holds '{name}'. Choose an empty directory, or restore \
-                 {META} if this was one",
+            return Err(LogStoreError::Rejected(format!(
+                "{} is not a data directory: it has no {META} but holds '{name}'. Choose an empty directory, or \
+                 restore {META} if this was one",
                 dir.display()
             )));
         }
@@ -386,7 +379,7 @@ fn check_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path, meta: &Meta) -> R
         None
     };
     if owner.as_deref().map(str::trim) != Some(meta.directory_id.to_string().as_str()) {
-        return Err(LogStoreError::Refused(format!(
+        return Err(LogStoreError::Rejected(format!(
             "{} does not hold the write-ahead log of {} ({} should say {}): set wal.dir to the directory used before, or \
              move its files here. {}",
             wal_dir.display(),
@@ -399,9 +392,9 @@ fn check_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path, meta: &Meta) -> R
     Ok(())
 }
 
-/// A first start writes no round: a log with rounds belongs to another data directory.
+/// The first start writes nothing to the WAL, so a non-empty WAL belongs to another data directory.
 fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(), LogStoreError> {
-    for entry in list_if_there(disk, wal_dir)? {
+    for entry in list_if_exists(disk, wal_dir)? {
         if wal::file_number(&entry.name).is_none() {
             continue;
         }
@@ -410,7 +403,7 @@ fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(),
         let mut first = [0; 32];
         let read = file.read_at(&mut first, 0).map_err(LogStoreError::io("read", &path))?;
         if first[..read].iter().any(|byte| *byte != 0) {
-            return Err(LogStoreError::Refused(format!(
+            return Err(LogStoreError::Rejected(format!(
                 "{} holds the write-ahead log of another data directory than {}: choose an empty directory for wal.dir",
                 wal_dir.display(),
                 data.display()
@@ -420,7 +413,7 @@ fn check_new_wal_dir(disk: &dyn Disk, data: &Path, wal_dir: &Path) -> Result<(),
     Ok(())
 }
 
-fn list_if_there(disk: &dyn Disk, dir: &Path) -> Result<Vec<DirEntry>, LogStoreError> {
+fn list_if_exists(disk: &dyn Disk, dir: &Path) -> Result<Vec<DirEntry>, LogStoreError> {
     if !disk.exists(dir).map_err(LogStoreError::io("look for", dir))? {
         return Ok(Vec::new());
     }

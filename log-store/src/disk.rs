@@ -1,5 +1,5 @@
-//! The disk as the log store sees it: the one interface between its files and the system. Tests put disks behind it that
-//! crash, tear writes, lose unsynced bytes and run full.
+//! The file system abstraction behind all log store I/O. Tests substitute disks that crash, tear writes, lose unsynced
+//! data and fill up.
 //!
 //! ```text
 //!   segment, wal, checkpoint, recovery
@@ -12,17 +12,17 @@
 //! # What is durable, and when
 //! An implementation that simulates crashes may lose or keep anything that these rules do not mention, in any combination:
 //!
-//! | done | durable once this returned `Ok` afterwards |
+//! | operation | durable after a subsequent successful |
 //! | --- | --- |
-//! | bytes by [`DiskFile::write_all_at`], a length by it or by [`DiskFile::set_len`] | [`DiskFile::sync`] of any handle of the file |
+//! | bytes by [`DiskFile::write_all_at`], a length change by a write or by [`DiskFile::set_len`] | [`DiskFile::sync`] of any handle of the file |
 //! | a file's name: created by [`Disk::open`], moved by [`Disk::rename`], removed | [`Disk::sync_dir`] of its directory (of both, when it moved between two) |
 //! | a directory's name: [`Disk::create_dir`], [`Disk::remove_dir`] | [`Disk::sync_dir`] of its parent |
 //! | anything on the file system | [`Disk::sync_file_system`] |
 //!
-//! A rename replaces its target atomically: afterwards the name refers to the old file or to the new one, each complete as
-//! far as it was synced. A torn write breaks only at multiples of 512 bytes; the bytes around it do not change. After a
-//! sync that failed it is unknown what reached the disk, and the next sync may succeed without writing it: so the first
-//! error is final (durability rule 6). A write beyond the end fills the gap with zeros.
+//! A rename replaces its target atomically: the name refers to either the old or the new file, each complete as far as
+//! it was synced. Writes tear only at 512-byte boundaries and do not affect surrounding bytes. After a failed sync, the
+//! disk contents are unknown and the next sync may succeed without writing the data, so the first error is fatal
+//! (durability rule 6). A write past the end of a file fills the gap with zeros.
 
 pub mod overlay;
 
@@ -48,230 +48,163 @@ use crate::sys;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// For reading; it must exist.
+    /// Read-only; the file must exist.
     Read,
-    /// For reading and writing; created if missing, content kept if it exists.
+    /// Read-write; creates the file if missing and keeps existing contents.
     Write,
-    /// For reading and writing; it must exist.
+    /// Read-write; the file must exist.
     Existing,
-    /// For reading and writing, made empty.
+    /// Read-write; creates or truncates the file.
     Replace,
-    /// As `Write`, but bypasses the page cache where the file system allows it: every position, length and buffer must be a
-    /// multiple of [`DIRECT_ALIGNMENT`]. Where the file system refuses (tmpfs), and on macOS, the handle is an ordinary one.
+    /// Like `Write`, but bypasses the page cache: positions, lengths and buffers must be aligned to `DIRECT_ALIGNMENT`.
+    /// Falls back to buffered I/O on macOS and on file systems without direct I/O (tmpfs).
     Direct,
 }
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiting {
-    /// No: if a header that the read needs is not in the page cache, the read reports that it would have to wait.
+    /// Never block: if a required header is not in the page cache, the read reports that it would block.
     Never,
-    /// Yes: the caller is a thread that may block.
+    /// The calling thread may block on disk I/O.
     ForDisk,
 }
 
 /// Alignment of positions, lengths and buffers of a file opened with [`Access::Direct`].
 pub const DIRECT_ALIGNMENT: usize = 4096;
 
-/// What will be done with a range of a file.
+/// Access pattern hint for a file range, as in `posix_fadvise`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// Start reading it into the page cache.
+    /// Prefetch the range into the page cache.
     WillNeed,
-    /// Drop it from the page cache (clean pages only).
+    /// Evict the range's clean pages from the page cache.
     DontNeed,
-    /// The system reads ahead of reads through this handle as it sees fit, whatever the range.
+    /// Use default read-ahead for this handle. The range is ignored.
     Normal,
-    /// Reads through this handle are in random order: the system reads nothing ahead, whatever the range.
+    /// Disable read-ahead for this handle. The range is ignored.
     Random,
 }
 
-/// An entry of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirEntry {
-    /// Its name.
     pub name: OsString,
-    /// Whether it is a directory.
     pub is_dir: bool,
 }
 
 /// A file system; the module's documentation says what survives a crash.
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// Opens a file.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Moves a file or directory, replacing a file of the new name.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file's name; open handles and maps remain usable.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Unlinks a file. Open handles and memory maps remain usable.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
     /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Creates one directory; it is no error if it already exists.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Creates one directory. Succeeds if it already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
     /// The entries of a directory, sorted by name.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
     /// Whether a file or directory of that name exists.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// Makes the names inside a directory durable.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Makes everything on the file system of `path` durable.
     ///
     /// # Errors
-    /// Those of the system; unsupported with [`sys::IS_PORTABLE`].
+    /// I/O errors; unsupported with [`sys::IS_PORTABLE`].
     fn sync_file_system(&self, path: &Path) -> io::Result<()>;
 
-    /// Bytes that may still be written to the file system of `path`.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Available bytes on the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// How full the file system of `path` is, as `df` counts it. A simulated disk has no size, and says 0.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Usage of the file system that contains `path`, as `df` computes it. Simulated disks return 0.
     fn used_percent(&self, _path: &Path) -> io::Result<u8> {
         Ok(0)
     }
 
-    /// Locks a file, making it when missing, until the handle is dropped.
+    /// Locks a file until the handle is dropped, creating the file if missing.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] where another process (or another handle) has the lock.
+    /// [`io::ErrorKind::WouldBlock`] if another process (or another handle) has the lock.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
 }
 
 /// An open file. Every method may be called from several threads at a time.
 pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Reads at `position` until `buffer` is full or the file ends; returns the bytes read.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
 
     /// Fills `buffer` from `position` if every byte is in the page cache. `false` if the disk would have to be read, or if
     /// the file ends earlier.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn read_resident_at(&self, buffer: &mut [u8], position: u64) -> io::Result<bool>;
 
     /// Writes all slices, one after another, at `position`. After an error any part of them may be written.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn write_all_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<()>;
 
     /// Makes bytes and length durable (`fdatasync`; `F_FULLFSYNC` on macOS).
     ///
     /// # Errors
-    /// Those of the system; final, see the module's documentation.
+    /// Any I/O error is fatal; see the module's documentation.
     fn sync(&self) -> io::Result<()>;
 
     /// Writes the dirty pages of `range` to the disk, and waits until that is done. Makes nothing durable, but leaves less
     /// to do for the next sync. A simulated disk does nothing.
     ///
     /// # Errors
-    /// Those of the system; as final as those of [`DiskFile::sync`], because the system reports such an error only once.
+    /// Errors are fatal, as for `DiskFile::sync`, because the OS reports a write-back error only once.
     fn write_back(&self, range: Range<u64>) -> io::Result<()> {
         let _ = range;
         Ok(())
     }
 
-    /// Has the system start to write the dirty pages of `range`, and does not wait: several files can then be written at
-    /// the same time. A later sync still reports all errors.
+    /// Starts write-back of the dirty pages in `range` without waiting, so several files can be written concurrently. A
+    /// later sync still reports all errors.
     ///
     /// # Errors
-    /// Those of the system, final as those of [`DiskFile::sync`].
+    /// Errors are fatal, as for `DiskFile::sync`.
     fn start_write_back(&self, range: Range<u64>) -> io::Result<()> {
         let _ = range;
         Ok(())
     }
 
-    /// Cuts the file, or grows it with zeros.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves `len` bytes, which read as zeros, and writes zeros over them, so that later writes inside change no metadata.
-    /// Durable after [`DiskFile::sync`]. `wants_zeros` is asked before each piece, and may block to slow this down. Once it says
-    /// no, the rest is only reserved.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Allocates `len` bytes and zero-fills them, so later writes in that range change no file metadata. Durable after
+    /// `DiskFile::sync`. `wants_zeros` is called before each chunk and may block to throttle; once it returns `false`,
+    /// the rest is only allocated (and still reads as zeros).
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()>;
 
     /// Reserves disk space for bytes that are not written yet, so that they can be written even when the disk is full. The
     /// file's length does not change. A disk that cannot do this reserves nothing.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn reserve(&self, range: Range<u64>) -> io::Result<()> {
         let _ = range;
         Ok(())
     }
 
-    /// The file's length.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// A view of `range`: a read-only map of a real file, or `None` where the disk is simulated and bytes have to be read.
-    /// The map may reach beyond the end of the file, and then shows what is written there later; a byte that is not in the
-    /// file must not be touched.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Memory-maps `range` read-only; `None` on simulated disks, where callers must use reads. The mapping may extend
+    /// past the end of the file and then shows later writes, but bytes past the current end must not be accessed.
     fn map(&self, range: Range<u64>) -> io::Result<Option<Bytes>>;
 
-    /// The descriptor for `sendfile`, where there is one.
+    /// The file descriptor for `sendfile`, if any.
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 
     /// Advises the system how a range will be read.
-    ///
-    /// # Errors
-    /// Those of the system.
     fn advise(&self, range: Range<u64>, advice: Advice) -> io::Result<()>;
 }
 
@@ -279,7 +212,7 @@ impl dyn DiskFile {
     /// Reads exactly `buffer.len()` bytes.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] where the file ends before; those of the system.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short; other I/O errors.
     pub fn read_exact_at(&self, buffer: &mut [u8], position: u64) -> io::Result<()> {
         let read = self.read_at(buffer, position)?;
         if read < buffer.len() {
@@ -291,10 +224,7 @@ impl dyn DiskFile {
         Ok(())
     }
 
-    /// The whole file.
-    ///
-    /// # Errors
-    /// Those of the system.
+    /// Reads the whole file.
     pub fn read_all(&self) -> io::Result<Vec<u8>> {
         let len = usize::try_from(self.len()?).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
@@ -315,7 +245,7 @@ pub fn temporary_name(path: &Path) -> PathBuf {
 /// Steps: temporary file, write, sync, rename, sync of the directory.
 ///
 /// # Errors
-/// Those of the system; the file then has either the old or the new content.
+/// After an I/O error, the file has either the old or the new content.
 pub fn write_file_atomically(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     replace_file(disk, path, content, true)?;
     match path.parent() {
@@ -324,11 +254,8 @@ pub fn write_file_atomically(disk: &dyn Disk, path: &Path, content: &[u8]) -> io
     }
 }
 
-/// Replaces a file that can be made again (indexes, derived files): as [`write_file_atomically`], without waiting for the
-/// disk. After a power cut its content may be anything.
-///
-/// # Errors
-/// Those of the system.
+/// Like `write_file_atomically` but without syncing, for files that can be rebuilt (indexes, derived files). After a
+/// power failure the contents are undefined.
 pub fn write_cache_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     replace_file(disk, path, content, false)
 }
@@ -343,7 +270,7 @@ fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8], durable: bool) -> 
     disk.rename(&temporary, path)
 }
 
-/// The system's own file systems.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -439,9 +366,9 @@ impl Drop for RealFile {
 impl RealFile {
     /// Starts writing dirty pages; with `waits`, waits until they are written. A file system without this call writes them
     /// at the next sync.
-    fn hand_over(&self, range: &Range<u64>, waits: bool) -> io::Result<()> {
+    fn write_back_range(&self, range: &Range<u64>, waits: bool) -> io::Result<()> {
         if range.is_empty() {
-            // to the system a length of 0 means the whole file
+            // The system call treats a length of 0 as the whole file.
             return Ok(());
         }
         sys::write_back(&self.file, range, waits)
@@ -475,11 +402,11 @@ impl DiskFile for RealFile {
     }
 
     fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        self.hand_over(&range, true)
+        self.write_back_range(&range, true)
     }
 
     fn start_write_back(&self, range: Range<u64>) -> io::Result<()> {
-        self.hand_over(&range, false)
+        self.write_back_range(&range, false)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -489,14 +416,14 @@ impl DiskFile for RealFile {
     fn preallocate(&self, len: u64, wants_zeros: &dyn Fn() -> bool) -> io::Result<()> {
         // if this is not supported, the zeros below reserve the space
         let is_reserved = sys::allocate(&self.file, len)?;
-        const PIECE: usize = 256 << 10;
-        // an aligned part of a larger buffer, because a file opened with O_DIRECT needs one
-        let zeros = vec![0_u8; PIECE + DIRECT_ALIGNMENT];
+        const CHUNK_BYTES: usize = 256 << 10;
+        // O_DIRECT needs an aligned buffer, so over-allocate and take an aligned slice.
+        let zeros = vec![0_u8; CHUNK_BYTES + DIRECT_ALIGNMENT];
         let start = zeros.as_ptr().align_offset(DIRECT_ALIGNMENT);
-        let zeros = &zeros[start..start + PIECE];
+        let zeros = &zeros[start..start + CHUNK_BYTES];
         let mut position = 0;
         while position < len && (wants_zeros() || !is_reserved) {
-            let count = usize::try_from(len - position).map_or(PIECE, |left| left.min(PIECE));
+            let count = usize::try_from(len - position).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES));
             self.write_all_at(&[IoSlice::new(&zeros[..count])], position)?;
             position += count as u64;
         }
@@ -527,7 +454,7 @@ impl DiskFile for RealFile {
 /// Largest number of slices in one call (`IOV_MAX` on Linux and macOS).
 const MAX_SLICES: usize = 1024;
 
-/// Calls `write` until it has taken every byte of `slices`, however few it takes at a time.
+/// Calls `write` until all of `slices` is written, continuing after short writes.
 fn write_all(
     slices: &[IoSlice<'_>],
     mut position: u64,
@@ -665,7 +592,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.wal");
         let file = RealDisk.open(&path, Access::Direct).unwrap();
-        // only the first piece gets zeros; the rest reads as zeros all the same
+        // Only the first chunk is zero-filled; the rest must still read as zeros.
         let is_first = std::cell::Cell::new(true);
         file.preallocate((3 << 20) + 4096, &|| is_first.replace(false)).unwrap();
         file.sync().unwrap();
@@ -696,7 +623,7 @@ mod tests {
         let file = RealDisk.open(&dir.path().join("a"), Access::Write).unwrap();
         file.write_all_at(&[IoSlice::new(b"0123456789")], 0).unwrap();
         let mut buffer = [0; 4];
-        // a file system that cannot say must return `false`, not an error
+        // A file system that cannot report page cache residency must return `false`, not an error.
         if file.read_resident_at(&mut buffer, 3).unwrap() {
             assert_eq!(&buffer, b"3456");
         }

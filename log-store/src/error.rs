@@ -1,4 +1,4 @@
-//! What can go wrong in the log store.
+//! The log store's error type.
 
 use std::{
     io,
@@ -7,7 +7,6 @@ use std::{
 
 use crate::ReplicaId;
 
-/// An error of the log store.
 #[derive(Debug, thiserror::Error)]
 pub enum LogStoreError {
     /// A system call on a file or directory failed.
@@ -15,32 +14,27 @@ pub enum LogStoreError {
     Io {
         /// What was attempted, as a verb.
         operation: &'static str,
-        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
         source: io::Error,
     },
-    /// Bytes that were promised are missing or damaged.
+    /// Data that was made durable is missing or corrupt.
     #[error("{path} is damaged at byte {position}: {reason}")]
     Corrupt {
-        /// The damaged file.
         path: PathBuf,
-        /// Where in the file.
+        /// Byte position in the file.
         position: u64,
-        /// What is wrong.
         reason: String,
     },
     /// The data directory belongs to another node, or a newer version wrote it.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The offset is outside of the log.
     #[error("offset {offset} is outside of {start}..={end}")]
     OffsetOutOfRange {
-        /// The offset asked for.
         offset: i64,
-        /// The log's start.
+        /// The log start offset.
         start: i64,
-        /// The log's end, exclusive.
+        /// The log end offset.
         end: i64,
     },
     /// A batch does not fit into a segment of this log.
@@ -51,15 +45,10 @@ pub enum LogStoreError {
         /// `segment.bytes` of the log.
         segment_bytes: u64,
     },
-    /// A record of the write-ahead log does not fit the state of its replica.
+    /// A WAL record is inconsistent with its replica's state.
     #[error("replica {replica}: {reason}")]
-    Invariant {
-        /// The replica.
-        replica: ReplicaId,
-        /// What is wrong.
-        reason: String,
-    },
-    /// No file of the write-ahead log is free: a checkpoint has to be written first.
+    Invariant { replica: ReplicaId, reason: String },
+    /// No WAL file is free until the next checkpoint.
     #[error("the write-ahead log is full until the next checkpoint")]
     WalFull,
     /// An earlier write or sync failed. Only recovery can find out what is on the disk.
@@ -68,7 +57,7 @@ pub enum LogStoreError {
 }
 
 impl LogStoreError {
-    /// Names the failed operation in an error of the system: `disk.open(..).map_err(LogStoreError::io("open", path))?`.
+    /// Adds the operation and path to an I/O error: `disk.open(..).map_err(LogStoreError::io("open", path))?`.
     pub fn io(operation: &'static str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { operation, path: path.as_ref().to_owned(), source }
     }
@@ -79,8 +68,8 @@ impl LogStoreError {
     }
 
     /// A file has fewer bytes than it should have.
-    pub(crate) fn cut_short(path: &Path, bytes: u64, promised: u64) -> Self {
-        let reason = format!("the file ends there, and should have {promised} bytes");
+    pub(crate) fn cut_short(path: &Path, bytes: u64, expected: u64) -> Self {
+        let reason = format!("the file ends there, and should have {expected} bytes");
         Self::Corrupt { path: path.to_owned(), position: bytes, reason }
     }
 
@@ -95,5 +84,8 @@ impl LogStoreError {
 
 /// A hint for the operator of a damaged data directory.
 pub fn doctor(data: &Path) -> String {
-    format!("`alluvium doctor --data-dir {}` says what is lost, and how to go on without it", data.display())
+    format!(
+        "`alluvium doctor --data-dir {}` reports what is lost and how to repair the directory",
+        data.display()
+    )
 }

@@ -5,18 +5,18 @@
 //!                      |  as of round R             |  as of round R + n
 //!                      '--- recovery reads rounds, the running node folds each round once it is durable
 //! ```
-//! [`GroupStates::fold`] is the only code that changes a state. Recovery folds the rounds into the checkpoint's states. The
+//! [`GroupStates::fold`] is the only code that changes a state ("folding" a record means applying it). Recovery folds the rounds into the checkpoint's states. The
 //! running node keeps a copy of every group's state as of the last durable round, called the shadow; a checkpoint is this
 //! copy written to disk. Tests compare the two.
 //!
 //! # Invariants
-//! Every fold checks them before it changes anything. A record that would break one is an error and changes nothing.
-//! - Votes never fall, and a replica never votes for two candidates in the same term. If another candidate than its own wins
-//!   the term, its vote becomes that one's ([`Vote::may_follow`]).
-//! - Entries follow one another: the index of a batch is the end's plus one, terms never fall, a batch begins at the
-//!   end's offset and at the end's byte, or at byte 0 of a segment named after the end's offset.
-//! - A cut ends at an entry that the log has, and never below the purge floor; the floor never falls.
-//! - `floor <= end`, `log_start <= end`, `committed <= end` (the last two are not checked but limited, durability rule 4).
+//! `fold` checks these first. A record that would violate one is rejected and changes nothing.
+//! - Votes never go backwards, and a replica never votes for two candidates in one term. If a different candidate wins
+//!   the term, the stored vote changes to the winner (`Vote::may_follow`).
+//! - Entries are contiguous: a batch has the next index, terms never decrease, and a batch starts at the log end
+//!   offset, either at the end of the active segment or at byte 0 of a new segment with that base offset.
+//! - A truncation ends at an existing entry, never below the purge floor. The floor never decreases.
+//! - `floor <= end`, `log_start <= end`, `committed <= end` (the last two are clamped, not checked; durability rule 4).
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -29,16 +29,12 @@ use crate::{
     wal::WalRecord,
 };
 
-/// All durable facts about one replica, except the contents of its batches.
+/// The durable state of one replica, excluding batch data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
-    /// The replica.
     pub replica: ReplicaId,
-    /// Its topic's id.
     pub topic_id: Uuid,
-    /// Its topic's name.
     pub topic: String,
-    /// Its partition.
     pub partition: i32,
     /// The last saved vote.
     pub vote: Option<Vote>,
@@ -54,7 +50,7 @@ pub struct GroupState {
     pub log_start: i64,
     /// The last known committed entry, never above `end.last`.
     pub committed: Option<LogId>,
-    /// Meta of the last installed or built snapshot; this crate does not interpret it.
+    /// Metadata of the last installed or built snapshot; opaque to this crate.
     pub snapshot: Bytes,
 }
 
@@ -93,8 +89,8 @@ impl GroupState {
         (index <= self.end.last?.index).then_some(row.term)
     }
 
-    /// Sets what the running partition knows in addition to the records, but never above the end of the log. openraft would
-    /// purge the whole log if the applied entry were above it, and would not start if the committed entry were.
+    /// Sets the committed entry and log start offset from the running partition, clamped to the log end. openraft would
+    /// purge the whole log if the applied entry were past the end, and would fail to start if the committed entry were.
     pub fn clamp(&mut self, committed: Option<LogId>, log_start: i64) {
         self.committed = match (committed, self.end.last) {
             (Some(committed), Some(last)) => {
@@ -105,11 +101,11 @@ impl GroupState {
         self.log_start = log_start.min(self.end.next_offset);
     }
 
-    /// Changes the state by one record of its replica. [`WalRecord::Created`] and [`WalRecord::Dropped`] change the set of
-    /// replicas instead, see [`GroupStates::fold`].
+    /// Applies one WAL record to this replica's state. [`WalRecord::Created`] and [`WalRecord::Dropped`] change the set
+    /// of replicas instead, see [`GroupStates::fold`].
     ///
     /// # Errors
-    /// [`LogStoreError::Invariant`] if the record does not fit the state; nothing is changed then.
+    /// [`LogStoreError::Invariant`] if the record is inconsistent with the state, which is left unchanged.
     pub fn fold(&mut self, record: &WalRecord) -> Result<(), LogStoreError> {
         match record {
             WalRecord::Vote { vote, .. } => self.fold_vote(*vote),
@@ -132,7 +128,7 @@ impl GroupState {
                 Ok(())
             }
             WalRecord::Created { .. } | WalRecord::Dropped { .. } => {
-                Err(self.invalid("a record of the map of groups was folded into one group".to_owned()))
+                Err(self.invalid("a Created or Dropped record was applied to a single group".to_owned()))
             }
         }
     }
@@ -188,7 +184,7 @@ impl GroupState {
     fn push_entry(&mut self, log_id: LogId) -> Result<(), LogStoreError> {
         let last_term = self.end.last.map_or(0, |last| last.term);
         if log_id.term < last_term {
-            return Err(self.invalid(format!("entry {log_id:?} falls behind term {last_term}")));
+            return Err(self.invalid(format!("entry {log_id:?} has a lower term than {last_term}")));
         }
         if self.terms.last().is_none_or(|row| row.term < log_id.term) {
             self.terms.push(TermStart {
@@ -211,7 +207,9 @@ impl GroupState {
             && end.next_offset >= self.floor.map_or(0, |(_, offset)| offset)
             && (end.segment, end.position) <= (self.end.segment, self.end.position);
         if !held || !ordered {
-            return Err(self.invalid(format!("cut after {after:?} to {end:?}, the end is {:?}", self.end)));
+            return Err(
+                self.invalid(format!("truncation after {after:?} to {end:?}, the end is {:?}", self.end))
+            );
         }
         let above = |index: u64| after.is_none_or(|after| index > after.index);
         self.terms.retain(|row| !above(row.first_index));
@@ -226,7 +224,7 @@ impl GroupState {
         let rises =
             self.floor.is_none_or(|(old, old_offset)| old.index <= floor.index && old_offset <= offset);
         let beyond = end.last.is_none_or(|last| last.index < floor.index);
-        // a floor beyond the end is allowed only if no batch is lost by it, that is if the log has only control entries
+        // Purging past the log end is allowed only if no batch is lost, i.e. the log holds only control entries.
         let fits = if beyond {
             offset == end.next_offset && self.floor.map_or(0, |(_, old_offset)| old_offset) == offset
         } else {
@@ -293,7 +291,8 @@ impl GroupState {
         Ok(())
     }
 
-    /// Whether the log has exactly this entry. A snapshot up to it then keeps the entries after it.
+    /// Whether the log contains an entry with this index and term. If so, installing a snapshot at that entry keeps the
+    /// later entries.
     pub fn holds(&self, log_id: LogId) -> bool {
         self.term_at(log_id.index) == Some(log_id.term)
     }
@@ -310,10 +309,10 @@ pub struct GroupStates {
 }
 
 impl GroupStates {
-    /// Changes the states by one record.
+    /// Applies one WAL record.
     ///
     /// # Errors
-    /// [`LogStoreError::Invariant`] if the record does not fit; nothing is changed then.
+    /// [`LogStoreError::Invariant`] if the record is inconsistent with the state, which is left unchanged.
     pub fn fold(&mut self, record: &WalRecord) -> Result<(), LogStoreError> {
         let replica = record.replica();
         let invalid = |reason: &str| LogStoreError::Invariant { replica, reason: reason.to_owned() };
@@ -336,7 +335,6 @@ impl GroupStates {
         }
     }
 
-    /// The state of a replica.
     pub fn get(&self, replica: ReplicaId) -> Option<&GroupState> {
         self.groups.get(&replica)
     }
@@ -351,27 +349,24 @@ impl GroupStates {
         self.groups.insert(state.replica, state);
     }
 
-    /// Removes a replica.
     pub fn remove(&mut self, replica: ReplicaId) -> Option<GroupState> {
         self.groups.remove(&replica)
     }
 
-    /// All states, by replica id.
+    /// All states, in replica ID order.
     pub fn iter(&self) -> impl Iterator<Item = &GroupState> {
         self.groups.values()
     }
 
-    /// All states, by replica id, for [`GroupState::clamp`].
+    /// All states, in replica ID order, for [`GroupState::clamp`].
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut GroupState> {
         self.groups.values_mut()
     }
 
-    /// How many replicas there are.
     pub fn len(&self) -> usize {
         self.groups.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }

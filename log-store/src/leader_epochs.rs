@@ -1,4 +1,5 @@
-//! Leader epochs (= Raft terms) and the offsets at which they begin (KIP-101), computed from the term table of a group.
+//! Leader epochs (= Raft terms) and the offsets at which they begin (KIP-101), computed from the term table of a Raft
+//! group.
 //!
 //! `leader-epoch-checkpoint` is Kafka's text file: version 0, the number of rows, then a row `epoch offset` for each.
 //! It is derived from the term table, for Kafka's tools, and has no row for a term without batches: that term never
@@ -11,34 +12,34 @@ use crate::TermStart;
 /// The largest epoch at or below `epoch` that has records, and its end offset: where the next epoch with records begins.
 /// The latest epoch ends at the log's end, even before it has a record.
 ///
-/// If `epoch` is below the first known epoch, the answer is `epoch` itself and the offset where the first known one begins:
-/// the records before that were removed, and a reader at that offset or after it misses nothing. If `epoch` is above the
-/// latest epoch, or the log has none, the answer is `None`.
+/// If `epoch` is below the first known epoch, returns `epoch` itself and the first known epoch's start offset: earlier
+/// records were deleted, and a consumer at or after that offset misses nothing. Returns `None` if `epoch` is above the
+/// latest epoch or the log has no epochs.
 ///
 /// `end_offset` is the end of the log. A term without records begins and ends at the same offset, and does not count.
 ///
 /// Source: KIP-101, `LeaderEpochFileCache.endOffsetFor` of Kafka.
 pub fn end_offset_for(terms: &[TermStart], end_offset: i64, epoch: i32) -> Option<(i32, i64)> {
-    let asked = u64::try_from(epoch).ok()?;
+    let requested = u64::try_from(epoch).ok()?;
     let latest = terms.last()?;
-    if asked >= latest.term {
-        return (asked == latest.term).then_some((epoch, end_offset));
+    if requested >= latest.term {
+        return (requested == latest.term).then_some((epoch, end_offset));
     }
-    let behind = terms.partition_point(|row| row.term <= asked);
+    let behind = terms.partition_point(|row| row.term <= requested);
     let end = terms[behind].start_offset;
     let with_records = terms[..behind].iter().rev().find(|row| row.start_offset < end);
     let known = with_records.map_or(Some(epoch), |row| i32::try_from(row.term).ok())?;
     Some((known, end))
 }
 
-/// The epoch under which the record at `offset` was appended, if the table reaches back so far.
+/// The leader epoch of the record at `offset`, if the term table still covers it.
 pub fn epoch_of(terms: &[TermStart], offset: i64) -> Option<i32> {
     let behind = terms.partition_point(|row| row.start_offset <= offset);
     i32::try_from(terms[..behind].last()?.term).ok()
 }
 
-/// The rows of terms with records: (epoch, first offset). Records below `log_start` were removed: terms that ended before
-/// it have no row, and the first row begins there.
+/// Returns (epoch, start offset) for each term that has records at or after `log_start`. The first start offset is
+/// clamped to `log_start`.
 pub fn rows(terms: &[TermStart], log_start: i64, end_offset: i64) -> Vec<(i32, i64)> {
     let ends = terms.iter().skip(1).map(|row| row.start_offset).chain([end_offset]);
     terms
@@ -61,16 +62,16 @@ pub fn to_checkpoint(rows: &[(i32, i64)]) -> String {
 
 /// Why the text of a `leader-epoch-checkpoint` cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} of leader-epoch-checkpoint is not what its format wants")]
+#[error("line {line} of leader-epoch-checkpoint is malformed")]
 pub struct MalformedCheckpoint {
-    /// The line, from 1.
+    /// One-based line number.
     pub line: usize,
 }
 
 /// Reads the rows of a `leader-epoch-checkpoint`.
 ///
 /// # Errors
-/// Another version, a row that is no pair of ascending numbers, or fewer or more rows than it says.
+/// An unknown version, a malformed or out-of-order row, or a row count that differs from the header.
 pub fn from_checkpoint(text: &str) -> Result<Vec<(i32, i64)>, MalformedCheckpoint> {
     let malformed = |line| MalformedCheckpoint { line };
     let mut lines = text.lines();
@@ -101,7 +102,8 @@ mod tests {
             .to_vec()
     }
 
-    /// Proves: L4 (the lookup: largest epoch at or below, its end, below and above what is known, current).
+    /// Proves: L4 (end offset of the largest epoch at or below the requested one, including unknown and current
+    /// epochs).
     #[test]
     fn the_end_of_an_epoch_is_where_the_next_one_with_records_begins() {
         let terms = terms();
@@ -126,8 +128,9 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_behind_epochs_that_are_gone_goes_on() {
-        // Records up to offset 24 were trimmed, and epoch 6 with them: a reader at offset 25 with epoch 6 misses nothing.
+    fn a_consumer_past_deleted_epochs_can_continue() {
+        // Records up to offset 24 were trimmed, and epoch 6 with them: a consumer at offset 25 with epoch 6 misses
+        // nothing.
         assert_eq!(end_offset_for(&terms()[4..], 40, 6), Some((6, 25)));
     }
 

@@ -2,22 +2,22 @@
 //! recovery. Synchronous: the crate has no async runtime, thread, clock or randomness of its own.
 //!
 //! # Order of durability
-//! The rules that make an acknowledgement safe. For each rule, tests plant a bug that breaks it and check that it is found.
-//! 1. Rounds of the write-ahead log are serial. Nothing of a round is acknowledged before that round and all earlier ones
-//!    are durable, callbacks run in the order of the entries, and no byte of the next round is written before this one is
-//!    durable. A round that refers to batches in segments is written only after those segments, and the names of their
-//!    files and directories, are synced.
-//! 2. Votes and installed snapshots go through the same queue as the group's appends; their calls return when the round is
+//! These rules make an acknowledgement safe. For each rule, tests plant a bug that breaks it and check that it is
+//! detected.
+//! 1. WAL rounds (group commits) are serial. Nothing in a round is acknowledged until that round and all earlier ones
+//!    are durable, callbacks run in entry order, and the next round is not written until the current one is durable. A
+//!    round that refers to batches in segments is written only after those segments and their directory entries are
+//!    synced.
+//! 2. Votes and installed snapshots share a queue with the Raft group's appends; their calls return once the round is
 //!    durable.
-//! 3. To cut a log, the record of the cut is made durable first, then the file is cut, and only then does the cut count as
-//!    done.
-//! 4. A checkpoint never records commits or applied entries beyond what the group has durably stored, and opening the log
-//!    limits them to that again.
-//! 5. A file is unlinked only once the record that makes it needless is durable, and its name is used again only after
-//!    that. Files that no record names are kept ([`unclaimed`]).
-//! 6. The first error of a sync, or of a write to the write-ahead log or the checkpoint, is final: nothing is acknowledged
-//!    any more, the process aborts, and recovery finds out at the next start what is durable. A segment that cannot be
-//!    written stops only its own group.
+//! 3. Truncation first makes its WAL record durable, then truncates the file, and only then completes.
+//! 4. A checkpoint never records committed or applied entries beyond what the Raft group has durably stored, and
+//!    opening the log clamps them again.
+//! 5. A file is unlinked, and its name reused, only after the record that makes it obsolete is durable. Files that no
+//!    record refers to are kept (`unclaimed`).
+//! 6. The first failed sync, WAL write or checkpoint write is fatal: nothing more is acknowledged, the process aborts,
+//!    and recovery determines what is durable at the next startup. A failed segment write stops only its own Raft
+//!    group.
 //!
 //! | modules, in reading order | contents |
 //! | --- | --- |

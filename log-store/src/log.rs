@@ -7,16 +7,16 @@
 //!                          '------------------- tail -------------------'
 //! ```
 //! `append` makes an entry readable and returns what the flusher has to write; `written`, `durable` and `applied` report
-//! how far writing, syncing and applying have come. The **tail** is the part of the log in memory: each batch stays there
+//! the progress of writing, syncing and applying. The **tail** is the part of the log in memory: each batch stays there
 //! (its header always, its records until they are written) until all three have passed it. So reads at the end of the log
-//! need neither a map nor the disk. Older batches are found through the sparse indexes: those of the active and of rolled
+//! need neither a memory map nor the disk. Older batches are found through the sparse indexes: those of the active and of rolled
 //! segments are in memory, those of sealed segments in the pool.
 //!
 //! Control entries (blank, membership, trim) are never written to a `.log`; those above the floor are kept in memory. Hence
 //! `index of a batch = first index of its segment + its ordinal + control entries of the segment before it`.
 //!
-//! Invariants: indexes are dense, terms never fall, base offsets are contiguous; nothing applied is truncated; a slice that
-//! was handed out of a map is below the committed end, and no cut goes below that.
+//! Invariants: Raft indexes and base offsets are contiguous, and terms never decrease. Applied entries are never
+//! truncated. Slices of a memory map are handed out only below the committed end, so truncation cannot invalidate them.
 //!
 //! `open` loads a log and `read` reads it. `append`, `write`, `roll` and `truncate` change it, and `clean` compacts it.
 
@@ -41,7 +41,7 @@ use std::{
 use bytes::Bytes;
 
 pub(crate) use self::clean::CLEANED;
-pub use self::clean::{Cleaned, Cleaning, Compacted, Dirt};
+pub use self::clean::{Compacted, CompactionJob, CompactionResult, DirtyRange};
 pub use self::{
     entry::{Entry, EntryHead},
     write::{QueuedWrite, write_to_segments},
@@ -60,18 +60,16 @@ use crate::{
     },
 };
 
-/// Bytes of the log for a reader, never copied.
+/// A zero-copy slice of the log.
 #[derive(Clone, Debug)]
 pub enum LogSlice {
-    /// Bytes in memory or in a map.
+    /// Bytes in memory or in a memory-mapped file.
     Bytes(Bytes),
     /// A range of a file, for `sendfile` on a thread that may wait for the disk.
     File {
-        /// The file; it stays readable while this value exists, even after its name was removed.
+        /// Remains readable while this handle exists, even if the file is unlinked.
         file: Arc<dyn DiskFile>,
-        /// First byte.
         position: u64,
-        /// Bytes.
         len: usize,
     },
 }
@@ -79,18 +77,17 @@ pub enum LogSlice {
 /// The result of [`Log::read`].
 #[derive(Clone, Debug, Default)]
 pub struct LogRead {
-    /// Whole batches, uncopied; the first may begin before the offset asked for.
+    /// Complete batches. The first may start before the requested offset.
     pub slices: Vec<LogSlice>,
-    /// Their bytes.
+    /// Total size of `slices`.
     pub bytes: usize,
-    /// No batch that was read has an offset from here on; there may be room between.
+    /// An exclusive upper bound on the offsets read, not necessarily tight.
     pub below: i64,
-    /// The read would have had to wait for the disk, but the caller did not allow it: repeat it on a thread that may wait.
+    /// The read would have blocked on disk I/O; retry it on a thread that may block.
     pub would_wait: bool,
-    /// There are more batches below the upper bound: the read ended early because of `max_bytes`, damage, or the disk that
-    /// it would have had to wait for.
+    /// The read stopped before the upper bound because it reached `max_bytes`, found corruption or would have blocked.
     pub is_cut_short: bool,
-    /// Segments that an earlier process wrote and that were read for the first time now: [`Log::scrub`] checks them.
+    /// Segments written before the last restart that this read accessed for the first time. `Log::scrub` verifies them.
     pub unchecked: Vec<i64>,
 }
 
@@ -105,7 +102,7 @@ pub struct Log {
     owner: SegmentOwner,
     pool: Arc<SegmentPool>,
     state: Mutex<State>,
-    /// A closed segment still has to be written or needs its index files from the worker.
+    /// Set while a rolled segment has unwritten batches or still needs its index files written.
     rolled: AtomicBool,
 }
 
@@ -123,52 +120,52 @@ struct State {
     place: (i64, u64),
     next_offset: i64,
     log_start: i64,
-    /// Entries below this index are in their segments.
+    /// Entries below this Raft index have been written to their segments.
     written: u64,
     durable: Option<LogId>,
     durable_offset: i64,
     applied: Option<LogId>,
-    /// Where the last reads ended, because most reads begin where another one ended.
+    /// End positions of recent reads, cached because most reads continue a previous one.
     hints: [Hint; 4],
     next_hint: usize,
     /// Segments that were truncated away, and whose files have to be removed.
-    doomed: Vec<Arc<Segment>>,
-    /// The active segment was shortened by a truncation, and its file has to be cut.
+    pending_deletion: Vec<Arc<Segment>>,
+    /// The active segment was shortened by a truncation, and its file still has to be truncated.
     shortened: bool,
     /// `leader-epoch-checkpoint` as it was last written.
     epochs: Option<Vec<(i32, i64)>>,
-    /// Up to here the log was compacted; `None` until somebody asks.
+    /// The offset up to which the log is compacted; loaded lazily.
     cleaned: Option<i64>,
-    /// Bytes that compactions left out, since the log was opened.
+    /// Bytes removed by compaction since the log was opened.
     saved: u64,
 }
 
-/// A segment and what the log knows about it.
+/// A segment with its statistics and index.
 #[derive(Debug)]
 struct Slot {
     segment: Arc<Segment>,
     stats: SegmentStats,
-    /// The entry of its first batch, if known.
+    /// Log ID of the segment's first batch, if known.
     first: Option<LogId>,
-    /// Ordinal of its first batch above the floor, and the Raft index from which the search for that batch's index starts:
-    /// control entries that begin there come first.
+    /// Starting point for mapping batches to Raft indexes: (ordinal of the segment's first batch above the purge floor,
+    /// Raft index). That batch has this index, unless control entries occupy it; then the batch follows them.
     anchor: (u32, u64),
-    /// In memory until the worker has written it to its files.
+    /// Held in memory until a background worker has written the index files.
     index: Option<Arc<SegmentIndex>>,
 }
 
-/// A batch in the tail: it is not yet written, durable and applied.
+/// A batch in the in-memory tail, where it stays until it is written, durable and applied.
 #[derive(Debug)]
 struct TailBatch {
     log_id: LogId,
     segment: i64,
     position: u64,
     head: [u8; 61],
-    /// `None` once they are written.
+    /// `None` once the records are written to the segment.
     records: Option<Bytes>,
     size: u64,
     next_offset: i64,
-    /// Statistics of the segment before this batch, for a truncation.
+    /// Segment statistics before this batch was appended, restored on truncation.
     before: SegmentStats,
 }
 
@@ -178,7 +175,7 @@ impl TailBatch {
     }
 }
 
-/// A position where a batch begins.
+/// The cached file position of a batch boundary.
 #[derive(Clone, Copy, Debug, Default)]
 struct Hint {
     offset: i64,
@@ -211,7 +208,7 @@ impl State {
         self.segments.partition_point(|slot| slot.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Control entries with an index in a range.
+    /// Counts the control entries with an index in `from..to`.
     fn controls_between(&self, from: u64, to: u64) -> u64 {
         let at = |index| self.controls.partition_point(|control| control.log_id.index < index);
         at(to).saturating_sub(at(from)) as u64
@@ -228,8 +225,8 @@ impl State {
         }
     }
 
-    /// Whether the active segment has to be closed before a batch is appended.
-    fn is_full_for(&self, header: &BatchHeader, now_ms: i64) -> bool {
+    /// Whether the active segment must roll before this batch is appended.
+    fn should_roll(&self, header: &BatchHeader, now_ms: i64) -> bool {
         let Some(slot) = self.segments.back().filter(|slot| !slot.is_empty()) else { return false };
         let (config, stats) = (&self.config, &slot.stats);
         let last_offset = self.next_offset + i64::from(header.last_offset_delta);
@@ -238,12 +235,12 @@ impl State {
             index.offsets.len() >= index_bytes / OFFSET_ENTRY_BYTES
                 || index.times.len() + 1 >= index_bytes / TIME_ENTRY_BYTES
         });
-        // the age is measured by record timestamps, not by the clock: batches with old timestamps never close a segment
+        // the age is measured by record timestamps, not by the clock: batches with old timestamps never roll a segment
         let age = match stats.first_timestamp {
             first if first >= 0 => header.max_timestamp.saturating_sub(first),
             _ => now_ms.saturating_sub(stats.first_append_ms),
         };
-        // what is not in a closed segment cannot be compacted
+        // The active segment cannot be compacted, so it must roll within the maximum compaction lag.
         let longest_ms = match config.cleanup_policy.compact {
             true => config.segment_ms.min(config.max_compaction_lag_ms),
             false => config.segment_ms,
@@ -270,7 +267,7 @@ impl State {
         }
     }
 
-    /// The term of the entry at `index`, if the log has it; the floor counts as an entry.
+    /// The term of the entry at `index`, if the log has it; the purge floor counts as an entry.
     fn term_at(&self, index: u64) -> Option<u64> {
         if let Some((floor, _)) = self.floor
             && floor.index >= index
@@ -281,7 +278,7 @@ impl State {
         (index <= self.last?.index).then_some(row.term)
     }
 
-    /// Raises the floor, and removes control entries and terms below it.
+    /// Raises the purge floor, and removes control entries and terms below it.
     fn raise_floor(&mut self, floor: LogId, offset: i64) {
         self.floor = Some((floor, offset));
         let kept = self.controls.partition_point(|control| control.log_id.index <= floor.index);
@@ -294,11 +291,8 @@ impl State {
 }
 
 impl Log {
-    /// Creates the directory of a new, empty replica, with the `state` that folding `Created` gives. Syncs nothing: the
-    /// directory's name becomes durable when its parent is synced, its content with [`Segment::sync`] of a written segment.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Creates the directory of a new, empty replica with the initial `state`. Does not sync: the directory becomes
+    /// durable when its parent is synced, and its contents when a written segment is synced.
     pub fn create(
         pool: &Arc<SegmentPool>,
         dir: &Path,
@@ -312,7 +306,7 @@ impl Log {
         Ok(Arc::new(log))
     }
 
-    /// A log without its segments.
+    /// Builds a `Log` with no segments loaded yet.
     fn unopened(pool: &Arc<SegmentPool>, dir: &Path, state: &GroupState, config: LogConfig) -> Self {
         let end = state.end;
         Self {
@@ -340,7 +334,7 @@ impl Log {
                 applied: state.floor.map(|(floor, _)| floor),
                 hints: [Hint { offset: -1, segment: 0, position: 0 }; 4],
                 next_hint: 0,
-                doomed: Vec::new(),
+                pending_deletion: Vec::new(),
                 shortened: false,
                 epochs: None,
                 cleaned: None,
@@ -358,12 +352,12 @@ impl Log {
         Segment::new(&self.pool, &self.dir, self.owner, base_offset)
     }
 
-    /// The last entry; the floor if there is none above it.
+    /// The last entry, or the last purged entry if the log is empty.
     pub fn last_log_id(&self) -> Option<LogId> {
         self.state().last
     }
 
-    /// The last entry that is durable here.
+    /// The last entry that is durable on this replica.
     pub fn durable_log_id(&self) -> Option<LogId> {
         self.state().durable
     }
@@ -385,7 +379,7 @@ impl Log {
         self.state().floor
     }
 
-    /// The terms with an entry above the floor, oldest first.
+    /// The terms with an entry above the purge floor, oldest first.
     pub fn terms(&self) -> Vec<TermStart> {
         self.state().terms.clone()
     }
@@ -400,19 +394,19 @@ impl Log {
         self.state().next_offset
     }
 
-    /// Offset after the last record that is durable here.
+    /// Offset after the last record that is durable on this replica.
     pub fn durable_offset(&self) -> i64 {
         self.state().durable_offset
     }
 
-    /// When the segment with this offset was appended to last, milliseconds since the epoch.
+    /// Last append time of the segment that contains `offset`, in Unix milliseconds.
     pub fn appended_ms(&self, offset: i64) -> i64 {
         let state = self.state();
         let behind = state.segments.partition_point(|slot| slot.base_offset() <= offset);
         state.segments.get(behind.saturating_sub(1)).map_or(0, |slot| slot.stats.last_append_ms)
     }
 
-    /// Bytes in segments.
+    /// Total size of all segments in bytes.
     pub fn size(&self) -> u64 {
         self.state().segments.iter().map(|slot| slot.stats.bytes).sum()
     }
@@ -422,7 +416,7 @@ impl Log {
         let state = self.state();
         let slot = state.segments.iter().find(|slot| slot.base_offset() == base_offset)?;
         let end = bytes.end.min(slot.stats.bytes);
-        slot.segment.mark_found(bytes.start.min(end)..end);
+        slot.segment.mark_recovered(bytes.start.min(end)..end);
         Some(Arc::clone(&slot.segment))
     }
 
@@ -446,21 +440,24 @@ impl Log {
     /// still refers to the log. Readers that are using a file can finish.
     pub fn close(&self) {
         let state = self.state();
-        state.segments.iter().map(|slot| &slot.segment).chain(&state.doomed).for_each(|it| it.forget());
+        state
+            .segments
+            .iter()
+            .map(|slot| &slot.segment)
+            .chain(&state.pending_deletion)
+            .for_each(|it| it.forget());
     }
 
-    /// The settings.
     pub fn config(&self) -> LogConfig {
         self.state().config.clone()
     }
 
-    /// Replaces the settings.
     pub fn set_config(&self, config: LogConfig) {
         self.state().config = config;
     }
 }
 
-/// The start of a batch: its index, its offset, and its place in the files.
+/// A batch boundary: Raft index, offset and file position.
 #[derive(Clone, Copy, Debug)]
 struct Boundary {
     index: u64,

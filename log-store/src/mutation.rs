@@ -1,4 +1,4 @@
-//! Bugs that tests plant, to check that they are found.
+//! Deliberate bugs for mutation testing.
 
 /// A bug that a test plants. Without the feature `mutants` it has no effect.
 #[doc(hidden)]
@@ -7,8 +7,8 @@ pub enum Mutation {
     #[default]
     None,
     EqualBytesSkipped,
-    OldSaltBelieved,
-    LogBelievedUnsynced,
+    OldSaltTrusted,
+    UnsyncedLogTrusted,
     LastRoundNotRewritten,
     HeadsNotCompared,
     MarkedSynced,

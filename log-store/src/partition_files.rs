@@ -20,7 +20,7 @@ pub const SAVED_PRODUCERS: &str = "producers.raft";
 /// The extensions of a segment's files.
 pub(crate) const EXTENSIONS: [&str; 6] = ["log", "index", "timeindex", "txnindex", "snapshot", "raft"];
 
-/// The base offset and the extension in the name of a segment's file.
+/// Splits a segment file name into base offset and extension.
 pub(crate) fn parse_name(name: &str) -> Option<(i64, &str)> {
     let (digits, extension) = name.split_once('.')?;
     let is_ours = digits.len() == 20
@@ -48,18 +48,18 @@ pub(crate) fn is_partition_file(name: &str) -> bool {
         || SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Removes a partition's directory. If it contains anything else than files of a partition, nothing is removed.
+/// Deletes a partition directory. Deletes nothing if it contains anything other than partition files.
 ///
 /// # Errors
-/// [`LogStoreError::Io`]; [`LogStoreError::Refused`] where it contains something that is not ours.
+/// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if the directory contains a foreign file.
 pub fn remove_partition_directory(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let entries = disk.list(dir).map_err(LogStoreError::io("list", dir))?;
     let ours = |entry: &DirEntry| !entry.is_dir && is_partition_file(&entry.name.to_string_lossy());
-    if let Some(alien) = entries.iter().find(|entry| !ours(entry)) {
-        return Err(LogStoreError::Refused(format!(
-            "{} holds '{}', which is no file of a partition",
+    if let Some(foreign) = entries.iter().find(|entry| !ours(entry)) {
+        return Err(LogStoreError::Rejected(format!(
+            "{} holds '{}', which is not a partition file",
             dir.display(),
-            alien.name.to_string_lossy()
+            foreign.name.to_string_lossy()
         )));
     }
     for entry in entries {
@@ -69,7 +69,7 @@ pub fn remove_partition_directory(disk: &dyn Disk, dir: &Path) -> Result<(), Log
     disk.remove_dir(dir).map_err(LogStoreError::io("remove", dir))
 }
 
-/// Removes a file; it is no error if the file does not exist.
+/// Deletes a file if it exists.
 pub(crate) fn remove_file(disk: &dyn Disk, path: &Path) -> Result<(), LogStoreError> {
     match disk.remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -84,7 +84,7 @@ pub(crate) fn is_missing(error: &LogStoreError) -> bool {
     matches!(error, LogStoreError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
-/// Writes `partition.metadata` where it is missing or names another topic.
+/// Writes `partition.metadata` if it is missing or names another topic.
 pub(crate) fn write_partition_metadata(
     disk: &dyn Disk,
     dir: &Path,
@@ -106,11 +106,8 @@ pub(crate) fn is_directory_of(disk: &dyn Disk, dir: &Path, topic_id: Uuid) -> bo
         .is_ok_and(|bytes| bytes == text.as_bytes())
 }
 
-/// Makes a replica's directory durable: its names, its own name, and the file with the topic id. Recovery takes a directory without that
-/// file for the one of a dropped replica, and empties it.
-///
-/// # Errors
-/// The system's.
+/// Syncs a replica's `partition.metadata`, its directory and the parent directory. Recovery treats a directory without
+/// that file as belonging to a deleted replica, and empties it.
 pub fn sync_directory(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.open(&dir.join(PARTITION_METADATA), Access::Existing)?.sync()?;
     disk.sync_dir(dir)?;

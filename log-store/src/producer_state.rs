@@ -1,23 +1,20 @@
-//! What a partition remembers about its idempotent producers, up to some point of the log: the epoch and the last five
-//! batches of each. Also the `.snapshot` files that store this state as of the start of a segment.
+//! Per-partition state of idempotent producers (the epoch and last five batches of each), and the `.snapshot` files
+//! that store it as of the start of a segment.
 //!
 //! ```text
-//! .snapshot: version int16 = 1, CRC-32C uint32 of all after it, rows int32, then for each row 46 bytes:
+//! .snapshot: version int16 = 1, CRC-32C uint32 of the rest, row count int32, then 46 bytes per row:
 //!   producerId int64  epoch int16  lastSequence int32  lastOffset int64  offsetDelta int32
 //!   timestamp int64  coordinatorEpoch int32  currentTxnFirstOffset int64 (-1 = none)
 //! ```
-//! Transactions that were aborted since the start of the segment before have rows of their own in front, with coordinatorEpoch -2,
-//! lastOffset the marker's and currentTxnFirstOffset the first record's. Consumers that read committed records have to be told of them, so
-//! that this file is all that such a reader needs of a closed segment.
+//! The first rows list the transactions aborted in the previous segment, with coordinatorEpoch -2, the marker's offset as lastOffset and the first record's offset as currentTxnFirstOffset. A read_committed fetch from a closed segment gets its aborted transactions from this file alone.
 //!
-//! The format is Kafka's, byte for byte. Kafka writes one row per producer, for its last batch. After a restart it then
-//! takes an earlier batch that is sent again for one that is out of order. Here a producer has up to five rows, oldest
-//! first. Kafka's reader keeps the last row of each producer, which is the one that Kafka would have written; ours keeps
-//! all five. So duplicates are recognised after a restart, from the snapshot at the start of a segment and the headers of
-//! the batches after it.
+//! The format is identical to Kafka's. Kafka writes one row per producer, for its last batch, so after a restart it
+//! rejects a retry of an earlier batch as out of order. Alluvium writes up to five rows per producer, oldest first.
+//! Kafka's parser keeps only the last row, the one Kafka would have written; Alluvium keeps all five. Duplicates are
+//! therefore still detected after a restart, from the snapshot and the headers of later batches.
 //!
-//! This module only has the rules: [`check_sequence`] and [`Producer::find`]. The caller applies them to this state or, if
-//! there are newer ones, to the producer's batches in flight.
+//! This module provides only the rules, `check_sequence` and `Producer::find`. The caller applies them to the
+//! producer's in-flight batches if there are any, and otherwise to this state.
 //!
 //! Source: KIP-98, KIP-360; `ProducerStateManager`, `ProducerAppendInfo` of Kafka.
 
@@ -25,28 +22,29 @@ use std::collections::{BTreeSet, HashMap};
 
 use crate::{BatchHeader, Marker, batch::crc32c};
 
-/// Batches remembered for each producer: clients keep at most as many in flight.
-pub const REMEMBERED_BATCHES: usize = 5;
+/// Number of batches tracked per producer. Clients keep at most this many in flight.
+pub const RECENT_BATCHES: usize = 5;
 
-/// Ids from here on are never given out. Each stands for one request, so a partition keeps only the newest [`MOST_SINGLE_USE`].
+/// Producer IDs from this value up are never allocated to clients. Each identifies a single request, so a partition
+/// keeps only the newest `MAX_SINGLE_USE` of them.
 pub const FIRST_SINGLE_USE: i64 = 1 << 62;
-/// They take about 10 MB.
-pub const MOST_SINGLE_USE: usize = 50_000;
+/// Maximum number of single-use producer IDs per partition (about 10 MB).
+pub const MAX_SINGLE_USE: usize = 50_000;
 
-/// A batch that was appended.
+/// Metadata of a recently appended batch, for duplicate detection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RememberedBatch {
-    /// Sequence of its last record.
+pub struct RecentBatch {
+    /// Sequence number of the last record.
     pub last_sequence: i32,
-    /// Offset of its last record.
+    /// Offset of the last record.
     pub last_offset: i64,
-    /// That offset less the first record's.
+    /// The last offset minus the base offset.
     pub offset_delta: i32,
-    /// Its largest timestamp.
+    /// The batch's max timestamp.
     pub timestamp: i64,
 }
 
-impl RememberedBatch {
+impl RecentBatch {
     fn of(header: &BatchHeader) -> Self {
         Self {
             last_sequence: header.last_sequence(),
@@ -56,29 +54,28 @@ impl RememberedBatch {
         }
     }
 
-    /// Sequence of its first record.
+    /// Sequence number of the first record.
     pub fn first_sequence(&self) -> i32 {
         self.last_sequence.wrapping_sub(self.offset_delta) & i32::MAX
     }
 
-    /// Offset of its first record.
+    /// Offset of the first record.
     pub fn base_offset(&self) -> i64 {
         self.last_offset.wrapping_sub(i64::from(self.offset_delta))
     }
 }
 
-/// One producer of a partition.
+/// The state of one producer in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
-    /// Its epoch.
     pub epoch: i16,
     /// Epoch of the coordinator that wrote the last marker, or -1.
     pub coordinator_epoch: i32,
-    /// Where its open transaction begins.
+    /// First offset of the producer's open transaction.
     pub transaction_start: Option<i64>,
-    /// When it last wrote, by this broker's clock, milliseconds.
+    /// Time of the producer's last write, in milliseconds on this broker's clock.
     pub last_write_ms: i64,
-    batches: [RememberedBatch; REMEMBERED_BATCHES],
+    batches: [RecentBatch; RECENT_BATCHES],
     count: u8,
 }
 
@@ -94,8 +91,8 @@ impl Producer {
         }
     }
 
-    /// The batches remembered under the current epoch, oldest first.
-    pub fn batches(&self) -> &[RememberedBatch] {
+    /// Recent batches of the current epoch, oldest first.
+    pub fn batches(&self) -> &[RecentBatch] {
         &self.batches[..usize::from(self.count)]
     }
 
@@ -104,10 +101,10 @@ impl Producer {
         self.batches().last().map_or(-1, |batch| batch.last_sequence)
     }
 
-    /// Finds the batch with these sequences, if it is remembered. The same batch is then a duplicate, and is not appended
-    /// again.
-    pub fn find(&self, epoch: i16, first_sequence: i32, last_sequence: i32) -> Option<RememberedBatch> {
-        let same = |batch: &&RememberedBatch| {
+    /// Finds a recent batch with this epoch and sequence range. A match means the incoming batch is a duplicate and
+    /// must not be appended.
+    pub fn find(&self, epoch: i16, first_sequence: i32, last_sequence: i32) -> Option<RecentBatch> {
+        let same = |batch: &&RecentBatch| {
             (batch.first_sequence(), batch.last_sequence) == (first_sequence, last_sequence)
         };
         self.batches().iter().find(same).copied().filter(|_| epoch == self.epoch)
@@ -118,8 +115,8 @@ impl Producer {
         self.count == 0 && self.transaction_start.is_none()
     }
 
-    fn remember(&mut self, batch: RememberedBatch) {
-        if usize::from(self.count) == REMEMBERED_BATCHES {
+    fn remember(&mut self, batch: RecentBatch) {
+        if usize::from(self.count) == RECENT_BATCHES {
             self.batches.rotate_left(1);
             self.count -= 1;
         }
@@ -135,25 +132,22 @@ impl Producer {
     }
 }
 
-/// Whether a batch may follow the producer's previous ones.
+/// The result of validating a batch's producer epoch and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SequenceCheck {
-    /// It may.
     InOrder,
-    /// Its sequence is not the next one (45).
+    /// The sequence number is not the expected one (OUT_OF_ORDER_SEQUENCE_NUMBER).
     OutOfOrder {
-        /// The next one.
         expected: i32,
     },
-    /// A later epoch of the producer exists (47).
+    /// The producer has a newer epoch (INVALID_PRODUCER_EPOCH).
     Fenced {
-        /// The newest.
         current: i16,
     },
 }
 
-/// Checks a batch against the producer's newest (epoch, last sequence), where -1 means no sequence yet. A producer that is
-/// not remembered (it expired, or its records were deleted) may begin with any sequence; a new epoch begins at 0.
+/// Checks a batch against the producer's newest (epoch, last sequence), where -1 means no sequence yet. An unknown
+/// producer (it expired, or its records were deleted) may begin with any sequence; a new epoch begins at 0.
 pub fn check_sequence(newest: Option<(i16, i32)>, epoch: i16, first_sequence: i32) -> SequenceCheck {
     let Some((current, last_sequence)) = newest else { return SequenceCheck::InOrder };
     if epoch < current {
@@ -166,9 +160,8 @@ pub fn check_sequence(newest: Option<(i16, i32)>, epoch: i16, first_sequence: i3
 /// A transaction that a marker ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EndedTransaction {
-    /// The producer.
     pub producer_id: i64,
-    /// Offset of its first record.
+    /// Offset of the transaction's first record.
     pub first_offset: i64,
     /// Offset of the marker.
     pub last_offset: i64,
@@ -178,31 +171,28 @@ pub struct EndedTransaction {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerState {
     producers: HashMap<i64, Producer>,
-    /// Where open transactions begin, with their producers.
+    /// Open transactions as (first offset, producer ID).
     open: BTreeSet<(i64, i64)>,
-    /// The ids from [`FIRST_SINGLE_USE`] on, each after the offset at which it first wrote.
+    /// Single-use producer IDs as (offset of first write, producer ID), for evicting the oldest.
     single_use: BTreeSet<(i64, i64)>,
-    /// Aborted since [`ProducerState::begin_segment`], in the order of their markers.
+    /// Transactions aborted since [`ProducerState::begin_segment`], in the order of their markers.
     aborted: Vec<EndedTransaction>,
 }
 
 impl ProducerState {
-    /// The producer, if it is remembered.
     pub fn get(&self, producer_id: i64) -> Option<&Producer> {
         self.producers.get(&producer_id)
     }
 
-    /// How many are remembered.
     pub fn len(&self) -> usize {
         self.producers.len()
     }
 
-    /// Whether none is.
     pub fn is_empty(&self) -> bool {
         self.producers.is_empty()
     }
 
-    /// All producers by id, in no order.
+    /// All producers with their IDs, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Producer)> {
         self.producers.iter().map(|(id, producer)| (*id, producer))
     }
@@ -214,13 +204,13 @@ impl ProducerState {
             return;
         }
         let epoch = header.producer_epoch;
-        self.make_room(header.producer_id, header.last_offset());
+        self.track_single_use(header.producer_id, header.last_offset());
         let producer =
             self.producers.entry(header.producer_id).or_insert_with(|| Producer::new(epoch, now_ms));
         producer.enter_epoch(epoch);
         producer.last_write_ms = producer.last_write_ms.max(now_ms);
         if header.base_sequence >= 0 {
-            producer.remember(RememberedBatch::of(header));
+            producer.remember(RecentBatch::of(header));
         }
         if header.is_transactional() && producer.transaction_start.is_none() {
             producer.transaction_start = Some(header.base_offset);
@@ -228,12 +218,12 @@ impl ProducerState {
         }
     }
 
-    /// Forgets the oldest id of single use, if this is a new one and one too many.
-    fn make_room(&mut self, producer_id: i64, offset: i64) {
+    /// Tracks a new single-use producer ID, evicting the oldest one if the limit is reached.
+    fn track_single_use(&mut self, producer_id: i64, offset: i64) {
         if producer_id < FIRST_SINGLE_USE || self.producers.contains_key(&producer_id) {
             return;
         }
-        if self.single_use.len() >= MOST_SINGLE_USE
+        if self.single_use.len() >= MAX_SINGLE_USE
             && let Some((_, oldest)) = self.single_use.pop_first()
             && self.get(oldest).is_some_and(|it| it.transaction_start.is_none())
         {
@@ -270,7 +260,7 @@ impl ProducerState {
         &self.aborted
     }
 
-    /// Forgets aborted transactions: those of the segments so far are in the file at the start of the new one.
+    /// Takes the list of aborted transactions on a segment roll. The new segment's snapshot file already contains them.
     pub fn begin_segment(&mut self) -> Vec<EndedTransaction> {
         std::mem::take(&mut self.aborted)
     }
@@ -288,7 +278,7 @@ impl ProducerState {
         self.single_use.retain(|(_, id)| self.producers.contains_key(id));
     }
 
-    /// The bytes of a `.snapshot` file.
+    /// Serializes the state as a `.snapshot` file.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut rows: Vec<_> = self.producers.iter().collect();
         rows.sort_unstable_by_key(|(id, _)| **id);
@@ -302,7 +292,7 @@ impl ProducerState {
             let row = SnapshotRow {
                 producer_id: aborted.producer_id,
                 epoch: -1,
-                batch: RememberedBatch { last_offset: aborted.last_offset, ..NO_BATCH },
+                batch: RecentBatch { last_offset: aborted.last_offset, ..NO_BATCH },
                 coordinator_epoch: ABORTED,
                 transaction_start: Some(aborted.first_offset),
             };
@@ -338,7 +328,7 @@ impl ProducerState {
                 state.aborted.push(EndedTransaction { producer_id, first_offset, last_offset });
                 continue;
             }
-            state.make_room(row.producer_id, row.batch.last_offset);
+            state.track_single_use(row.producer_id, row.batch.last_offset);
             let producer =
                 state.producers.entry(row.producer_id).or_insert_with(|| Producer::new(row.epoch, now_ms));
             producer.enter_epoch(row.epoch);
@@ -356,15 +346,15 @@ impl ProducerState {
 
 /// The batches of a producer as rows, each with whether it is the last one. A producer without a batch in its epoch gets
 /// one row without sequence.
-fn rows_of(producer: &Producer) -> impl Iterator<Item = (RememberedBatch, bool)> {
+fn rows_of(producer: &Producer) -> impl Iterator<Item = (RecentBatch, bool)> {
     let batches = if producer.count == 0 { &[NO_BATCH] } else { producer.batches() };
     batches.iter().enumerate().map(|(at, batch)| (*batch, at + 1 == batches.len()))
 }
 
-/// What a row has instead of the producer's last batch.
-const NO_BATCH: RememberedBatch =
-    RememberedBatch { last_sequence: -1, last_offset: -1, offset_delta: 0, timestamp: -1 };
-/// Instead of a coordinator's epoch: the row is an aborted transaction.
+/// Placeholder for a snapshot row without a batch.
+const NO_BATCH: RecentBatch =
+    RecentBatch { last_sequence: -1, last_offset: -1, offset_delta: 0, timestamp: -1 };
+/// Sentinel coordinator epoch that marks a row as an aborted transaction.
 const ABORTED: i32 = -2;
 const SNAPSHOT_VERSION: i16 = 1;
 const CRC_FROM: usize = 6;
@@ -374,15 +364,13 @@ const ROW_BYTES: usize = 46;
 /// A row of a `.snapshot` file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRow {
-    /// The producer.
     pub producer_id: i64,
-    /// Its epoch.
     pub epoch: i16,
-    /// One of its last batches.
-    pub batch: RememberedBatch,
+    /// One of the producer's recent batches.
+    pub batch: RecentBatch,
     /// Epoch of the coordinator that wrote the last marker, or -1.
     pub coordinator_epoch: i32,
-    /// Where its open transaction begins.
+    /// First offset of the producer's open transaction.
     pub transaction_start: Option<i64>,
 }
 
@@ -392,44 +380,36 @@ pub enum SnapshotError {
     /// The size of the file does not match the number of rows that it states.
     #[error("{bytes} bytes do not hold {rows} rows")]
     Size {
-        /// Bytes of the file.
+        /// The file size.
         bytes: u64,
-        /// Rows that it states.
+        /// The row count in the header.
         rows: i32,
     },
-    /// Another version.
-    #[error("snapshot version {version}, only 1 is known")]
-    Version {
-        /// The version found.
-        version: i16,
-    },
-    /// The CRC does not hold.
+    /// Unsupported format version.
+    #[error("unsupported snapshot version {version}; expected 1")]
+    Version { version: i16 },
+    /// CRC mismatch.
     #[error("stored CRC {stored:08x}, computed {computed:08x}")]
-    Crc {
-        /// What the file says.
-        stored: u32,
-        /// What the bytes give.
-        computed: u32,
-    },
+    Crc { stored: u32, computed: u32 },
 }
 
 impl SnapshotRow {
-    /// All rows of a file, in its order.
+    /// Parses all rows, in file order.
     ///
     /// # Errors
     /// The bytes are not a whole, undamaged snapshot of a known version.
     pub fn read_all(bytes: &[u8]) -> Result<impl Iterator<Item = Self> + '_, SnapshotError> {
         let size = |rows| SnapshotError::Size { bytes: bytes.len() as u64, rows };
         let head: &[u8; HEAD_BYTES] = bytes.first_chunk().ok_or(size(0))?;
-        let version = i16::from_be_bytes(piece(head, 0));
+        let version = i16::from_be_bytes(field_at(head, 0));
         if version != SNAPSHOT_VERSION {
             return Err(SnapshotError::Version { version });
         }
-        let (stored, computed) = (u32::from_be_bytes(piece(head, 2)), crc32c(&bytes[CRC_FROM..]));
+        let (stored, computed) = (u32::from_be_bytes(field_at(head, 2)), crc32c(&bytes[CRC_FROM..]));
         if stored != computed {
             return Err(SnapshotError::Crc { stored, computed });
         }
-        let rows = i32::from_be_bytes(piece(head, CRC_FROM));
+        let rows = i32::from_be_bytes(field_at(head, CRC_FROM));
         let body = &bytes[HEAD_BYTES..];
         if usize::try_from(rows).ok().and_then(|rows| rows.checked_mul(ROW_BYTES)) != Some(body.len()) {
             return Err(size(rows));
@@ -449,26 +429,26 @@ impl SnapshotRow {
     }
 
     fn decode(row: &[u8]) -> Self {
-        let transaction_start = i64::from_be_bytes(piece(row, 38));
+        let transaction_start = i64::from_be_bytes(field_at(row, 38));
         Self {
-            producer_id: i64::from_be_bytes(piece(row, 0)),
-            epoch: i16::from_be_bytes(piece(row, 8)),
-            batch: RememberedBatch {
-                last_sequence: i32::from_be_bytes(piece(row, 10)),
-                last_offset: i64::from_be_bytes(piece(row, 14)),
-                offset_delta: i32::from_be_bytes(piece(row, 22)),
-                timestamp: i64::from_be_bytes(piece(row, 26)),
+            producer_id: i64::from_be_bytes(field_at(row, 0)),
+            epoch: i16::from_be_bytes(field_at(row, 8)),
+            batch: RecentBatch {
+                last_sequence: i32::from_be_bytes(field_at(row, 10)),
+                last_offset: i64::from_be_bytes(field_at(row, 14)),
+                offset_delta: i32::from_be_bytes(field_at(row, 22)),
+                timestamp: i64::from_be_bytes(field_at(row, 26)),
             },
-            coordinator_epoch: i32::from_be_bytes(piece(row, 34)),
+            coordinator_epoch: i32::from_be_bytes(field_at(row, 34)),
             transaction_start: (transaction_start >= 0).then_some(transaction_start),
         }
     }
 }
 
-fn piece<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let mut piece = [0; N];
-    piece.copy_from_slice(&bytes[at..at + N]);
-    piece
+fn field_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    let mut field_at = [0; N];
+    field_at.copy_from_slice(&bytes[at..at + N]);
+    field_at
 }
 
 #[cfg(test)]
@@ -493,12 +473,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_ids_of_single_use_are_kept() {
-        let (mut state, most) = (ProducerState::default(), MOST_SINGLE_USE as i64);
+    fn only_the_newest_single_use_ids_are_kept() {
+        let (mut state, max) = (ProducerState::default(), MAX_SINGLE_USE as i64);
         state.apply(&header(7, 0, 0, 1, 0), NOW);
-        (1..=most).for_each(|offset| state.apply(&header(i64::MAX - offset, 0, 0, 1, offset), NOW));
+        (1..=max).for_each(|offset| state.apply(&header(i64::MAX - offset, 0, 0, 1, offset), NOW));
         let mut state = ProducerState::from_snapshot(&state.to_snapshot(), NOW).unwrap();
-        state.apply(&header(FIRST_SINGLE_USE, 0, 0, 1, most + 1), NOW);
+        state.apply(&header(FIRST_SINGLE_USE, 0, 0, 1, max + 1), NOW);
         assert_eq!([7, i64::MAX - 1, i64::MAX - 2].map(|id| state.get(id).is_some()), [true, false, true]);
     }
 
@@ -525,7 +505,8 @@ mod tests {
         }
     }
 
-    /// Proves: I5 (five batches, no more; by exact sequences and epoch), I3 (a batch across the wrap).
+    /// Proves: I5 (exactly five batches are tracked, matched by sequence range and epoch), I3 (sequence wraparound
+    /// within a batch).
     #[test]
     fn five_batches_are_remembered() {
         let mut state = ProducerState::default();
@@ -563,7 +544,7 @@ mod tests {
         assert_eq!(producer.find(1, 0, 1), None);
     }
 
-    /// Proves: I9 (the clock of the writes counts, not that of the records).
+    /// Proves: I9 (expiration uses the write time, not record timestamps).
     #[test]
     fn producers_expire_by_their_last_write() {
         let mut state = ProducerState::default();
@@ -594,7 +575,7 @@ mod tests {
         assert_eq!(state.first_unstable_offset(), Some(10));
         let aborts = Marker { commits: false, coordinator_epoch: 5 };
         for _ in 0..2 {
-            // a marker that comes again ends nothing
+            // A duplicate marker has no effect.
             state.end_transaction(&header(1, 0, -1, 1, 14), aborts, NOW);
             assert_eq!(
                 state.aborted(),
@@ -626,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_snapshot_is_refused_at_every_bit() {
+    fn a_damaged_snapshot_is_rejected_at_every_bit() {
         let mut state = ProducerState::default();
         state.apply(&header(7, 1, 0, 2, 0), NOW);
         let bytes = state.to_snapshot();
@@ -646,12 +627,12 @@ mod tests {
     }
 
     #[test]
-    fn a_row_holds_what_kafkas_would() {
+    fn a_snapshot_row_matches_kafka() {
         let mut state = ProducerState::default();
         state.apply(&header(1000, 0, 0, 10, 0), NOW);
         let bytes = state.to_snapshot();
         let rows: Vec<_> = SnapshotRow::read_all(&bytes).unwrap().collect();
-        let batch = RememberedBatch { last_sequence: 9, last_offset: 9, offset_delta: 9, timestamp: NOW + 9 };
+        let batch = RecentBatch { last_sequence: 9, last_offset: 9, offset_delta: 9, timestamp: NOW + 9 };
         assert_eq!(
             rows,
             [SnapshotRow {
@@ -662,7 +643,7 @@ mod tests {
                 transaction_start: None
             }]
         );
-        // Kafka 4.3.1's DumpLogSegments reads these very bytes, and checks their CRC.
+        // Kafka 4.3.1's DumpLogSegments reads these exact bytes, and checks their CRC.
         let kafka = "000189961a930000000100000000000003e8000000000009000000000000000900000009\
                      0000018bcfe56809ffffffffffffffffffffffff";
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -1,11 +1,11 @@
-//! Raft's ids, votes and entries as plain values, for all other files.
+//! Plain value types for Raft IDs, votes and entries.
 
 use std::{cmp::Ordering, fmt};
 
 use bytes::Bytes;
 
-/// A replica of a partition on this node: a fresh number for each placement, never used again. It is also the Raft
-/// node id of the replica.
+/// Identifies a partition replica. Every replica assignment gets a new ID, which is never reused. It also serves as the
+/// replica's Raft node ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplicaId(pub u64);
 
@@ -20,7 +20,7 @@ impl fmt::Display for ReplicaId {
 pub struct LogId {
     /// Term of the leader that appended the entry.
     pub term: u64,
-    /// Dense position in the Raft log, from 0.
+    /// Zero-based, gapless position in the Raft log.
     pub index: u64,
 }
 
@@ -36,8 +36,8 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// Whether a replica that saved the vote `before` may save this one. In one term it votes for one candidate only. If
-    /// another candidate wins the term, the replica saves that one's vote, which is committed.
+    /// Whether this vote may replace the persisted vote `before`. A replica votes for only one candidate per term, but
+    /// if another candidate wins the term, it stores a committed vote for the winner.
     pub fn may_follow(self, before: Self) -> bool {
         match self.term.cmp(&before.term) {
             Ordering::Less => false,
@@ -53,16 +53,16 @@ impl Vote {
 pub struct TermStart {
     /// The term (= Kafka's leader epoch).
     pub term: u64,
-    /// Index of its first entry.
+    /// Index of the term's first entry.
     pub first_index: u64,
-    /// Offset at which it starts: the log's end when its first entry was appended.
+    /// The log end offset when the term's first entry was appended.
     pub start_offset: i64,
 }
 
-/// A Raft entry without records (blank, membership, trim). The payload belongs to `replication`.
+/// A Raft entry without records: a no-op, a membership change or a log trim. The `replication` crate defines the
+/// payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlEntry {
-    /// Which entry it is.
     pub log_id: LogId,
     /// The log's end offset when the entry was appended.
     pub offset: i64,
@@ -70,12 +70,12 @@ pub struct ControlEntry {
     pub payload: Bytes,
 }
 
-/// Where the next entry goes.
+/// The end of a log, where the next entry is appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
     /// Base offset of the active segment.
     pub segment: i64,
-    /// Byte in the active segment at which the next batch goes.
+    /// Byte position of the next batch in the active segment.
     pub position: u64,
     /// The last entry, or the purge floor if there is no entry above it; `None` for a log that never had an entry.
     pub last: Option<LogId>,
@@ -87,7 +87,7 @@ pub struct LogEnd {
 mod tests {
     use super::*;
 
-    /// A replica votes for itself, another one wins: it then saves the winner's vote in the same term.
+    /// A replica that voted for itself and lost the election stores a vote for the winner in the same term.
     ///
     /// Proves: R01 (one vote in a term).
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! oldest [ old ][ old ][ young ][ old ][ active ]
-//!         goes   goes   stops here
+//!         delete delete stop here
 //! ```
 //! Whole segments are removed, oldest first, until one has to be kept. The age of a segment is measured from the later of
 //! its largest record timestamp and its last append. Kafka uses record timestamps alone, and empties a topic filled with
@@ -32,11 +32,11 @@ pub fn retention_start(
                 && config
                     .retention_bytes
                     .is_some_and(|retained| remaining.saturating_sub(segment.size) >= retained);
-            let goes = segment.first_index.is_some()
+            let is_deletable = segment.first_index.is_some()
                 && segment.end_offset <= high_watermark
                 && (is_surplus || is_expired(segment, config, now_ms));
             remaining = remaining.saturating_sub(segment.size);
-            goes
+            is_deletable
         })
         .last()
         .map(|segment| segment.end_offset)
@@ -82,9 +82,9 @@ mod tests {
         retention_start(&segments(ages), config, i64::MAX, NOW)
     }
 
-    /// Proves: D12 (which segments; the active one among them; -1 keeps all).
+    /// Proves: D12 (expired segments are deleted, including the active one; -1 keeps all).
     #[test]
-    fn old_segments_go_until_the_first_young_one() {
+    fn deletion_stops_at_the_first_unexpired_segment() {
         let day = config(Some(24), None);
         assert_eq!(start(&[(30, 30), (25, 25), (23, 23), (30, 30), (1, 1)], &day), Some(20));
         assert_eq!(start(&[(30, 30), (25, 25)], &day), Some(20));
@@ -96,15 +96,15 @@ mod tests {
     }
 
     #[test]
-    fn last_years_events_stay_for_the_time_since_they_came() {
+    fn old_timestamps_are_retained_by_append_time() {
         let day = config(Some(24), None);
         assert_eq!(start(&[(9000, 1), (9000, 0)], &day), None);
         assert_eq!(start(&[(9000, 25), (9000, 0)], &day), Some(10));
     }
 
-    /// Proves: D13 (what remains is at least the bytes to keep; the active segment stays).
+    /// Proves: D13 (at least `retention.bytes` remain, and the active segment is kept).
     #[test]
-    fn surplus_segments_go_while_enough_remains() {
+    fn size_retention_keeps_at_least_retention_bytes() {
         let ages = [(1, 1); 5];
         for (bytes, expected) in
             [(500, None), (401, None), (400, Some(10)), (399, Some(10)), (300, Some(20)), (0, Some(40))]
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_above_the_high_watermark_nor_without_the_policy_nor_from_an_empty_log() {
+    fn retention_respects_high_watermark_policy_and_empty_logs() {
         let day = config(Some(24), None);
         let old = segments(&[(30, 30), (30, 30), (30, 30)]);
         assert_eq!(retention_start(&old, &day, 19, NOW), Some(10));

@@ -38,7 +38,7 @@ use self::{
 pub(crate) use self::{
     index::{SegmentIndex, relative},
     mapped::OpenSegment,
-    walk::{Found, HeaderWalk, WalkError},
+    walk::{HeaderWalk, ScannedBatch, WalkError},
 };
 pub use self::{
     mapped::MAP_WINDOWS,
@@ -50,7 +50,7 @@ use crate::{
     partition_files::EXTENSIONS,
 };
 
-/// A segment of a log, as the flusher and the readers share it.
+/// A log segment, shared between the flusher and readers.
 #[derive(Debug)]
 pub struct Segment {
     base_offset: i64,
@@ -58,37 +58,39 @@ pub struct Segment {
     owner: SegmentOwner,
     pool: Arc<SegmentPool>,
     key: u64,
-    /// Open for as long as batches are written to it.
+    /// Keeps the file open, outside the pool, while batches are being appended.
     pinned: Mutex<Option<Arc<OpenSegment>>>,
     /// Already in the flusher's list of segments to sync.
     dirty: AtomicBool,
-    /// Written or cut since the last sync began.
+    /// Written or truncated since the last sync began.
     changed: AtomicBool,
-    /// The names of its files may be unsynced, or the content of its `.raft` file.
-    names: AtomicBool,
-    /// The name of its `.log`, or of the log's directory, may be unsynced.
-    unnamed: AtomicBool,
-    /// Whether its bytes could not be written back or synced. Locked while that is tried: a second thread then finds the
-    /// bytes durable, or learns here of the first thread's error, which the system reports only once.
+    /// The segment's directory entries or its `.raft` contents may be unsynced.
+    dir_dirty: AtomicBool,
+    /// The directory entry of the `.log` file or of the partition directory may be unsynced.
+    path_unsynced: AtomicBool,
+    /// Whether a write-back or sync has failed. Held during those calls, so a second thread either finds the data
+    /// durable or sees the first thread's failure, which the OS reports only once.
     failed: Mutex<bool>,
-    /// Its files are being removed: it is closed as soon as the last reader is done.
+    /// The segment is being deleted; its file closes when the last reader finishes.
     gone: AtomicBool,
-    /// A compaction wrote its file, which does not have its name yet: no index may be written beside the old one.
-    unnamed_yet: AtomicBool,
+    /// The compacted file has not been renamed into place yet. Indexes must not be written while the old `.log` is
+    /// there.
+    rename_pending: AtomicBool,
     /// The range of bytes written since the last sync.
     unsynced: Mutex<Range<u64>>,
-    /// Batches that recovery found at their place in the file. They are written again before they are synced: after a
-    /// failed write-back the page cache has good bytes, but the disk has bad ones. Locked while some of them are written,
-    /// and while the file is cut.
+    /// Byte range of batches that recovery found already in the file. They are rewritten before the next sync, because
+    /// after a failed write-back the page cache is correct but the disk is not. Held while rewriting and while
+    /// truncating the file.
     found: Mutex<Range<u64>>,
     persisted: Mutex<Persisted>,
-    /// This process created it, or its batches were checked when a reader first used it.
+    /// No first-read verification is needed: this process created the segment, or a read has already triggered the
+    /// check.
     checked: AtomicBool,
-    /// Positions of damaged batches, from the last check.
+    /// Positions of the corrupt batches found by the last scrub.
     damaged: Mutex<Vec<u64>>,
 }
 
-/// The files that can be made again from the `.log`.
+/// Extensions of the files that can be rebuilt from the `.log`.
 const INDEXES: [&str; 3] = ["index", "timeindex", "raft"];
 
 /// The name of a segment's file.
@@ -111,13 +113,13 @@ impl Segment {
             key: pool.next_key.fetch_add(1, Ordering::Relaxed),
             pinned: Mutex::default(),
             dirty: AtomicBool::new(false),
-            names: AtomicBool::new(false),
-            // a process that created the file may have ended before it synced it
-            unnamed: AtomicBool::new(true),
+            dir_dirty: AtomicBool::new(false),
+            // The process that created the file may have exited before syncing the directory.
+            path_unsynced: AtomicBool::new(true),
             failed: Mutex::default(),
             changed: AtomicBool::new(false),
             gone: AtomicBool::new(false),
-            unnamed_yet: AtomicBool::new(false),
+            rename_pending: AtomicBool::new(false),
             unsynced: Mutex::default(),
             found: Mutex::default(),
             persisted: Mutex::default(),
@@ -126,8 +128,8 @@ impl Segment {
         })
     }
 
-    /// A segment that takes the place of others; `file` gets its name later, see [`Segment::has_its_name`].
-    pub(crate) fn in_place_of_others(
+    /// Creates a segment from compaction output. `file` is renamed into place later; see `Segment::mark_renamed`.
+    pub(crate) fn from_compaction(
         pool: &Arc<SegmentPool>,
         dir: &Arc<Path>,
         owner: SegmentOwner,
@@ -137,20 +139,20 @@ impl Segment {
         let segment = Self::new(pool, dir, owner, base_offset);
         *lock(&segment.pinned) = Some(OpenSegment::new(file));
         segment.checked.store(true, Ordering::Relaxed);
-        segment.unnamed_yet.store(true, Ordering::SeqCst);
+        segment.rename_pending.store(true, Ordering::SeqCst);
         segment
     }
 
-    /// Notes that its file has its name.
-    pub(crate) fn has_its_name(&self) {
-        self.unnamed_yet.store(false, Ordering::SeqCst);
+    /// Records that the compacted file has been renamed into place.
+    pub(crate) fn mark_renamed(&self) {
+        self.rename_pending.store(false, Ordering::SeqCst);
     }
 
-    pub(crate) fn lacks_its_name(&self) -> bool {
-        self.unnamed_yet.load(Ordering::SeqCst)
+    pub(crate) fn is_rename_pending(&self) -> bool {
+        self.rename_pending.load(Ordering::SeqCst)
     }
 
-    /// Offset of its first record; the files are named after it.
+    /// Offset of the first record; also the stem of the file names.
     pub fn base_offset(&self) -> i64 {
         self.base_offset
     }
@@ -160,23 +162,23 @@ impl Segment {
         self.file("log")
     }
 
-    /// Whether its batches have to be checked, because a reader uses it for the first time since the node started and an
-    /// earlier process wrote it. True only once.
+    /// Returns `true` once, on the first read of a segment written before the last restart, to trigger its
+    /// verification.
     pub(crate) fn wants_check(&self) -> bool {
         !self.checked.load(Ordering::Relaxed) && !self.checked.swap(true, Ordering::Relaxed)
     }
 
-    /// Sets the positions of damaged batches that a check found.
+    /// Records the positions of the corrupt batches found by a scrub.
     pub(crate) fn set_damaged(&self, positions: Vec<u64>) {
         *lock(&self.damaged) = positions;
     }
 
-    /// The position of the first damaged batch at or after `position`.
+    /// The position of the first corrupt batch at or after `position`.
     pub(crate) fn damaged_from(&self, position: u64) -> Option<u64> {
         lock(&self.damaged).iter().copied().find(|damaged| *damaged >= position)
     }
 
-    /// All names that its files can have.
+    /// The paths of all files that the segment may have.
     pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> + '_ {
         EXTENSIONS.iter().map(|extension| self.file(extension))
     }
@@ -185,20 +187,20 @@ impl Segment {
         self.dir.join(file_name(self.base_offset, extension))
     }
 
-    /// The open file.
+    /// Returns the segment's open file, opening it if necessary.
     ///
     /// # Errors
     /// Those of the system; [`io::ErrorKind::NotFound`] where its files are being removed (see `is_missing`).
     pub(crate) fn handle(&self) -> Result<Arc<OpenSegment>, LogStoreError> {
         let open = self.opened()?;
-        // checked after opening: the name may already belong to a segment of the partition's next replica
+        // Check after opening: the path may already belong to a newer replica of the partition.
         if self.is_gone() {
             return Err(LogStoreError::io("open", self.path())(io::ErrorKind::NotFound.into()));
         }
         Ok(open)
     }
 
-    /// The file with the segment's name, open for reading.
+    /// Like `handle`, but does not check whether the segment is being deleted.
     fn opened(&self) -> Result<Arc<OpenSegment>, LogStoreError> {
         if let Some(open) = &*lock(&self.pinned) {
             return Ok(Arc::clone(open));
@@ -224,13 +226,13 @@ impl Segment {
         }
     }
 
-    /// Whether its files are being removed.
+    /// Whether the segment is being deleted.
     pub(crate) fn is_gone(&self) -> bool {
         self.gone.load(Ordering::SeqCst)
     }
 
-    /// The file, open for writing. `first` is set if the segment's first batch is about to be written: its entry then goes
-    /// into a new `.raft` file.
+    /// Opens the file for writing. When writing the segment's first batch, `first` is its log ID, which is stored in a
+    /// new `.raft` file.
     fn handle_for_writing(&self, first: Option<LogId>) -> Result<Arc<OpenSegment>, LogStoreError> {
         let mut pinned = lock(&self.pinned);
         if let Some(open) = &*pinned {
@@ -239,8 +241,8 @@ impl Segment {
         let path = self.path();
         let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
         if let Some(first) = first {
-            self.names.store(true, Ordering::SeqCst);
-            self.unnamed.store(true, Ordering::SeqCst);
+            self.dir_dirty.store(true, Ordering::SeqCst);
+            self.path_unsynced.store(true, Ordering::SeqCst);
             self.checked.store(true, Ordering::Relaxed);
             self.write_head(first)?;
         }
@@ -258,7 +260,7 @@ impl Segment {
         file.write_all_at(&[IoSlice::new(&head.encode())], 0).map_err(LogStoreError::io("write", &path))
     }
 
-    /// Writes pieces, one after another; returns whether the segment had no unsynced bytes before.
+    /// Writes the slices contiguously at `position`. Returns `true` if the segment was clean before.
     pub(crate) fn write(
         &self,
         first: Option<LogId>,
@@ -266,19 +268,19 @@ impl Segment {
         position: u64,
     ) -> Result<bool, LogStoreError> {
         let open = self.handle_for_writing(first)?;
-        // another program may have cut the file: writing after its end would leave a hole of zeros
+        // another program may have truncated the file: writing after its end would leave a hole of zeros
         let len = open.file.len().map_err(LogStoreError::io("measure", self.path()))?;
         if len < position {
             return Err(LogStoreError::cut_short(&self.path(), len, position));
         }
         if let Err(error) = open.file.write_all_at(pieces, position) {
-            // undo what was written: it was never promised, and the log is opened again at its durable end
+            // Undo the partial write. It was never acknowledged, and the log will be reopened at its durable end.
             if let Err(error) = open.file.set_len(position) {
-                tracing::warn!(%error, path = %self.path().display(), "a write that failed could not be undone");
+                tracing::warn!(%error, path = %self.path().display(), "failed to truncate the segment after a failed write");
             }
             return Err(LogStoreError::io("write", self.path())(error));
         }
-        let end = position + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+        let end = position + pieces.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
         let mut unsynced = lock(&self.unsynced);
         *unsynced = match unsynced.is_empty() {
             true => position..end,
@@ -295,20 +297,20 @@ impl Segment {
         }
     }
 
-    /// Closes the files of a segment that is about to be removed. Readers that still use it can go on.
+    /// Closes the files of a segment that is about to be removed. Reads in progress can finish.
     pub(crate) fn forget(&self) {
         self.gone.store(true, Ordering::SeqCst);
         lock(&self.pinned).take();
         self.pool.remove(self.key);
     }
 
-    /// Cuts the file and removes the index files, which may cover more than what is left.
+    /// Truncates the file and deletes the indexes, which may refer to truncated data.
     pub(crate) fn cut(&self, bytes: u64) -> Result<(), LogStoreError> {
         self.discard_indexes()?;
         self.shorten(bytes)
     }
 
-    /// Cuts the file.
+    /// Truncates the `.log` file, leaving the indexes alone.
     pub(crate) fn shorten(&self, bytes: u64) -> Result<(), LogStoreError> {
         let path = self.path();
         if self.pool.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
@@ -335,18 +337,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The facts about a segment that retention needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentSummary {
-    /// Offset of its first record.
+    /// Offset of the first record.
     pub base_offset: i64,
-    /// Offset after its last record.
+    /// Offset after the last record.
     pub end_offset: i64,
-    /// Raft index of its first batch above the floor, if it has one.
+    /// Raft index of the first batch above the purge floor, if any.
     pub first_index: Option<u64>,
-    /// Bytes in its `.log`.
+    /// Size of the `.log` file in bytes.
     pub size: u64,
-    /// Largest record timestamp, -1 without one.
+    /// Largest record timestamp, or -1 if none.
     pub largest_timestamp: i64,
-    /// When its last batch was appended, milliseconds.
+    /// Append time of the last batch, in Unix milliseconds.
     pub last_append_ms: i64,
-    /// Whether batches are still appended to it.
+    /// Whether this is the active segment.
     pub active: bool,
 }

@@ -3,12 +3,11 @@
 //! This file has what Linux and macOS share. `sys/linux.rs` and `sys/portable.rs` implement the rest with the same signatures.
 //! macOS uses the portable one, and so does Linux with the `portable` feature. Both keep the crate's durability rules.
 //!
-//! A map is handed out as [`Bytes`] that keep it alive: a slice stays readable even after the file's name was removed.
-//! Unlinking a mapped file is safe; cutting it is not. Hence the rule that makes this module sound: **a byte that
-//! was handed out of a map is never cut off its file**. Slices are taken of committed bytes only, and our files are only
-//! ever cut above their committed end.
+//! Memory maps are handed out as `Bytes` that keep the mapping alive, so a slice stays readable after the file is
+//! unlinked. Truncating a mapped file is not safe, so soundness rests on one rule: **bytes handed out from a mapping
+//! are never truncated**. Slices cover only committed data, and files are truncated only above their committed end.
 
-#![expect(unsafe_code, reason = "calls of the system; all unsafe code of the project is in this module")]
+#![expect(unsafe_code, reason = "system calls; all unsafe code of the project is in this module")]
 
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "sys/linux.rs")]
 #[cfg_attr(not(all(target_os = "linux", not(feature = "portable"))), path = "sys/portable.rs")]
@@ -29,7 +28,7 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 pub use self::platform::*;
 
-/// A map as an owner of bytes.
+/// Owns a memory map for `Bytes::from_owner`.
 struct MappedRange(Mmap);
 
 impl AsRef<[u8]> for MappedRange {
@@ -38,7 +37,7 @@ impl AsRef<[u8]> for MappedRange {
     }
 }
 
-/// Maps `range` of `file` for reading, even where the file does not reach that far yet: bytes that are written there later
+/// Maps `range` of `file` for reading, even if the file does not reach that far yet: bytes that are written there later
 /// become visible. A byte beyond the file's end must not be touched (SIGBUS).
 pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     let len = usize::try_from(range.end.saturating_sub(range.start)).map_err(io::Error::other)?;
@@ -48,13 +47,13 @@ pub(crate) fn map(file: &File, range: Range<u64>) -> io::Result<Bytes> {
     let mut options = MmapOptions::new();
     options.offset(range.start).len(len);
     // SAFETY: the map is read-only, and so are all references into it. Bytes below the file's committed end are
-    // immutable: they are written once, before any slice of them is taken, and never cut or written again with other
-    // content. Bytes above it may change or be missing; `Bytes` of them are never handed out or read (the callers in
-    // `segment` slice by positions that `log` knows to be written and committed). Another process that truncates our
-    // files is kept away by the lock on the data directory; if one does so all the same, the process is killed by
-    // SIGBUS and no wrong byte is served.
+    // immutable: they are written once, before any slice of them is taken, and never truncated or overwritten with
+    // different content. Bytes above it may change or be missing; `Bytes` of them are never handed out or read (the
+    // callers in `segment` slice by positions that `log` knows to be written and committed). Another process that
+    // truncates our files is kept away by the lock on the data directory; if one does so anyway, the process is killed
+    // by SIGBUS and no wrong byte is served.
     let map = unsafe { options.map(file)? };
-    // A fault reads the page that is needed, not a window of megabytes around it.
+    // Disable read-ahead, so that a page fault reads one page instead of megabytes.
     map.advise(Advice::Random)?;
     Ok(Bytes::from_owner(MappedRange(map)))
 }
@@ -94,19 +93,20 @@ pub fn is_signal_ignored(signal: i32) -> bool {
     status == 0 && action.sa_sigaction == libc::SIG_IGN
 }
 
-/// Installs a handler for SIGBUS, which the process gets when it touches a mapped byte that is no longer in its file,
-/// because another program cut the file or the disk cannot read it. The handler prints the reason (on Linux, with the file's
-/// name) to standard error and ends the process. Without the handler the process ends silently.
-pub fn name_file_on_sigbus() {
+/// Installs a SIGBUS handler that prints the cause (on Linux, with the file name) to standard error and aborts, instead
+/// of letting the process die silently. SIGBUS occurs when a mapped page is unreadable because another program
+/// truncated the file or the disk failed.
+pub fn install_sigbus_handler() {
     // SAFETY: an all-zero `sigaction` is a valid one: no flags, no mask, the default action.
     let mut action: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
     action.sa_sigaction = on_sigbus as *const () as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESETHAND;
-    // SAFETY: the action is initialised, and its handler has the signature that SA_SIGINFO asks for. The handler allocates
-    // nothing, takes no lock and makes system calls alone, so it may run at any instruction; it does not return.
+    // SAFETY: the action is initialised, and its handler has the signature that SA_SIGINFO asks for. The handler
+    // allocates nothing, takes no lock and makes only system calls, so it may run at any instruction; it does not
+    // return.
     let failed = unsafe { libc::sigaction(libc::SIGBUS, &action, ptr::null_mut()) } != 0;
     if failed {
-        tracing::warn!(error = %io::Error::last_os_error(), "SIGBUS will not name the file");
+        tracing::warn!(error = %io::Error::last_os_error(), "failed to install the SIGBUS handler");
     }
 }
 
@@ -115,13 +115,13 @@ extern "C" fn on_sigbus(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc
     let address = unsafe { (*info).si_addr() } as usize;
     let mut line = [0; 512];
     let len = mapping_of(address, &mut line);
-    say(b"SIGBUS: a byte of a mapped file cannot be read (the file was cut by somebody else, or the disk fails): ");
-    say(if len == 0 { b"the file is unknown" } else { &line[..len] });
-    say(b"\naborting; what was acknowledged is on the disk, unless it was in the part that is gone\n");
+    write_stderr(b"SIGBUS: a byte of a mapped file cannot be read (the file was truncated by another process, or the disk is failing): ");
+    write_stderr(if len == 0 { b"the file is unknown" } else { &line[..len] });
+    write_stderr(b"\naborting; acknowledged records are on disk, except any in the unreadable range\n");
     std::process::abort();
 }
 
-fn say(text: &[u8]) {
+fn write_stderr(text: &[u8]) {
     // SAFETY: the pointer and the length are those of a slice that lives through the call. An error is ignored: the process
     // is about to end, and there is no other place to report it.
     let _ = unsafe { libc::write(libc::STDERR_FILENO, text.as_ptr().cast(), text.len()) };
@@ -176,11 +176,11 @@ mod tests {
 
     const VICTIM: &str = "ALLUVIUM_TEST_SIGBUS_FILE";
 
-    /// The test below runs this in a process of its own, because it ends the process.
+    /// Helper that the next test runs in a child process, because it aborts.
     #[test]
     fn a_process_that_touches_a_cut_byte() {
         let Some(path) = std::env::var_os(VICTIM) else { return };
-        name_file_on_sigbus();
+        install_sigbus_handler();
         let file = File::options().read(true).write(true).open(path).unwrap();
         let bytes = map(&file, 0..1 << 16).unwrap();
         assert_eq!(bytes[40_000], 7);
@@ -190,7 +190,7 @@ mod tests {
 
     /// Proves: fault D14 (the abort names the file).
     #[test]
-    fn a_cut_file_ends_the_process_with_its_name() {
+    fn a_truncated_mapped_file_aborts_and_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("00000000000000000042.log");
         std::fs::write(&path, vec![7; 1 << 16]).unwrap();

@@ -1,14 +1,14 @@
-//! Partition directories that no durable record names.
+//! Quarantine for partition directories that neither the checkpoint nor the WAL refers to.
 //!
-//! Recovery removes a partition's files only for a durable record that names their replica. The checkpoint or the
-//! write-ahead log may be an old copy, and removing what they do not know would then delete acknowledged records. So
-//! recovery moves such directories into `<data>/unclaimed`, and reports them at each start until the operator takes them
-//! out.
+//! Recovery deletes a partition's files only when a durable record for that replica says so. The checkpoint or WAL may
+//! be a stale copy, in which case deleting unknown directories would destroy acknowledged records. Recovery moves them
+//! to `<data>/unclaimed` instead, and reports them at every startup until the operator removes them.
 //!
-//! A replica that is being replaced by a new one waits in the same folder, under a name that identifies it ([`Replaced`]). It is not
-//! reported, and is deleted once its successor has all records.
+//! The files of a replica that is being replaced are kept in the same directory (see `Replaced`). They are not
+//! reported, and are deleted once the new replica has caught up.
 //!
-//! A segment that its partition does not know is moved there too, and reported once: after a power cut it may be an unacknowledged one.
+//! Segments that do not belong to their partition's log are moved there too. They are reported only once, because after
+//! a power failure they may simply be unacknowledged.
 
 use std::path::{Path, PathBuf};
 
@@ -20,18 +20,18 @@ use crate::{
     partition_files::remove_file,
 };
 
-/// The folder's name in the data directory.
+/// Name of the quarantine directory within the data directory.
 pub const UNCLAIMED: &str = "unclaimed";
 
-/// An empty file in a partition's directory: even if its replica is dropped, recovery sets the directory aside. It is no partition file,
-/// so that no version deletes a directory that has it.
+/// Marker file that makes recovery quarantine a partition directory even if its replica was dropped. It is deliberately
+/// not a known partition file, so no version will delete a directory that contains it.
 const KEEP: &str = "keep";
-/// Ends the name of a [`Replaced`].
+/// Directory name suffix of a `Replaced` replica.
 const REPLACED: &str = "-replaced";
-/// The folder's subfolder for unknown segments, which has one for each partition.
+/// Subdirectory of `UNCLAIMED` for unknown segments, with one directory per partition.
 const SEGMENTS: &str = "segments";
 
-/// The names of the entries in the folder that wait for an operator.
+/// Lists the quarantined entries that need an operator's attention.
 pub fn unclaimed(disk: &dyn Disk, data: &Path) -> Vec<String> {
     let mut names = names(disk, data);
     names.retain(|name| Replaced::parse(name).is_none() && name != SEGMENTS);
@@ -47,22 +47,16 @@ fn names(disk: &dyn Disk, data: &Path) -> Vec<String> {
 /// A replica whose files are kept until its successor has all records, as `<topic>-<partition>.<topic id>.<replica>-replaced`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replaced {
-    /// Its topic.
     pub topic_id: Uuid,
-    /// Its partition.
     pub partition: i32,
-    /// Its own ID.
     pub replica: ReplicaId,
 }
 
 impl Replaced {
-    /// Moves the replica's directory into the folder, durably.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Durably moves the replica's directory to `<data>/unclaimed`.
     pub fn set_aside(self, disk: &dyn Disk, data: &Path, directory: &str) -> Result<PathBuf, LogStoreError> {
         let to = move_in(disk, data, directory, &self.name(directory))?;
-        tracing::warn!(to = %to.display(), "a replica is replaced: its files are kept until the new one has caught up");
+        tracing::warn!(to = %to.display(), "replacing a replica: its files are kept until the new one has caught up");
         Ok(to)
     }
 
@@ -81,7 +75,8 @@ impl Replaced {
     }
 }
 
-/// Turns the replaced replicas that `is_obsolete` selects into directories of deleted ones, and returns these for the caller to remove.
+/// Renames the replaced replicas selected by `is_obsolete` with a `-delete` suffix. Returns the new paths for the
+/// caller to delete.
 pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> bool) -> Vec<PathBuf> {
     let release = |name: &str, replaced: Replaced| {
         let from = data.join(UNCLAIMED).join(name);
@@ -101,9 +96,6 @@ pub fn release(disk: &dyn Disk, data: &Path, is_obsolete: impl Fn(Replaced) -> b
 
 /// Prepares a partition's directory for being set aside after its replica is dropped: marks it for recovery, and syncs its segments, whose
 /// batches the write-ahead log will no longer restore.
-///
-/// # Errors
-/// The system's.
 pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     let keep = dir.join(KEEP);
     disk.open(&keep, Access::Write)
@@ -122,9 +114,6 @@ pub fn protect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
 }
 
 /// Undoes [`protect`], so that the directory can be removed.
-///
-/// # Errors
-/// The system's.
 pub fn unprotect(disk: &dyn Disk, dir: &Path) -> Result<(), LogStoreError> {
     match is_protected(disk, dir)? {
         true => remove_file(disk, &dir.join(KEEP)),
@@ -137,22 +126,19 @@ pub(crate) fn is_protected(disk: &dyn Disk, dir: &Path) -> Result<bool, LogStore
     disk.exists(&keep).map_err(LogStoreError::io("look for", &keep))
 }
 
-/// Moves an entry of the data directory into the folder, durably. Its old name can be used again at once.
-///
-/// # Errors
-/// The system's.
+/// Durably moves an entry of the data directory to `<data>/unclaimed`. Its old name can be reused immediately.
 pub fn set_aside(disk: &dyn Disk, data: &Path, name: &str) -> Result<PathBuf, LogStoreError> {
     let to = move_in(disk, data, name, name)?;
     tracing::error!(
         from = %data.join(name).display(),
         to = %to.display(),
-        "these files may hold records that no replica serves: they were moved, and nothing of them was removed. Where records are \
-         missing, restore the data directory from a backup; otherwise take them out of there"
+        "these files may hold records that no replica serves: they were moved, not deleted. If records are missing, \
+         restore the data directory from a backup; otherwise remove them from the unclaimed directory"
     );
     Ok(to)
 }
 
-/// Moves a segment out of a partition's directory, durably.
+/// Durably moves a segment from its partition directory to `<data>/unclaimed`.
 pub(crate) fn set_segment_aside(disk: &dyn Disk, partition: &Path, name: &str) -> Result<(), LogStoreError> {
     let mut folder = partition.parent().unwrap_or(partition).to_owned();
     for part in [UNCLAIMED.as_ref(), SEGMENTS.as_ref(), partition.file_name().unwrap_or_default()] {
@@ -198,9 +184,6 @@ fn move_to(
 }
 
 /// Whether a directory has a `.log` file that is not empty.
-///
-/// # Errors
-/// The system's.
 pub fn holds_records(disk: &dyn Disk, dir: &Path) -> Result<bool, LogStoreError> {
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
         if !entry.is_dir && entry.name.to_string_lossy().ends_with(".log") {

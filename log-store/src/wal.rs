@@ -1,15 +1,16 @@
-//! The node's write-ahead log: one ring of preallocated files for all partitions, written in rounds, so that one sync makes
-//! the appends of any number of partitions durable.
+//! The node's write-ahead log (WAL), shared by all partitions. A *round* is one group commit: a single write and sync
+//! that makes the appends of any number of partitions durable. The *ring* is the set of preallocated WAL files, which
+//! are reused after checkpoints.
 //!
 //! ```text
 //!   <wal.dir>/0.wal  |round 41|round 42  |..|      64 MiB each (4 MiB when ephemeral), zeros before use
 //!            1.wal  |round 43   |r. 44|0000|      a round never crosses files: it begins the next one instead
-//!            2.wal  |0000000000000000000000|      made ahead by a worker: eight as they are needed, up to 48 for bursts
+//!            2.wal  |0000000000000000000000|      preallocated by a worker: eight on demand, up to 48 for bursts
 //!
 //!   round, on a 4 KiB boundary                    record
 //!   0  magic     8  "ALVMWAL\x02" (version 2)     0  type     1
 //!   8  salt      8  new with the ring             1  replica  8
-//!   16 number    8  dense over the node's life    9  body     by type:
+//!   16 number    8  consecutive, never resets     9  body     by type:
 //!   24 payload   4  its length                       1 Created    topic id 16, partition 4, name (length 2, bytes)
 //!   28 records   4  their length                     2 Dropped
 //!   32 before    4  crc of the round before          3 Vote       term 8, node 8, committed 1
@@ -28,23 +29,23 @@
 //! segments. The CRC in a batch's header covers its payload.
 //!
 //! # Invariants
-//! - A round is written only once the round before it is durable ([`WalWriter::write`] asserts it). So only the last round
-//!   can be torn, and recovery has to check the payload of that round alone. A whole round after a broken one means damage,
-//!   and recovery refuses to start (durability rule 1; `recovery`).
-//! - Each round holds the CRC of the round before it. Recovery may discard a torn round, and a later round then gets its
-//!   number: the CRC keeps recovery from mistaking the remains of the torn one for it.
-//! - Each checkpoint that begins a new ring draws a new random salt, and the CRC starts from it. So neither old bytes in a
-//!   reused file nor bytes that a client puts into its records pass for a round.
-//! - A round that holds only the position of a batch ([`WalRecord::Placed`]) is written after the batch is durable in its
-//!   segment ([`Segment::sync_placed`](crate::Segment::sync_placed), durability rule 1).
-//! - A round without records is a mark: recovery writes it when it continues an existing ring.
-//! - A file is overwritten only when a checkpoint covers all of its rounds ([`WalWriter::release`]), and a round is wiped only when one covers
-//!   it ([`WalWriter::wipe_piece`]).
-//! - The first error of a write or a sync is final: every later call fails too (durability rule 6).
+//! - A round is written only after the previous one is durable (`WalWriter::write` asserts this). Only the last round
+//!   can therefore be torn, and recovery verifies only that round's payload. An intact round after a broken one means
+//!   corruption, and startup fails (durability rule 1).
+//! - Each round holds the CRC of the previous round. Recovery may discard a torn round and reuse its number; the CRC
+//!   chain prevents the torn round's remains from being mistaken for the new one.
+//! - Each new ring gets a random salt, which seeds the CRC. Neither stale bytes in a reused file nor client data can be
+//!   mistaken for a round.
+//! - A round that holds only a batch's position (`WalRecord::Placed`) is written after the batch is durable in its
+//!   segment (`Segment::sync_placed`, durability rule 1).
+//! - An empty round is a marker that recovery writes when it resumes an existing ring.
+//! - A file is overwritten only when a checkpoint covers all of its rounds (`WalWriter::release`), and a round is wiped
+//!   only when a checkpoint covers it (`WalWriter::wipe_chunk`).
+//! - The first write or sync error is fatal: every later call fails too (durability rule 6).
 //!
-//! # Assumed of the disk
-//! Bytes covered by a successful sync survive a power cut; a write can tear only into pieces of 512 bytes or more; bytes
-//! outside a write do not change.
+//! # Disk assumptions
+//! Bytes covered by a successful sync survive a power cut; a write can tear only into pieces of 512 bytes or more;
+//! bytes outside a write do not change.
 //!
 //! `writer` and `reader` handle rounds, and `record` their contents. [`checkpoint`] stores the state that replaces old rounds,
 //! and [`last_round`] lets recovery detect missing ones.
@@ -70,46 +71,45 @@ pub use writer::{NewWalFile, RoundBuilder, WalFile, WalWriter};
 
 /// Magic and version of a round.
 const MAGIC: [u8; 8] = *b"ALVMWAL\x02";
-/// Bytes of a round's header.
+/// Size of a round's header.
 const ROUND_HEADER: usize = 40;
 /// Bytes of the header that its CRC covers.
-const SUMMED_HEADER: usize = 36;
-/// Rounds begin on multiples of this.
+const CHECKSUMMED_HEADER: usize = 36;
+/// Alignment of rounds within a WAL file.
 const BLOCK: usize = DIRECT_ALIGNMENT;
-/// Bytes at which a round is full, unless a single record is larger.
+/// Size limit of a round (one group commit), unless a single record is larger.
 pub const ROUND_BYTES: usize = 8 << 20;
-/// Smallest number of files in a fully grown ring.
+/// Minimum number of files in a fully grown ring.
 pub const RING_FILES: usize = 8;
-/// Largest number of files in a fully grown ring, where the disk has room for them: enough for about ten seconds of writes
-/// at full speed. Meanwhile nothing is written back from the page cache to the segments; a disk that gets each byte twice
-/// at once, for the log and for its segment, makes only half as many bytes durable.
-const MOST_RING_FILES: usize = 48;
-/// The ring may take one part in so many of the free disk space, but always gets its smallest number of files.
-const PART_OF_FREE: u64 = 16;
+/// Maximum number of WAL files, disk space permitting: enough for about ten seconds of writes at full speed. Segment
+/// write-back is deferred during such a burst, because writing each byte to both the WAL and its segment at once would
+/// halve throughput.
+const MAX_RING_FILES: usize = 48;
+/// The WAL may use the free disk space divided by this value, but always gets its minimum number of files.
+const FREE_SPACE_DIVISOR: u64 = 16;
 /// Smallest number of blocks in a file: with fewer, no round would fit.
-const FEWEST_BLOCKS: u64 = 2;
-/// Default size of a file of the ring, bytes.
+const MIN_BLOCKS: u64 = 2;
+/// Default size of a WAL file.
 pub const FILE_BYTES: u64 = 64 << 20;
 
-/// Where a round ended: the next one begins at `position` of the same file, or at the start of another file.
+/// The end of a WAL round. The next round starts at `position` in the same file, or at the start of another file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalPosition {
-    /// Number of the round that ended there.
+    /// Number of the round that ends at this position.
     pub round: u64,
-    /// Number of the file.
+    /// The `n` in `<n>.wal`.
     pub file: u32,
-    /// Byte in the file.
+    /// Byte position in the file.
     pub position: u64,
 }
 
-/// How the ring is laid out.
+/// Location, size and number of the WAL files.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
-    /// The directory of the files.
     pub(crate) dir: PathBuf,
-    /// Bytes of each file, a multiple of 4 KiB.
+    /// Size of each file, a multiple of 4 KiB.
     pub(crate) file_bytes: u64,
-    /// Files of the full ring, at least two.
+    /// Number of files in the fully grown ring; at least two.
     pub(crate) files: usize,
 }
 
@@ -118,24 +118,24 @@ impl WalOptions {
     /// the files bypass the page cache, and a partial block at the end could not be zeroed. A ring with files smaller than
     /// [`FILE_BYTES`] never gets more than [`RING_FILES`] of them.
     pub fn new(dir: PathBuf, file_bytes: u64, free_bytes: u64) -> Self {
-        let blocks = (file_bytes / BLOCK as u64).max(FEWEST_BLOCKS);
+        let blocks = (file_bytes / BLOCK as u64).max(MIN_BLOCKS);
         let mut options = Self { dir, file_bytes: blocks * BLOCK as u64, files: RING_FILES };
-        let affordable = free_bytes / PART_OF_FREE / options.file_bytes;
+        let affordable = free_bytes / FREE_SPACE_DIVISOR / options.file_bytes;
         options.files =
-            usize::try_from(affordable).unwrap_or(usize::MAX).clamp(RING_FILES, options.most_files());
+            usize::try_from(affordable).unwrap_or(usize::MAX).clamp(RING_FILES, options.max_files());
         options
     }
 
     /// Largest number of files that a ring with files of this size may have.
-    pub(crate) fn most_files(&self) -> usize {
+    pub(crate) fn max_files(&self) -> usize {
         if self.file_bytes < FILE_BYTES {
             return RING_FILES;
         }
-        let most = MOST_RING_FILES as u64 * FILE_BYTES / self.file_bytes;
-        usize::try_from(most).unwrap_or(MOST_RING_FILES).max(RING_FILES)
+        let max = MAX_RING_FILES as u64 * FILE_BYTES / self.file_bytes;
+        usize::try_from(max).unwrap_or(MAX_RING_FILES).max(RING_FILES)
     }
 
-    /// Bytes at which a round is full.
+    /// Size limit of a WAL round.
     pub fn round_bytes(&self) -> usize {
         ROUND_BYTES.min(usize::try_from(self.file_bytes).unwrap_or(usize::MAX) - BLOCK)
     }
@@ -150,17 +150,17 @@ pub(crate) fn file_name(number: u32) -> String {
     format!("{number}.wal")
 }
 
-/// The number in a file's name.
+/// Parses the number from a `<n>.wal` file name.
 pub(crate) fn file_number(name: &std::ffi::OsStr) -> Option<u32> {
     let number = name.to_str()?.strip_suffix(".wal")?.parse().ok()?;
     (name == file_name(number).as_str()).then_some(number)
 }
 
-/// The salt by which a round is recognised.
+/// The salt that identifies rounds of the current WAL ring.
 #[derive(Clone, Copy, Debug)]
 struct Salt {
     value: u64,
-    /// A planted bug: accept a round of any salt.
+    /// For mutation testing: accept rounds with any salt.
     any: bool,
 }
 
@@ -176,7 +176,7 @@ struct RoundHeader {
 }
 
 impl RoundHeader {
-    /// Reads a header of a round of this salt.
+    /// Parses a round header; `None` unless the magic and salt match.
     fn decode(mut bytes: &[u8], salt: Salt) -> Option<Self> {
         let magic = bytes.get(..8)? == MAGIC.as_slice();
         bytes.advance(8);

@@ -16,7 +16,7 @@ use log_store::{
     RecordBatch,
     batch::{
         BatchBuilder, ProduceRules,
-        compression::{Codec, Inflater},
+        compression::{Codec, RecordDecompressor},
         validate,
     },
     config::LogConfig,
@@ -26,7 +26,7 @@ use proptest::prelude::*;
 
 const NOW: i64 = 1_700_000_000_000;
 
-/// A record as plain values. Header names are unique: the oracle keeps them in a map.
+/// A record as plain values. Header names are unique because `kafka-protocol` keeps them in a map.
 #[derive(Clone, Debug, PartialEq)]
 struct Plain {
     timestamp: i64,
@@ -74,8 +74,8 @@ fn built(codec: Codec, records: &[Plain]) -> RecordBatch {
 }
 
 fn read(batch: &RecordBatch) -> Vec<Plain> {
-    let mut inflater = Inflater::default();
-    let records = batch.records_in(&mut inflater).expect("inflates");
+    let mut decompressor = RecordDecompressor::default();
+    let records = batch.records_in(&mut decompressor).expect("inflates");
     records
         .map(|record| record.expect("a record"))
         .map(|record| Plain {
@@ -131,7 +131,7 @@ fn to_oracle(record: &Plain, index: usize) -> OracleRecord {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Proves: P11, P19 (what is built here, an independent reader reads, CRC and compression included).
+    /// Proves: P11, P19 (an independent decoder reads our batches, including CRC and compression).
     #[test]
     fn the_oracle_reads_what_is_built((codec, _) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
         let batch = built(codec, &records);
@@ -144,9 +144,9 @@ proptest! {
         }
     }
 
-    /// Proves: P8, P11 (what an independent writer wrote is taken as it is, up to the largest timestamp).
+    /// Proves: P8, P11 (batches from an independent encoder are accepted unchanged, apart from the max timestamp).
     #[test]
-    fn what_the_oracle_writes_is_taken((codec, compression) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
+    fn batches_from_the_oracle_are_accepted((codec, compression) in codec(), records in proptest::collection::vec(plain(), 1..20)) {
         let mut buffer = BytesMut::new();
         let oracle: Vec<_> = records.iter().enumerate().map(|(index, record)| to_oracle(record, index)).collect();
         let options = RecordEncodeOptions { version: 2, compression };
@@ -154,16 +154,16 @@ proptest! {
         let sent = buffer.freeze();
         let config = LogConfig { max_message_bytes: 64 << 20, ..LogConfig::default() };
         let batch = validate(sent.clone(), &ProduceRules::new(&config, true), NOW).expect("a good batch");
-        prop_assert!(batch.crc_holds());
+        prop_assert!(batch.is_crc_valid());
         prop_assert_eq!(batch.header().codec(), Ok(codec));
         prop_assert_eq!(&batch.records[..], &sent[61..]);
         prop_assert_eq!(batch.max_timestamp(), records.iter().map(|record| record.timestamp).max().expect("one"));
         prop_assert_eq!(read(&batch), records);
     }
 
-    /// Proves: fault I04 (no bytes whatever make the checks panic, or take anything that does not read back whole).
+    /// Proves: fault I04 (validation never panics, and accepts only batches that decode completely).
     #[test]
-    fn any_bytes_are_refused_or_read_back_whole(
+    fn any_bytes_are_rejected_or_read_back_whole(
         (codec, _) in codec(),
         records in proptest::collection::vec(plain(), 1..4),
         flips in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 1..6),
@@ -178,15 +178,15 @@ proptest! {
         sent[17..21].copy_from_slice(&crc.to_be_bytes());
         let config = LogConfig { max_message_bytes: 64 << 20, timestamp_after_max_ms: i64::MAX, ..LogConfig::default() };
         if let Ok(batch) = validate(Bytes::from(sent), &ProduceRules::new(&config, true), NOW) {
-            prop_assert!(batch.crc_holds());
-            let mut inflater = Inflater::default();
-            let count = batch.records_in(&mut inflater).expect("inflates").inspect(|record| assert!(record.is_ok())).count();
+            prop_assert!(batch.is_crc_valid());
+            let mut decompressor = RecordDecompressor::default();
+            let count = batch.records_in(&mut decompressor).expect("inflates").inspect(|record| assert!(record.is_ok())).count();
             prop_assert_eq!(count as i32, batch.record_count());
         }
     }
 }
 
-/// Turns each bit of a segment's file of 64 KiB: the reader reports it at the right batch.
+/// Flips each bit of a 64 KiB segment file in turn. The reader must report the corruption at the right batch.
 ///
 /// Proves: fault D08 (of the batches; indexes are caches).
 #[test]
@@ -222,7 +222,8 @@ fn every_flipped_bit_of_a_segment_is_found() {
             piece[place] ^= 1 << (bit % 8);
             let found: usize = BatchReader::new(&piece[..], at as i64 * 2, piece.len() as u64)
                 .map(|batch| match batch {
-                    // The reader of a partition knows the epoch and the exact offset that it expects; this one does not.
+                    // A partition's reader knows the expected leader epoch and base offset. This reader does not, so
+                    // check them here.
                     Ok(stored)
                         if stored.batch.base_offset() == at as i64 * 2
                             && stored.batch.leader_epoch() != 3 =>

@@ -2,9 +2,9 @@
 //!
 //! `cargo run --release -p alluvium-replication --example append_load -- [partitions] [batch bytes] [in flight] [seconds]`
 //!
-//! A closed loop on the runtime of the partitions keeps so many batches in flight, distributed over all partitions. Prints
-//! MB/s, microseconds of CPU per batch (all threads of the process), batches per round, and percentiles of the time to the
-//! acknowledgement.
+//! A closed loop on the partitions' runtime keeps the given number of batches in flight, spread over all partitions.
+//! Prints MB/s, CPU microseconds per batch (all threads), batches per group commit, and acknowledgement latency
+//! percentiles.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ fn cpu() -> Duration {
         .split_whitespace()
         .filter_map(|field| field.parse().ok())
         .collect();
-    // after the name; state is not a number, so utime is the 11th field and stime the 12th
+    // Counting only the numeric fields after the process name, utime is the 11th and stime the 12th.
     Duration::from_millis((fields[10] + fields[11]) * 10)
 }
 
@@ -112,7 +112,7 @@ async fn run(dir: std::path::PathBuf, partitions: usize, bytes: usize, in_flight
     let submit = |slot: usize, next: &mut usize, sent: &mut Vec<Instant>| {
         sent[slot] = Instant::now();
         let mut batch = batch.clone();
-        // with its own copy of the bytes, as in a connection
+        // Copy the bytes, as a real connection would.
         batch.records = Bytes::copy_from_slice(&frame[61..]);
         targets[*next % partitions].append(
             batch,

@@ -1,9 +1,9 @@
-//! Measures what many idle partitions cost a node.
+//! Measures the overhead of many idle partitions.
 //!
 //! `cargo run --release -p alluvium-replication --example many_partitions -- [partitions] [idle seconds]`
 //!
-//! Prints how long it takes to create them with one request, to start again after a clean stop and after a kill, and
-//! what they cost when idle: resident memory and CPU.
+//! Prints the time to create the partitions in one request, the restart time after a clean shutdown and after a kill,
+//! and idle resident memory and CPU.
 
 use std::{
     collections::BTreeMap,
@@ -61,7 +61,7 @@ fn main() {
     };
     let (partitions, idle) = (argument(1, 1_000) as usize, Duration::from_secs(argument(2, 10)));
     let base = std::env::var("LOAD_DIR").unwrap_or_else(|_| "target".to_owned());
-    // this process is a child that will be killed: it gets the directory here
+    // `CHILD_DIR` is set in the child process, which the parent will kill.
     if let Ok(dir) = std::env::var("CHILD_DIR") {
         return block_on(child(dir.into()));
     }
@@ -104,10 +104,10 @@ async fn parent(dir: std::path::PathBuf, partitions: usize, idle: Duration) {
     for index in 0..partitions as i32 {
         let mut batch = BatchBuilder::default();
         batch.append(0, None, Some(b"one"), &[]);
-        let partition = node.partition(topic.id, index).expect("it serves");
-        partition.append_committed(batch.build()).await.expect("it takes a batch");
+        let partition = node.partition(topic.id, index).expect("the partition is online");
+        partition.append_committed(batch.build()).await.expect("the append succeeds");
     }
-    println!("a batch to each, one after the other, in {:?}", begun.elapsed());
+    println!("appended one batch to each partition, sequentially, in {:?}", begun.elapsed());
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (resident, before) = usage();
     tokio::time::sleep(idle).await;

@@ -23,7 +23,7 @@ use crate::{
     supervise,
 };
 
-/// How long a client's answer waits until this node knows of the change that another one made for it.
+/// How long the response to a forwarded request waits for the change to reach the local metadata.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The state that all components of a node share. The data directory stays locked until it is dropped.
@@ -82,19 +82,19 @@ impl NodeContext {
     /// The free space of the data disk.
     ///
     /// # Errors
-    /// Those of the system.
+    /// I/O errors.
     pub(crate) fn disk_space(&self) -> std::io::Result<DiskSpace> {
         self.space.state()
     }
 
-    /// Whether this node decides about topics, settings and ids.
-    pub(crate) fn leads_metadata(&self) -> bool {
+    /// Whether this node is the controller.
+    pub(crate) fn is_metadata_leader(&self) -> bool {
         self.metadata.offsets().is_ok()
     }
 
-    /// The node that decides about topics, settings and ids, if one is known.
+    /// The controller's node ID, if known.
     pub(crate) fn controller(&self) -> Option<i32> {
-        if self.leads_metadata() {
+        if self.is_metadata_leader() {
             return Some(self.options.broker.id);
         }
         let (replica, _) = self.metadata.leader()?;
@@ -116,8 +116,8 @@ impl NodeContext {
         tokio::time::timeout(CATCH_UP, caught_up).await.ok()
     }
 
-    /// The node of a replica of a partition's group.
-    pub(crate) fn place_of(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
+    /// The node that hosts `replica`.
+    pub(crate) fn node_of_replica(&self, partition: &Partition, replica: ReplicaId) -> Option<i32> {
         let image = self.metadata();
         if let Some(topic) = image.topics_by_id.get(&partition.topic_id()) {
             return topic.node_of(partition.index(), replica);
@@ -126,13 +126,17 @@ impl NodeContext {
         image.brokers.values().find(has).map(|broker| broker.id)
     }
 
-    /// The replica of the metadata for a node that has none: that of a founder who comes late, or a new one.
+    /// Allocates a metadata replica ID: the reserved one for an initial voter that joins late, otherwise a new one.
     pub(crate) fn next_metadata_replica(&self, image: &MetadataImage, address: &str) -> ReplicaId {
-        let founders = self.wire.as_ref().map(|wire| wire.book.own().founders).unwrap_or_default();
+        let initial_voters =
+            self.wire.as_ref().map(|wire| wire.book.own().initial_voters).unwrap_or_default();
         let taken: Vec<u64> =
             image.brokers.values().filter_map(|broker| Some(broker.peer.as_ref()?.replica.0)).collect();
         let members = self.metadata.members();
-        let place = founders.iter().position(|founder| founder == address).map(|place| place as u64 + 1);
+        let place = initial_voters
+            .iter()
+            .position(|initial_voter| initial_voter == address)
+            .map(|place| place as u64 + 1);
         let gone: Vec<u64> = image.gone.values().map(|gone| gone.replica.0).collect();
         let is_used = |id: &u64| taken.contains(id) || *id == self.metadata.replica().0 || gone.contains(id);
         let late = place.filter(|place| members.contains(place) && !is_used(place));

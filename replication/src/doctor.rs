@@ -1,4 +1,4 @@
-//! What `log_store::repair::doctor` needs to know about metadata and Raft groups to repair a stopped node's directory.
+//! Metadata and Raft helpers for the offline repair of a data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +16,21 @@ use crate::{
     },
 };
 
-/// The replica of the metadata group, in its state at creation.
+/// The initial state of the metadata replica.
 pub fn metadata_replica() -> GroupState {
     GroupState::new(METADATA_REPLICA, METADATA_TOPIC_ID, METADATA_TOPIC.to_owned(), 0)
 }
 
-/// The replicas that the metadata in `log` places on a node, each in its state at creation.
+/// The initial state of each replica that the metadata in `log` assigns to `node`.
 ///
 /// # Errors
-/// The metadata cannot be read, or is that of several nodes.
+/// The metadata cannot be read, or belongs to a multi-node cluster.
 pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreError> {
-    let image = MetadataImage::of(log)
-        .map_err(|error| LogStoreError::Refused(format!("the cluster's metadata cannot be read: {error}")))?;
+    let image = MetadataImage::of(log).map_err(|error| {
+        LogStoreError::Rejected(format!("the cluster's metadata cannot be read: {error}"))
+    })?;
     if image.brokers.len() > 1 {
-        return Err(LogStoreError::Refused(log_store::repair::doctor::REPLACE_NODE.to_owned()));
+        return Err(LogStoreError::Rejected(log_store::repair::doctor::REPLACE_NODE.to_owned()));
     }
     let mut replicas = Vec::new();
     for topic in image.topics.values() {
@@ -41,7 +42,7 @@ pub fn replicas_of(log: &Log, node: i32) -> Result<Vec<GroupState>, LogStoreErro
     Ok(replicas)
 }
 
-/// The replicas of a Raft group, as its last committed membership and all later ones name them. None if that is unknown.
+/// The replicas in a Raft group's last committed membership and all later ones. Empty if unknown.
 pub fn members_of(state: &GroupState) -> BTreeSet<ReplicaId> {
     let snapshot = SnapshotContents::decode(&state.snapshot).ok().flatten();
     let snapshot = snapshot.iter().flat_map(|it| it.membership.nodes());
@@ -69,9 +70,9 @@ pub(crate) fn voters_of(state: &GroupState) -> Vec<ReplicaId> {
     in_log.or_else(in_snapshot).unwrap_or_default().voter_ids().map(ReplicaId).collect()
 }
 
-/// Metadata records for the topics of these replicas on a node. Their settings are lost, so nothing expires until the
-/// operator sets them again.
-pub fn topics_again(replicas: &[GroupState], node: i32, now_ms: i64) -> RecordBatch {
+/// Rebuilds topic records from the replicas found on a node. The topic configs are lost, so retention is unlimited
+/// until the operator sets it again.
+pub fn rebuild_topic_records(replicas: &[GroupState], node: i32, now_ms: i64) -> RecordBatch {
     let mut topics: BTreeMap<_, TopicInfo> = BTreeMap::new();
     for state in replicas {
         let Ok(partition) = usize::try_from(state.partition) else { continue };
@@ -94,8 +95,8 @@ pub fn topics_again(replicas: &[GroupState], node: i32, now_ms: i64) -> RecordBa
     MetadataRecord::batch(&records, now_ms)
 }
 
-/// The snapshot of a partition's only replica, as of an entry and the offset after it.
-pub fn snapshot_of_one(replica: &GroupState, log_id: LogId, next_offset: i64) -> Bytes {
+/// Builds a Raft snapshot at `log_id` and `next_offset` with this replica as the only voter.
+pub fn single_voter_snapshot(replica: &GroupState, log_id: LogId, next_offset: i64) -> Bytes {
     let id = replica.replica.0;
     let nodes = BTreeMap::from([(id, EmptyNode {})]);
     let membership = Membership::new(vec![BTreeSet::from([id])], nodes).unwrap_or_default();

@@ -1,17 +1,17 @@
-//! What can go wrong with a replicated partition.
+//! Replication errors.
 
 use log_store::LogStoreError;
 
-/// An error of `replication`; `broker` maps each to Kafka's code.
+/// A replication error. The broker maps each variant to a Kafka error code.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReplicationError {
-    /// This replica is not the leader, does not serve yet, or lost leadership before the batch was committed.
+    /// This replica is not the leader, is not ready yet, or lost leadership before the batch was committed.
     #[error("this replica is not the leader")]
     NotLeader,
     /// The offset is outside of the log.
     #[error("offset {offset} is outside of {start}..={end}")]
     OffsetOutOfRange {
-        /// Asked for.
+        /// The requested offset.
         offset: i64,
         /// Log start.
         start: i64,
@@ -24,44 +24,38 @@ pub enum ReplicationError {
     /// The sequence does not follow the producer's last one.
     #[error("sequence {sequence} of producer {producer} is out of order, expected {expected}")]
     OutOfOrderSequence {
-        /// The producer id.
         producer: i64,
-        /// What came.
+        /// The sequence number received.
         sequence: i32,
-        /// What should have come.
         expected: i32,
     },
-    /// An older epoch of the producer.
+    /// The producer epoch is stale.
     #[error("epoch {epoch} of producer {producer} is fenced by {current}")]
     ProducerFenced {
-        /// The producer id.
         producer: i64,
-        /// What came.
+        /// The epoch received.
         epoch: i16,
-        /// The newest known.
+        /// The latest known epoch.
         current: i16,
     },
     /// The producer has no transaction in the partition, or has one and the batch does not belong to it.
-    #[error("producer {producer} has no transaction here to which the batch could belong")]
-    NotInTransaction {
-        /// The producer id.
-        producer: i64,
-    },
-    /// A later coordinator of the transaction has ended it.
+    #[error("the batch does not belong to an open transaction of producer {producer} in this partition")]
+    NotInTransaction { producer: i64 },
+    /// A transaction coordinator with a newer epoch has ended the transaction.
     #[error("epoch {epoch} of the transaction's coordinator is fenced by {current}")]
     CoordinatorFenced {
-        /// What came.
+        /// The coordinator epoch received.
         epoch: i32,
-        /// The newest known.
+        /// The latest known coordinator epoch.
         current: i32,
     },
     /// The partition's storage failed, is full, or is damaged.
     #[error("storage: {0}")]
     Storage(String),
-    /// The disk is nearly full: nothing is appended.
+    /// The disk is nearly full, so appends are rejected.
     #[error("the data disk is nearly full: nothing is appended until {wanted} bytes are free")]
     DiskFull {
-        /// Bytes that have to be free.
+        /// Free bytes required to resume appends.
         wanted: u64,
     },
     /// The topic is deleted.
@@ -70,15 +64,15 @@ pub enum ReplicationError {
     /// The batch does not fit into a file of the write-ahead log.
     #[error("a batch of {bytes} bytes does not fit into the write-ahead log's files, the limit is {limit}")]
     BatchTooLarge {
-        /// Of the batch.
+        /// The batch size.
         bytes: usize,
-        /// The largest one that fits.
+        /// The maximum batch size.
         limit: usize,
     },
-    /// The other nodes of the cluster do not take this node.
+    /// The cluster rejected this node.
     #[error("{0}")]
-    Refused(String),
-    /// This node lost what it had promised, and has to start again to get new replicas.
+    Rejected(String),
+    /// This node lost acknowledged writes and must restart to get new replicas.
     #[error("{0}")]
     Suspect(String),
     /// The node is stopping.

@@ -1,20 +1,19 @@
-//! One Raft group per partition. The rest of the broker speaks of Partition, leader epoch and high watermark; openraft
-//! calls these Raft, term and committed index.
+//! Replication with one Raft group per partition. The broker's partition, leader epoch and high watermark correspond to
+//! openraft's `Raft`, term and commit index.
 //!
 //! ```text
-//!   Node ── metadata (a group of its own: topics, placements, ids)
+//!   Node ── metadata (its own Raft group: topics, assignments, IDs)
 //!    │
-//!    ├── Partition ── openraft core ── RaftLog ──┐         role of a replica
+//!    ├── Partition ── openraft task ── RaftLog ──┐         role of a replica
 //!    │      │              │                     │           Waiting ──own entry applied──> Serving
 //!    │      │         StateMachine            Lane            ^  └──────── a later vote ──────┘
-//!    │      └ producers, watermarks, waiters     │            └> Deleted, Failed, Stopping: for good
+//!    │      └ producers, watermarks, waiters     │            └> Deleted, Failed, Stopping: terminal
 //!    └── Flusher <───────────────────────────────┘
 //!           one write-ahead log, segments, checkpoint
 //! ```
 //!
-//! openraft elects leaders, orders entries and commits them. This crate decides what is on the disk and when ([`storage::flusher`]),
-//! checks that no other promise is made ([`raft::invariants`]), and handles offsets, producers and acks ([`partition`],
-//! [`partition::completion`]).
+//! openraft elects leaders, orders entries and commits them. This crate controls durability (`Flusher`), checks Raft's
+//! guarantees at run time (`Invariants`), and handles offsets, producer state and acks (`Partition`, `Completion`).
 //!
 //! | modules, in reading order | contents |
 //! | --- | --- |
@@ -30,11 +29,12 @@
 //! | [`recover`], [`doctor`] | tools for a stopped node |
 //!
 //! Four rules hold throughout:
-//! 1. Nothing that may be the last copy of an acknowledged record is deleted automatically. `replicas::Fate` decides about the files of
-//!    every replica that ends, and `Repair::can_do_without` whether a replica may be replaced.
-//! 2. Absence is no proof. Only [`Node::confirmed_metadata`] shows that a topic is gone, and only a replica itself that it is online.
-//! 3. A leader is judged by its progress, not by its node's heartbeat (`membership::progress`).
-//! 4. No partition or peer stalls a loop that serves others, and the end of every task is observed ([`supervise`], `partition::restart`).
+//! 1. Data that may be the last copy of an acknowledged record is never deleted automatically. `Fate` determines what
+//!    happens to a removed replica's files, and `Node::can_do_without` whether a replica may be replaced.
+//! 2. Missing information proves nothing. Only `Node::confirmed_metadata` proves that a topic is deleted, and only a
+//!    replica's own response proves that it is online.
+//! 3. A leader's health is judged by its commit progress, not by its node's heartbeat.
+//! 4. No partition or peer may stall a shared loop, and every task's exit is observed (`supervise`).
 
 /// Statements that exist only in this crate's tests: planted bugs and simulated faults.
 #[cfg(test)]
@@ -86,24 +86,24 @@ pub use membership::heartbeat::Leader;
 pub use node::Node;
 pub use options::{ClusterOptions, NodeOptions, Tuning};
 pub use partition::completion::{Acks, AppendResult, Appended, Completion, CompletionQueue};
-pub use partition::producers::Question;
+pub use partition::producers::VerificationGuard;
 pub use partition::{FetchWaiter, Isolation, Offsets, Partition, ReadOutcome};
-pub use peers::net::{Sealing, Stream};
+pub use peers::net::{PeerEncryption, Stream};
 pub use storage::flusher::FlusherStats;
 pub use storage::space::DiskSpace;
 pub use supervisor::supervise;
 
-/// Locks a mutex. A panic of another thread that had the lock does not spread to this one.
+/// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Waits for the condition. A panic of another thread does not spread to this one.
+/// Waits on a condition variable, ignoring poisoning.
 fn wait<'a, T>(condition: &Condvar, guard: MutexGuard<'a, T>) -> MutexGuard<'a, T> {
     condition.wait(guard).unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// The same, but waits no longer than `at_most`.
+/// Like `wait`, with a timeout.
 fn wait_for<'a, T>(condition: &Condvar, guard: MutexGuard<'a, T>, at_most: Duration) -> MutexGuard<'a, T> {
     condition.wait_timeout(guard, at_most).unwrap_or_else(|poisoned| poisoned.into_inner()).0
 }

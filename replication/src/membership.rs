@@ -24,7 +24,7 @@ use std::{
     },
 };
 
-use self::{heartbeat::Heard, liveness::Liveness};
+use self::{heartbeat::PeerStatus, liveness::Liveness};
 use crate::{context::NodeContext, peers::Wire};
 
 /// This node's view of which nodes are alive and which replicas lead.
@@ -51,22 +51,22 @@ impl Membership {
         }
     }
 
-    /// Whether this node has begun to hand its leaders over, in order to stop.
+    /// Whether controlled shutdown has begun.
     pub(crate) fn is_leaving(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_leaving.load(Ordering::Relaxed))
     }
 }
 
-/// What this node knows of the others.
+/// This node's view of the other nodes.
 struct ClusterView {
     wire: Arc<Wire>,
-    heard: Mutex<HashMap<i32, Heard>>,
+    heard: Mutex<HashMap<i32, PeerStatus>>,
     liveness: Liveness,
-    /// Counts what other nodes told of their leaders.
+    /// Number of leadership updates received from other nodes.
     told: AtomicU64,
-    /// Whether any other node said last that its disk is full.
+    /// Whether any other node's last heartbeat reported a full disk.
     has_full_peers: AtomicBool,
-    /// Counts the starts of other nodes.
+    /// Number of peer starts observed.
     starts: AtomicU64,
     /// Whether this node is about to stop.
     is_leaving: AtomicBool,

@@ -1,18 +1,18 @@
-//! The metadata group: brokers, topics, placements, configurations, producer-id blocks.
+//! Cluster metadata: brokers, topics, replica assignments, configs and producer ID blocks.
 //!
-//! Its log is an ordinary one (`__cluster_metadata-0`); `record` describes its records. The [`MetadataImage`] is the result
-//! of applying all committed records in order.
+//! The metadata is stored as `MetadataRecord`s in an ordinary log, `__cluster_metadata-0`. A `MetadataImage` is the
+//! result of applying all committed records in order.
 //!
 //! ```text
 //!  log    [ .. ][ cluster ][ topic a ][ topic b ][ a deleted ] ──apply──> image { b }
-//!  after 10,000 records that the image does not need: the whole image is written again, and the log is cut before that
+//!  at 10,000 mostly obsolete records: the whole image is appended again, and everything before it is deleted
 //! ```
 //!
-//! Each replica of a partition has an id that is used only once. A node deletes a replica only if a *complete* image (as
-//! from `catch_up`) has given out the replica's id and places it nowhere. This means that a record deleted the replica,
-//! even if that record itself was cut off long ago.
+//! Replica IDs are never reused. A node deletes a replica only if a *complete* image (from `catch_up`) has allocated
+//! its ID but no longer assigns it. That proves that a record deleted the replica, even if the record has since been
+//! compacted away.
 //!
-//! Images share their unchanged parts, so a copy with one more topic costs the same with ten topics and with ten thousand.
+//! Images are persistent data structures, so adding a topic costs about the same with ten topics as with ten thousand.
 //!
 //! `store` holds the log and the current image. `controller` makes changes on the active controller, and `controller_client`
 //! reaches it from any node. [`access`] has users, ACLs and quotas, and [`features`] the feature levels.
@@ -34,7 +34,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use log_store::{
     Log, LogSlice, RecordBatch, ReplicaId,
-    batch::compression::Inflater,
+    batch::compression::RecordDecompressor,
     config::{LogConfig, TOPIC_SETTINGS},
 };
 use uuid::Uuid;
@@ -43,33 +43,33 @@ pub(crate) use self::record::MetadataRecord;
 use self::{access::Access, features::FeatureLevels};
 use crate::{Partition, ReplicationError, Waiting};
 
-/// Name of the group's topic, and thus of its directory in the data directory.
+/// The metadata topic's name, which also names its directory.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
-/// Its topic id, Kafka's.
+/// The metadata topic's ID, the same as in Kafka.
 pub const METADATA_TOPIC_ID: Uuid = Uuid::from_u128(1);
-/// Its replica on a node that was started alone. The nodes that found a cluster together have the replicas from 1 on.
+/// The metadata replica ID of a standalone node. A cluster's initial voters are numbered from 1.
 pub(crate) const METADATA_REPLICA: ReplicaId = ReplicaId(1);
-/// The ids of all replicas of the metadata.
+/// The ID range reserved for metadata replicas.
 pub(crate) const METADATA_REPLICAS: Range<u64> = 1..FIRST_REPLICA;
-/// The first id for other replicas.
+/// The first replica ID for ordinary partitions.
 const FIRST_REPLICA: u64 = 1 << 20;
-/// The log is rewritten when it has at least so many records, and the image needs far fewer.
+/// The log is rewritten once it has at least this many records, most of them obsolete.
 pub(crate) const REWRITE_RECORDS: usize = 10_000;
 /// Number of records in each batch of a rewritten image.
 pub(crate) const REWRITE_BATCH: usize = 500;
 /// Number of bytes of the log to read at a time.
-const AT_A_TIME: usize = 1 << 20;
-/// Producer ids taken with one record.
+const READ_CHUNK_BYTES: usize = 1 << 20;
+/// Number of producer IDs allocated per record.
 pub(crate) const PRODUCER_ID_BLOCK: i64 = 1000;
-/// Stands for the replica of the metadata of a node that has none yet.
+/// Placeholder for a node that has no metadata replica ID yet.
 pub(crate) const NO_REPLICA: ReplicaId = ReplicaId(0);
-/// How many replicas a topic has unless somebody says otherwise.
-pub const USUAL_REPLICAS: usize = 3;
+/// The default replication factor.
+pub const STANDARD_REPLICATION_FACTOR: usize = 3;
 
-/// Configurations by Kafka's names.
+/// Config values keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
 
-/// A broker of the cluster.
+/// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerInfo {
     /// Node id.
@@ -78,48 +78,46 @@ pub struct BrokerInfo {
     pub endpoints: Vec<(String, String, u16)>,
     /// Rack, if configured.
     pub rack: Option<String>,
-    /// How the other nodes of its cluster know it; `None` if it is alone.
+    /// The broker's identity within its cluster; `None` for a standalone node.
     pub peer: Option<PeerInfo>,
 }
 
-/// A broker as the other nodes of its cluster know it.
+/// A broker's inter-node address and identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// Where they reach it, `host:port`. Empty in a restored cluster until the node has registered there.
+    /// The inter-node address, `host:port`. Empty in a restored cluster until the node re-registers.
     pub address: String,
-    /// Its replica of the metadata.
+    /// The node's metadata replica ID.
     pub(crate) replica: ReplicaId,
-    /// The id of its data directory.
+    /// The ID of the node's data directory.
     pub(crate) directory: Uuid,
 }
 
-/// A topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
-    /// Its name.
     pub name: Arc<str>,
-    /// Its id; new when a topic is created again under the same name.
+    /// Changes when a topic is re-created under the same name.
     pub id: Uuid,
     /// Replicas (node ids) of each partition, the preferred leader first.
     pub partitions: Vec<Vec<i32>>,
-    /// The ids of these replicas, in the same order.
+    /// The replica IDs, parallel to `partitions`.
     pub(crate) replicas: Vec<Vec<ReplicaId>>,
-    /// Configurations set on the topic, by Kafka's names.
+    /// Topic-level config overrides.
     pub configs: Configs,
-    /// Which replicas come and go.
+    /// Reassignment state.
     pub(crate) moves: Moves,
 }
 
-/// Which replicas of a topic come and go, and which came later than others.
+/// A topic's reassignment state and placement constraints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
-    /// Replicas that were added to groups which others had begun.
+    /// Replicas that were added to an existing Raft group and must not initialize one.
     pub(crate) added: BTreeSet<ReplicaId>,
-    /// Of these, those that do not count yet: they still get the records.
+    /// Added replicas that are still catching up and do not count toward a majority yet.
     pub(crate) joining: BTreeSet<ReplicaId>,
-    /// Replicas that leave once the others have taken over. They stand at the end of their partitions' lists.
+    /// Replicas to remove when the reassignment completes. They come last in their partition's replica list.
     pub(crate) leaving: BTreeSet<ReplicaId>,
-    /// Whether the number of replicas was chosen, although there were nodes for more.
+    /// Whether a low replication factor was chosen deliberately, with enough nodes available for more.
     pub(crate) fixed: bool,
     /// Partitions that a user has assigned explicitly. The balancer leaves them alone.
     pub(crate) pinned: BTreeSet<i32>,
@@ -129,17 +127,17 @@ pub(crate) struct Moves {
     pub(crate) former_factor: Option<usize>,
 }
 
-/// A data directory whose node was taken out of the cluster.
+/// The record of a decommissioned data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gone {
-    /// The node's number, which another directory may have by now.
+    /// The node ID, which another directory may have reused since.
     pub(crate) node: i32,
-    /// Its replica of the metadata. The number is not used again.
+    /// The node's metadata replica ID, which is never reused.
     pub(crate) replica: ReplicaId,
 }
 
 impl TopicInfo {
-    /// The first replica's id, if all ids count up from it without a gap.
+    /// The first replica ID, if all IDs are consecutive.
     fn first_replica(&self) -> Option<ReplicaId> {
         let mut numbers = self.replicas.iter().flatten();
         let first = numbers.next().copied().unwrap_or(ReplicaId(0));
@@ -151,24 +149,24 @@ impl TopicInfo {
         usize::try_from(partition).ok().and_then(|at| self.replicas.get(at)).map_or(&[], Vec::as_slice)
     }
 
-    /// The replicas that begin a partition's group.
-    pub(crate) fn founders(&self, partition: i32) -> Vec<ReplicaId> {
+    /// The initial voters of a partition's Raft group.
+    pub(crate) fn initial_voters(&self, partition: i32) -> Vec<ReplicaId> {
         let replicas = self.replicas_of(partition).iter();
         replicas.copied().filter(|replica| !self.moves.added.contains(replica)).collect()
     }
 
-    /// Whether a replica is one of [`TopicInfo::founders`] that has nothing to wait for.
+    /// Whether a replica initializes its Raft group, rather than waiting to be added by a leader.
     pub(crate) fn begins(&self, replica: ReplicaId) -> bool {
         !self.moves.added.contains(&replica) && !self.moves.joining.contains(&replica)
     }
 
-    /// The replicas that a partition's group is to have once all moves are done, the preferred leader first.
+    /// A partition's target replicas after any reassignment, preferred leader first.
     pub(crate) fn wanted(&self, partition: i32) -> impl Iterator<Item = ReplicaId> + '_ {
         let replicas = self.replicas_of(partition).iter().copied();
         replicas.filter(|replica| !self.moves.leaving.contains(replica))
     }
 
-    /// Whether replicas of a partition come or go.
+    /// Whether a partition is being reassigned.
     pub fn is_moving(&self, partition: i32) -> bool {
         let moves = |replica: &ReplicaId| {
             self.moves.joining.contains(replica) || self.moves.leaving.contains(replica)
@@ -176,16 +174,16 @@ impl TopicInfo {
         !self.is_settled() && self.replicas_of(partition).iter().any(moves)
     }
 
-    /// Whether the moves of a partition were taken back already: what came goes again, and what went comes back. The former are among
-    /// `joining` and `leaving`, the latter among `joining` and not among `added`.
-    pub(crate) fn is_taken_back(&self, partition: i32) -> bool {
+    /// Whether a partition's reassignment has already been cancelled. Replicas that were being added are then in both
+    /// `joining` and `leaving`; those that were being removed are in `joining` but not in `added`.
+    pub(crate) fn is_reassignment_cancelled(&self, partition: i32) -> bool {
         let Moves { added, joining, leaving, .. } = &self.moves;
         let moving = self.replicas_of(partition).iter();
         let mut moving = moving.filter(|it| joining.contains(it) || leaving.contains(it));
         moving.all(|it| joining.contains(it) && (leaving.contains(it) || !added.contains(it)))
     }
 
-    /// The nodes whose replicas of a partition counted before any move that is under way.
+    /// The nodes of a partition's replicas before any ongoing reassignment.
     pub(crate) fn counted_nodes(&self, partition: i32) -> impl Iterator<Item = i32> + '_ {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
         let placed = nodes.into_iter().flatten().copied().zip(self.replicas_of(partition));
@@ -193,7 +191,7 @@ impl TopicInfo {
         placed.filter(|(_, it)| !(joining.contains(it) && added.contains(it))).map(|(node, _)| node)
     }
 
-    /// How many replicas a partition had before a recovery dropped some; 0 if none did.
+    /// A partition's replication factor before `alluvium recover` dropped replicas, or 0 if none were dropped.
     pub fn former_factor(&self, partition: i32) -> usize {
         let factor = self.moves.former_factor.unwrap_or(0);
         if self.is_pinned(partition) { factor.min(self.wanted(partition).count()) } else { factor }
@@ -216,12 +214,12 @@ impl TopicInfo {
         0..i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
     }
 
-    /// Whether no replica of any partition comes or goes.
+    /// Whether no partition of the topic is being reassigned.
     pub(crate) fn is_settled(&self) -> bool {
         self.moves.joining.is_empty() && self.moves.leaving.is_empty()
     }
 
-    /// The nodes whose replicas of a partition come, and those whose replicas go.
+    /// The node IDs of a partition's (adding, removing) replicas.
     pub fn moving(&self, partition: i32) -> (Vec<i32>, Vec<i32>) {
         let nodes = usize::try_from(partition).ok().and_then(|at| self.partitions.get(at));
         let placed = || nodes.into_iter().flatten().zip(self.replicas_of(partition));
@@ -257,13 +255,13 @@ impl TopicInfo {
 /// A topic to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewTopic {
-    /// Its name; the caller has checked its form.
+    /// Must already be validated.
     pub name: String,
     /// Replicas (node ids) of each partition.
     pub partitions: Vec<Vec<i32>>,
-    /// Configurations by Kafka's names; the caller has checked them.
+    /// Config overrides, already validated.
     pub configs: Configs,
-    /// Whether the user has given the assignment.
+    /// Whether the user specified the replica assignment.
     pub is_pinned: bool,
 }
 
@@ -273,7 +271,7 @@ pub enum MetadataError {
     /// The name is taken.
     #[error("topic '{0}' already exists")]
     TopicExists(String),
-    /// The name differs from a topic's only by `.` and `_` or, where file names ignore it, by case.
+    /// The name differs from an existing one only by `.` versus `_`, or by case on a case-insensitive file system.
     #[error("topic '{0}' collides with '{1}'")]
     NameCollision(String, String),
     /// No such topic.
@@ -281,38 +279,28 @@ pub enum MetadataError {
     UnknownTopic,
     /// More replicas than brokers.
     #[error("replication factor {factor} is larger than the number of brokers, {brokers}")]
-    ReplicationFactor {
-        /// Replicas wanted.
-        factor: usize,
-        /// Brokers there are.
-        brokers: usize,
-    },
+    ReplicationFactor { factor: usize, brokers: usize },
     /// The number of partitions to add does not give the total that was requested.
-    #[error("the topic has {current} partitions, and {wanted} are wanted")]
-    PartitionCount {
-        /// Partitions there are.
-        current: usize,
-        /// Partitions there should be.
-        wanted: usize,
-    },
-    /// The node could not handle it.
+    #[error("the topic has {current} partitions, and {wanted} were requested")]
+    PartitionCount { current: usize, wanted: usize },
+    /// The request exceeds a limit.
     #[error("{0}")]
     Limit(String),
-    /// Replicas cannot be where somebody wants them.
+    /// The requested replica assignment is invalid.
     #[error("{0}")]
     Assignment(String),
-    /// A feature cannot have the wanted level.
+    /// The requested feature level is invalid.
     #[error("{0}")]
     Feature(String),
-    /// No replica of the partition comes or goes.
+    /// The partition has no reassignment in progress.
     #[error("no replica of the partition is being moved")]
-    NothingMoves,
-    /// An error of the metadata group itself.
+    NotReassigning,
+    /// An error from the metadata Raft group.
     #[error(transparent)]
     Replication(#[from] crate::ReplicationError),
 }
 
-/// The state of the cluster as every node knows it. Immutable: each change creates a new image.
+/// An immutable snapshot of the cluster metadata. Each change creates a new image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataImage {
     /// The cluster's id (22 characters, URL-safe base64 of a UUID as Kafka writes it).
@@ -323,30 +311,31 @@ pub struct MetadataImage {
     pub topics: OrdMap<Arc<str>, Arc<TopicInfo>>,
     /// Topics by id.
     pub topics_by_id: OrdMap<Uuid, Arc<TopicInfo>>,
-    /// Settings changed at run time, of one broker or (`None`) of all brokers.
+    /// Dynamic broker configs by node ID; the key `None` holds the cluster-wide defaults.
     broker_configs: OrdMap<Option<i32>, Configs>,
-    /// Topics whose names contain a `.` or `_`, by their names with `_` for both.
+    /// For collision checks: topic names that contain `.` or `_`, keyed by the name with each `.` replaced by `_`.
     by_plain_name: OrdMap<String, Arc<str>>,
-    /// How many replica ids were given out.
-    numbers_given_out: u64,
-    /// The first producer id that is not in any block.
+    /// The number of replica IDs allocated so far.
+    allocated_replica_ids: u64,
+    /// The first unallocated producer ID.
     pub(crate) next_producer_id: i64,
-    /// Data directories that were taken out of the cluster, and never come back.
+    /// Decommissioned data directories, which may never rejoin.
     pub(crate) gone: OrdMap<Uuid, Gone>,
-    /// What the cluster does because all its nodes know it.
+    /// The finalized feature levels.
     pub features: Arc<FeatureLevels>,
     /// Users, ACLs and quotas.
     pub access: Arc<Access>,
-    /// The settings of the groups that have any.
+    /// Config overrides by group ID.
     pub group_configs: imbl::OrdMap<String, Configs>,
-    /// Offset of the next record of the log that is to be applied.
+    /// Offset of the next metadata record to apply.
     pub next_offset: i64,
-    /// This node's static values of the run-time settings. They are not in the log, and count where that has none.
+    /// This node's static values for dynamic settings. They are not replicated, and apply where no dynamic value is
+    /// set.
     pub(crate) static_settings: Arc<Configs>,
 }
 
-/// The name as it appears in metrics, with `_` for each `.`. `None` for most names: they contain neither, and cannot
-/// collide.
+/// The name as it appears in metrics, with each `.` replaced by `_`. Returns `None` if it contains neither character
+/// and so cannot collide.
 fn plain_name(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }
@@ -358,14 +347,14 @@ impl MetadataImage {
         self.topics.get(other).filter(|topic| &*topic.name != name)
     }
 
-    /// Settings changed at run time, of one broker or (`None`) of all brokers.
+    /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
     pub fn broker_configs(&self, broker: Option<i32>) -> &Configs {
         static NONE: Configs = Configs::new();
         self.broker_configs.get(&broker).unwrap_or(&NONE)
     }
 
-    /// The settings on a broker for topics that set nothing themselves: the broker's own defaults, changed by the run-time
-    /// settings of all brokers, and then by those of this broker.
+    /// A broker's default topic config: its static defaults, overridden by cluster-wide dynamic configs, then by its
+    /// own dynamic configs.
     pub fn log_defaults(&self, broker: i32, own: &LogConfig) -> LogConfig {
         let (all, this) = (self.broker_configs(None), self.broker_configs(Some(broker)));
         let changed = |name: &str| this.get(name).or_else(|| all.get(name)).cloned();
@@ -374,33 +363,32 @@ impl MetadataImage {
             .filter_map(|setting| Some((setting.name.to_owned(), setting.broker_value(changed)?.1)))
             .collect();
         LogConfig::from_settings(&configs, own).unwrap_or_else(|error| {
-            tracing::warn!(%error, "settings of this broker that were changed at run time are passed over");
+            tracing::warn!(%error, "ignoring invalid dynamic broker settings");
             own.clone()
         })
     }
 
-    /// How the other nodes know a node.
     pub(crate) fn peer(&self, node: i32) -> Option<&PeerInfo> {
         self.brokers.get(&node)?.peer.as_ref()
     }
 
     /// The id for the next replica.
     pub(crate) fn next_replica(&self) -> u64 {
-        FIRST_REPLICA + self.numbers_given_out
+        FIRST_REPLICA + self.allocated_replica_ids
     }
 
-    /// Notes that ids below `next` were given out.
+    /// Marks all replica IDs below `next` as allocated.
     fn count_replicas(&mut self, next: u64) {
-        self.numbers_given_out = self.numbers_given_out.max(next.saturating_sub(FIRST_REPLICA));
+        self.allocated_replica_ids = self.allocated_replica_ids.max(next.saturating_sub(FIRST_REPLICA));
     }
 
-    /// Whether this replica's id was given out. If the image does not place such a replica, it was deleted. A larger id
-    /// belongs to a replica that the image does not know yet.
-    pub(crate) fn has_given_out(&self, replica: ReplicaId) -> bool {
+    /// Whether a replica ID has been allocated. An allocated replica that is not assigned anywhere was deleted; an
+    /// unallocated one is newer than this image.
+    pub(crate) fn is_replica_id_allocated(&self, replica: ReplicaId) -> bool {
         replica.0 < self.next_replica()
     }
 
-    /// Ids for the replicas of new partitions, counting up from the next one.
+    /// Consecutive unallocated IDs for the replicas of new partitions.
     pub(crate) fn number(&self, partitions: &[Vec<i32>]) -> Vec<Vec<ReplicaId>> {
         let mut numbers = (self.next_replica()..).map(ReplicaId);
         partitions.iter().map(|nodes| numbers.by_ref().take(nodes.len()).collect()).collect()
@@ -430,7 +418,7 @@ impl MetadataImage {
             MetadataRecord::Replicas { next } => self.count_replicas(next),
             MetadataRecord::BrokerGone { directory, gone } => {
                 let of = |broker: &BrokerInfo| broker.peer.as_ref().map(|peer| peer.directory);
-                // the number may belong to another directory by now
+                // Another directory may have reused the node ID since.
                 if self.brokers.get(&gone.node).and_then(of) == Some(directory) {
                     Arc::make_mut(&mut self.brokers).remove(&gone.node);
                     self.broker_configs.remove(&Some(gone.node));
@@ -458,7 +446,7 @@ impl MetadataImage {
         }
     }
 
-    /// The image of a log whose group is not open yet.
+    /// Builds an image from a metadata log before its Raft group is opened.
     ///
     /// # Errors
     /// As [`MetadataImage::catch_up`].
@@ -466,7 +454,7 @@ impl MetadataImage {
         let mut image = Self { next_offset: log.log_start(), ..Self::default() };
         let end = log.next_offset();
         while image.next_offset < end {
-            let read = log.read(image.next_offset, AT_A_TIME, true, end, Waiting::ForDisk)?;
+            let read = log.read(image.next_offset, READ_CHUNK_BYTES, true, end, Waiting::ForDisk)?;
             if read.slices.is_empty() {
                 break;
             }
@@ -475,9 +463,8 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Applies all records that this replica applied since the last call. On the leader the image is complete afterwards. If
-    /// the log now begins after the last known record, some of the known topics may have been deleted in between, so the
-    /// image is built again from the start of the log.
+    /// Brings the image up to the replica's applied offset; on the leader it is then complete. If the log start has
+    /// moved past the image, deletions may have been missed, so the image is rebuilt from the log start.
     ///
     /// # Errors
     /// The log cannot be read, or has records that this version does not know. The image cannot be used then.
@@ -488,7 +475,7 @@ impl MetadataImage {
             *self = Self { next_offset: applied.start, static_settings, ..Self::default() };
         }
         while self.next_offset < applied.end {
-            let slices = partition.read_applied(self.next_offset, AT_A_TIME, applied.end)?;
+            let slices = partition.read_applied(self.next_offset, READ_CHUNK_BYTES, applied.end)?;
             if slices.is_empty() {
                 break;
             }
@@ -498,15 +485,16 @@ impl MetadataImage {
     }
 
     fn apply_slices(&mut self, slices: Vec<LogSlice>) -> Result<(), ReplicationError> {
-        // joined, because a batch that is not in its file yet comes as two slices
+        // Concatenate the slices, because a batch that is still in memory is split across two.
         let slices = slices.into_iter().map(slice_bytes).collect::<Result<Vec<_>, _>>()?;
         let mut bytes = match <[Bytes; 1]>::try_from(slices) {
             Ok([bytes]) => bytes,
             Err(slices) => Bytes::from(slices.concat()),
         };
         while let Some(batch) = RecordBatch::take_first(&mut bytes).map_err(unreadable)? {
-            // refuse damaged batches: a topic missing from the image would count as deleted, and its files would be removed
-            if !batch.crc_holds() {
+            // Reject corrupt batches: a topic missing from the image would count as deleted, and its files would be
+            // removed
+            if !batch.is_crc_valid() {
                 return Err(unreadable(format!("the batch at offset {} is damaged", batch.base_offset())));
             }
             self.apply_batch(&batch)?;
@@ -514,7 +502,7 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// Number of records that the whole image needs.
+    /// The number of records needed to rewrite the image.
     fn live_records(&self) -> usize {
         4 + self.gone.len()
             + self.brokers.len()
@@ -540,7 +528,7 @@ impl MetadataImage {
         if *self.features != FeatureLevels::default() {
             records.push(MetadataRecord::Features((*self.features).clone()));
         }
-        // before the topics, so that no node knows a topic without its ACLs
+        // Write these before the topics, so that no node sees a topic without its ACLs.
         records.extend(
             self.group_configs
                 .clone()
@@ -563,8 +551,8 @@ impl MetadataImage {
         if batch.next_offset() <= self.next_offset {
             return Ok(());
         }
-        let mut inflater = Inflater::default();
-        for record in batch.records_in(&mut inflater).map_err(unreadable)? {
+        let mut decompressor = RecordDecompressor::default();
+        for record in batch.records_in(&mut decompressor).map_err(unreadable)? {
             let record = record.map_err(unreadable)?;
             if record.offset < self.next_offset {
                 continue;
@@ -678,9 +666,9 @@ mod tests {
         }
     }
 
-    /// Version 0 of a topic can be read by earlier versions of the program, so it is written as long as it is sufficient.
+    /// Topic records use version 0 whenever possible, so that older releases can read them.
     #[test]
-    fn a_topic_is_written_as_before_while_its_numbers_follow() {
+    fn topic_uses_version_0_while_replica_ids_are_consecutive() {
         let version = |topic: &TopicInfo| MetadataRecord::Topic(topic.clone()).encode()[2..4].to_vec();
         let mut topic = topic("a", 5, 9);
         assert_eq!(version(&topic), [0, 0]);
@@ -692,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn the_image_gives_out_each_number_once() {
+    fn replica_ids_are_never_reused() {
         let mut image = MetadataImage::default();
         let first = image.next_replica();
         image.apply(MetadataRecord::Topic(topic("a", 5, first)));
@@ -709,7 +697,10 @@ mod tests {
         image.apply(MetadataRecord::TopicDeleted { id: a.id });
         assert!(image.topics.is_empty() && image.topics_by_id.is_empty());
         assert_eq!(image.next_replica(), first + 6);
-        assert!(image.has_given_out(ReplicaId(first + 5)) && !image.has_given_out(ReplicaId(first + 6)));
+        assert!(
+            image.is_replica_id_allocated(ReplicaId(first + 5))
+                && !image.is_replica_id_allocated(ReplicaId(first + 6))
+        );
     }
 
     #[test]
@@ -732,8 +723,8 @@ mod tests {
         assert!(image.colliding("a_b").is_none());
     }
 
-    /// Run-time settings of brokers apply to topics that set nothing. Those of one broker take precedence over those of
-    /// all.
+    /// Dynamic broker configs apply to topics without overrides. Per-broker values take precedence over cluster-wide
+    /// ones.
     #[test]
     fn settings_of_brokers_are_defaults_of_topics() {
         let mut image = MetadataImage::default();
@@ -825,8 +816,8 @@ mod tests {
     }
 
     proptest! {
-        /// Proves: D17 (a log and what it was rewritten to say the same), A2: no number of a replica is given out twice, whatever is
-        /// changed, and names are looked up as by looking at all.
+        /// Proves: D17 (a log and its rewrite yield the same image), A2: no sequence of changes allocates a replica ID
+        /// twice, and the name collision index agrees with a full scan.
         #[test]
         fn any_changes_read_the_same_from_the_log_and_from_its_rewrite(changes in changes()) {
             let (mut image, mut log) = (MetadataImage::default(), Vec::new());
@@ -840,13 +831,13 @@ mod tests {
                     let known = before.topics_by_id.get(&topic.id).map_or(0, |known| known.replicas.len());
                     for replica in topic.replicas[known..].iter().flatten() {
                         prop_assert!(given_out.insert(*replica), "{replica:?} was given out before");
-                        prop_assert!(image.has_given_out(*replica) && !before.has_given_out(*replica));
+                        prop_assert!(image.is_replica_id_allocated(*replica) && !before.is_replica_id_allocated(*replica));
                     }
                 }
             }
             prop_assert_eq!(&replayed(&log), &image);
             prop_assert_eq!(&replayed(&image.to_records()), &image);
-            // a rewritten image is appended to the log that it repeats
+            // A rewrite appends the image to the existing log, so replaying both must give the same image.
             log.extend(image.to_records());
             prop_assert_eq!(&replayed(&log), &image);
             for name in ["a", "a.b", "a_b", "c.d_e", "c_d.e", "c.d.e", "f"] {
@@ -857,10 +848,9 @@ mod tests {
             }
         }
 
-        /// The parser reads or refuses any bytes: it does not panic, and allocates no memory for a count that the bytes
-        /// cannot contain.
+        /// On arbitrary input the parser neither panics nor allocates for a count that exceeds the input.
         #[test]
-        fn no_bytes_are_too_much_for_the_parser(
+        fn parser_handles_arbitrary_bytes(
             kind in 0..10_u16,
             version in 0..4_u16,
             body in vec(prop_oneof![4 => Just(0), 2 => 0..4_u8, 1 => any::<u8>()], 0..200),

@@ -1,11 +1,10 @@
-//! The replicated part of a node: starts and stops it, runs its regular tasks, and gives access to its partitions and
-//! metadata.
+//! A node's replication layer: startup, shutdown, background tasks, and access to partitions and metadata.
 //!
 //! ```text
-//!  start     lock the directory -> recover -> flusher -> open all groups at once: vote, committed vote, blank entry,
-//!            in three shared rounds -> image from the metadata log -> reconcile the replicas with it
-//!  run       `controller` changes the metadata, `replicas` follows
-//!  stop      end the groups -> flusher finishes its rounds -> checkpoint
+//!  start     lock the directory -> recover -> start the flusher -> open all Raft groups together (vote, committed vote and no-op
+//!            entry take three shared group commits) -> build the metadata image -> reconcile the replicas with it
+//!  run       `Controller` changes the metadata, and `Replicas` applies the changes
+//!  stop      stop the Raft groups -> drain the flusher -> checkpoint
 //! ```
 //!
 //! [`Node`] is a facade: `start` creates the components and spawns their loops, and most methods delegate to one of them.
@@ -49,7 +48,7 @@ use crate::{
     storage::space::DiskSpace,
 };
 
-/// The replicated side of a node.
+/// A node's replication layer.
 pub struct Node {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
@@ -77,7 +76,7 @@ impl Node {
     /// The offsets of the metadata group's log.
     ///
     /// # Errors
-    /// This node does not lead the group.
+    /// This node is not the controller.
     pub fn metadata_offsets(&self) -> Result<Offsets, ReplicationError> {
         self.context.metadata.offsets()
     }
@@ -87,62 +86,60 @@ impl Node {
         self.context.replicas.count()
     }
 
-    /// Why this node's replica of the metadata is offline, if it is. The node then learns of no change in the cluster.
+    /// The error that took the local metadata replica offline, if any. The node then receives no metadata updates.
     pub fn metadata_failure(&self) -> Option<ReplicationError> {
         self.context.metadata.applied_offsets().err()
     }
 
-    /// Waits until this node is taken out of the cluster: it can only stop then.
-    pub async fn taken_out(&self) {
+    /// Waits until this node is decommissioned, after which it must shut down.
+    pub async fn wait_until_decommissioned(&self) {
         match &self.context.wire {
-            Some(wire) => wire.book.taken_out().await,
+            Some(wire) => wire.book.wait_until_decommissioned().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Waits until another node says that this one lost what it had promised. It must stop then, and after
-    /// [`ReplicationError::Suspect`] start again.
+    /// Waits until a peer reports that this node lost acknowledged writes. The node must then stop, and restart if the
+    /// error is `ReplicationError::Suspect`.
     pub async fn disowned(&self) -> ReplicationError {
         let Some(wire) = &self.context.wire else { return std::future::pending().await };
-        let why = wire.book.disowned().await;
-        self.remember_loss(&why);
-        why
+        let reason = wire.book.disowned().await;
+        self.remember_loss(&reason);
+        reason
     }
 
-    fn remember_loss(&self, why: &ReplicationError) {
-        if let ReplicationError::Suspect(loss) = why {
+    fn remember_loss(&self, reason: &ReplicationError) {
+        if let ReplicationError::Suspect(loss) = reason {
             known_loss::write(&self.context.options, self.context.metadata.replica(), loss);
         }
     }
 
-    /// Overwrites the records in the write-ahead log that segments have durably. Blocks for seconds.
+    /// Overwrites WAL records that are already durable in segments. Blocks for seconds.
     pub fn wipe_wal(&self) {
         self.context.flusher.wipe();
     }
 
-    /// Counters of the flusher.
     pub fn flusher_stats(&self) -> FlusherStats {
         self.context.flusher.stats()
     }
 
-    /// Has other nodes lead what this one leads, as far as they have replicas in sync. Clients are still served.
+    /// Transfers all leadership to in-sync replicas where possible, while still serving clients.
     pub async fn prepare_shutdown(&self) {
-        self.elections.leave_leadership().await;
+        self.elections.resign_leadership().await;
     }
 
     /// Finishes all queued work, writes a checkpoint, and closes everything.
     pub async fn shutdown(&self) {
-        let _turn = self.context.store.turn().await;
+        let _change_lock = self.context.store.change_lock().await;
         self.context.replicas.stop(&self.context.metadata).await;
         if let Some(wire) = &self.context.wire {
             wire.stop();
         }
         let flusher = Arc::clone(&self.context.flusher);
-        // on a thread that may block, because it waits for syncs
+        // Use a blocking thread, because stopping waits for fsyncs.
         let _ = tokio::task::spawn_blocking(move || flusher.stop()).await;
     }
 
-    /// Counts what moves now.
     pub fn group_stats(&self) -> GroupStats {
         let (repaired, unclean_elections) = (self.repair.repaired_count(), self.unclean.held_count());
         let mut stats = GroupStats { repaired, unclean_elections, ..GroupStats::default() };
@@ -150,7 +147,7 @@ impl Node {
             stats.resting += u64::from(partition.is_waiting() && partition.core().is_none());
             if partition.offsets().is_ok() && topic.is_moving(index) {
                 stats.moving += 1;
-                stats.joint += u64::from(partition.electorates().len() > 1);
+                stats.joint += u64::from(partition.voter_sets().len() > 1);
             }
         }
         stats
@@ -179,8 +176,8 @@ impl Node {
         self.context.disk_space()
     }
 
-    pub fn leads_metadata(&self) -> bool {
-        self.context.leads_metadata()
+    pub fn is_metadata_leader(&self) -> bool {
+        self.context.is_metadata_leader()
     }
 
     pub fn controller(&self) -> Option<i32> {
@@ -311,12 +308,12 @@ impl Node {
         self.controller.add_partitions(topic, total, added, is_pinned).await
     }
 
-    pub fn decides(&self) -> bool {
-        self.controller.decides()
+    pub fn handles_metadata_changes(&self) -> bool {
+        self.controller.handles_metadata_changes()
     }
 
-    pub async fn deciding(&self) -> Option<impl Drop + '_> {
-        self.controller.deciding().await
+    pub async fn controller_guard(&self) -> Option<impl Drop + '_> {
+        self.controller.controller_guard().await
     }
 
     pub async fn change_access<T: Send + 'static>(
@@ -338,17 +335,21 @@ impl Node {
         self.controller_client.confirmed_metadata().await
     }
 
-    pub async fn pass_on(&self, request: Bytes, patience: Duration) -> Result<Bytes, ReplicationError> {
-        self.controller_client.pass_on(request, patience).await
+    pub async fn forward_to_controller(
+        &self,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, ReplicationError> {
+        self.controller_client.forward_to_controller(request, timeout).await
     }
 
-    pub async fn ask_node(
+    pub async fn forward_to_node(
         &self,
         node: i32,
         request: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        self.controller_client.ask_node(node, request, patience).await
+        self.controller_client.forward_to_node(node, request, timeout).await
     }
 
     pub async fn next_producer_id(&self) -> Result<i64, ReplicationError> {
@@ -378,8 +379,8 @@ impl Node {
         self.placement.reassign(moves).await
     }
 
-    pub fn answer_clients(&self, handler: ClientHandler) {
-        self.dispatcher.answer_clients(handler)
+    pub fn set_client_handler(&self, handler: ClientHandler) {
+        self.dispatcher.set_client_handler(handler)
     }
 
     pub fn compaction_stats(&self) -> CompactionStats {

@@ -5,21 +5,19 @@ use log_store::{ReplicaId, config::LogConfig, disk::Disk, recovery::Progress};
 
 use crate::{
     metadata::{BrokerInfo, Configs},
-    peers::net::{Net, Sealing, Tcp},
+    peers::net::{Net, PeerEncryption, Tcp},
 };
 
-/// Everything that a node gets from outside. It reads no clock and creates no random numbers itself.
+/// A node's configuration and injected dependencies, including its clocks and randomness.
 #[derive(Clone)]
 pub struct NodeOptions {
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// The write-ahead log's directory, where it is not `<data_dir>/wal`.
+    /// The WAL directory; defaults to `<data_dir>/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Bytes of each file of the write-ahead log.
+    /// The size of each WAL file.
     pub wal_file_bytes: u64,
-    /// The disk.
     pub disk: Arc<dyn Disk>,
-    /// Runtimes, each with one thread. Partitions are distributed over them in turn.
+    /// Single-threaded runtimes. Partitions are assigned to them round-robin.
     pub runtimes: Vec<tokio::runtime::Handle>,
     /// Wall clock, milliseconds since the epoch.
     pub now: Arc<dyn Fn() -> i64 + Send + Sync>,
@@ -29,11 +27,11 @@ pub struct NodeOptions {
     pub entropy: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Called with the progress of recovery.
     pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
-    /// Called with the duration of each sync of the write-ahead log, and of each sync of a segment that a round waits for.
+    /// Called with the duration of each WAL fsync, and of each segment fsync that a group commit waits for.
     pub synced: Arc<dyn Fn(Duration) + Send + Sync>,
-    /// This broker's entry for the metadata.
+    /// This broker's registration.
     pub broker: BrokerInfo,
-    /// Settings for topics that set nothing themselves.
+    /// The default topic config.
     pub log_defaults: LogConfig,
     /// Topics that only the broker itself writes. They may use the reserved disk space.
     pub internal_topics: &'static [&'static str],
@@ -42,9 +40,9 @@ pub struct NodeOptions {
     pub tuning: Tuning,
     /// Static values of [`crate::cluster::placement::NODE_SETTINGS`].
     pub settings: Configs,
-    /// The only cluster to which the node may belong. A new cluster gets this ID, and needs all its seeds.
+    /// If set, the node joins only this cluster. Bootstrapping then uses this ID and requires all seeds.
     pub cluster_id: Option<String>,
-    /// How it reaches the other nodes; `None` if it is alone.
+    /// `None` for a standalone node.
     pub cluster: Option<ClusterOptions>,
 }
 
@@ -57,52 +55,52 @@ impl fmt::Debug for NodeOptions {
     }
 }
 
-/// How a node is part of a cluster.
+/// A node's cluster configuration.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     pub(crate) net: Arc<dyn Net>,
-    /// Where the other nodes reach it, `host:port`.
+    /// The address advertised to other nodes, as `host:port`.
     pub(crate) address: String,
     pub(crate) seeds: Vec<String>,
-    /// Whether topics with fewer than three replicas get more when nodes join. The broker's own always do.
+    /// Whether topics with fewer than three replicas get more when nodes join. Internal topics always do.
     pub(crate) topics_grow: bool,
-    /// Whether a new cluster needs all seeds, and not only a majority.
-    pub(crate) founds_with_all: bool,
+    /// Whether bootstrapping a cluster requires all seeds rather than a majority.
+    pub(crate) requires_all_seeds: bool,
 }
 
 impl ClusterOptions {
-    /// A node that listens for the others with `listener`, which they reach at `address` (`host:port`). Together with the nodes at
-    /// the addresses of `seeds`, where its own may be, too, it founds a cluster if there is none yet.
-    /// With `topics_grow`, topics with fewer than three replicas get more when nodes join; the broker's own always do.
+    /// The node accepts peer connections on `listener` and advertises `address` (`host:port`). If no cluster exists
+    /// yet, it bootstraps one with `seeds`, which may include its own address. With `topics_grow`, topics with fewer
+    /// than three replicas get more when nodes join; internal topics always do.
     pub fn new(
         listener: TcpListener,
         address: String,
         seeds: Vec<String>,
         topics_grow: bool,
-        sealing: Option<Arc<dyn Sealing>>,
+        encryption: Option<Arc<dyn PeerEncryption>>,
     ) -> Self {
-        let net = Arc::new(Tcp::new(Some(listener), sealing));
-        Self { net, address, seeds, topics_grow, founds_with_all: false }
+        let net = Arc::new(Tcp::new(Some(listener), encryption));
+        Self { net, address, seeds, topics_grow, requires_all_seeds: false }
     }
 
-    /// Whether a cluster is founded only when every seed is up and belongs to none.
+    /// If set, a cluster is bootstrapped only when every seed is up and none belongs to a cluster.
     #[must_use]
-    pub fn founding_with_all(self, founds_with_all: bool) -> Self {
-        Self { founds_with_all, ..self }
+    pub fn require_all_seeds(self, requires_all_seeds: bool) -> Self {
+        Self { requires_all_seeds, ..self }
     }
 
-    /// The founders' addresses, sorted.
-    pub(crate) fn founders(&self) -> Vec<String> {
-        let mut founders = self.seeds.clone();
-        founders.push(self.address.clone());
-        founders.sort();
-        founders.dedup();
-        founders
+    /// The addresses of the initial voters, sorted.
+    pub(crate) fn initial_voters(&self) -> Vec<String> {
+        let mut initial_voters = self.seeds.clone();
+        initial_voters.push(self.address.clone());
+        initial_voters.sort();
+        initial_voters.dedup();
+        initial_voters
     }
 
-    /// The replica of the metadata that a founder has.
+    /// This node's metadata replica ID as an initial voter.
     pub(crate) fn replica(&self) -> ReplicaId {
-        let place = self.founders().iter().position(|founder| *founder == self.address);
+        let place = self.initial_voters().iter().position(|initial_voter| *initial_voter == self.address);
         ReplicaId(place.unwrap_or(0) as u64 + 1)
     }
 }
@@ -110,12 +108,13 @@ impl ClusterOptions {
 /// Thresholds that are not settings. A server uses the defaults; tests lower them to reach rare paths sooner.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// A follower rests when it had nothing to do for so long, or up to twice as long. In simulations that is to happen all the time.
+    /// A follower hibernates after being idle for one to two times this duration. Short in tests, so that simulations
+    /// hibernate often.
     pub(crate) hibernate_after: Duration,
-    /// A node that was not busy for this time counts as idle, and the write-ahead log gives up files. If producers come back
-    /// earlier, they find the ring as large as before.
+    /// After this long without heavy load, the node counts as idle and shrinks the WAL. Shorter gaps in the load leave
+    /// the WAL at full size.
     pub(crate) idle_after: Duration,
-    /// The state is saved again once the log has grown by so many entries and so many bytes.
+    /// The state is saved again once the log has grown by both `ENTRIES` and `BYTES`.
     pub(crate) producer_snapshot_entries: u64,
     pub(crate) producer_snapshot_bytes: u64,
 }

@@ -1,16 +1,16 @@
 //! One partition: a Raft group with its log, watermarks and producer state.
 //!
 //! ```text
-//!  append ─ sequence check ─> openraft core ─> RaftLog::append ─> flusher ─> durable end   (acks=1)
+//!  append ─ sequence check ─> openraft task ─> RaftLog::append ─> flusher ─> durable end   (acks=1)
 //!              (in flight,        (one task of          (memory, readable)        │
 //!               committed)         openraft's)                                    v
-//!  completions <── state machine: high watermark, producer state <── commit <── core       (acks=all)
+//!  completions <── state machine: high watermark, producer state <── commit <── Raft       (acks=all)
 //!      waiting fetches are woken
 //! ```
 //!
-//! A partition has no task of its own. It has three watermarks: log end (in memory), durable end (on this disk), and high
-//! watermark (committed and applied). `acks` decides which of them an append waits for. When this replica loses leadership,
-//! all waiting appends are answered with an error before any watermark moves.
+//! A partition has no task of its own. It has three watermarks: log end (in memory), durable end (on this disk), and
+//! high watermark (committed and applied). `acks` decides which of them an append waits for. When this replica loses
+//! leadership, all waiting appends fail before any watermark moves.
 //!
 //! | modules | subject |
 //! | --- | --- |
@@ -60,9 +60,9 @@ use uuid::Uuid;
 
 use self::{
     aborted::ClosedSegments,
-    completion::{Acks, AppendResult, Appended, Completion, InFlightPlace, Ticket},
-    hibernation::Rest,
-    producers::{Admission, Producers, Question},
+    completion::{Acks, AppendResult, Appended, Completion, InFlightKey, Ticket},
+    hibernation::Hibernation,
+    producers::{Admission, Producers, VerificationGuard},
     restart::Restart,
     unsent::Unsent,
 };
@@ -88,7 +88,7 @@ pub enum Isolation {
     ReadCommitted,
 }
 
-/// The offsets of a partition, from one consistent reading: `log_start <= last_stable <= high_watermark <= log_end`.
+/// A consistent snapshot of a partition's offsets: `log_start <= last_stable <= high_watermark <= log_end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offsets {
     /// First readable offset.
@@ -108,24 +108,25 @@ pub struct Offsets {
 /// The result of a read.
 #[derive(Debug)]
 pub struct ReadOutcome {
-    /// The offsets when it was read.
+    /// The partition's offsets at the time of the read.
     pub offsets: Offsets,
     /// Whole batches, not copied; the first may begin before the requested offset.
     pub slices: Vec<LogSlice>,
-    /// Their bytes.
+    /// The total size of `slices`.
     pub bytes: usize,
-    /// The read would have had to wait for the disk, but the caller did not allow it: repeat it on a thread that may wait.
+    /// The read needed blocking disk I/O, which the caller disallowed. Retry on a blocking thread.
     pub would_wait: bool,
     /// See [`log_store::LogRead::is_cut_short`].
     pub is_cut_short: bool,
-    /// For [`Isolation::ReadCommitted`]: (producer id, first offset) of aborted transactions with batches among these.
+    /// For `Isolation::ReadCommitted`: (producer ID, first offset) of each aborted transaction that overlaps the
+    /// returned batches.
     pub aborted: Option<Vec<(i64, i64)>>,
 }
 
 /// A fetch that waits for records. [`Partition::wait`] registers it, and any advance of a watermark wakes it.
 #[derive(Debug, Default)]
 pub struct FetchWaiter {
-    /// Notified when a partition that it waits for has changed.
+    /// Notified when a watched partition changes.
     pub wake: Notify,
 }
 
@@ -134,26 +135,26 @@ pub struct FetchWaiter {
 pub(crate) struct Expired {
     /// Number of removed segments.
     pub(crate) segments: usize,
-    /// Their bytes.
+    /// Total size of the removed segments.
     pub(crate) bytes: u64,
-    /// The first offset that was kept.
+    /// The new log start offset.
     pub(crate) log_start: i64,
-    /// Why, in words.
+    /// The retention limit that was exceeded, for logging.
     pub(crate) reason: String,
 }
 
 /// The current role of this replica.
 #[derive(Clone, Debug)]
 enum Role {
-    /// It leads, and an entry of its own term is applied.
+    /// A leader that has applied an entry of its own term.
     Serving,
-    /// It follows, or leads but has not applied an entry of its own term yet.
+    /// A follower, or a new leader that has not yet applied an entry of its own term.
     Waiting,
-    /// Its topic is deleted.
+    /// The topic was deleted.
     Deleted,
-    /// A write into a segment failed, or the Raft task crashed. The group restarts (`restart`).
+    /// A segment write failed or the Raft task crashed. The replica will be restarted.
     Broken(String),
-    /// Its storage is damaged, or an invariant was violated.
+    /// The storage is corrupt, or an invariant was violated.
     Failed(String),
     /// The node is stopping.
     Stopping,
@@ -170,13 +171,13 @@ impl Role {
         }
     }
 
-    /// Whether the role never changes again.
+    /// Whether the role is terminal.
     fn is_final(&self) -> bool {
         matches!(self, Self::Deleted | Self::Failed(_) | Self::Stopping)
     }
 }
 
-/// The part of a group's state that changes with votes and applied entries. One lock protects all of it.
+/// A replica's role, Raft state and watermarks, protected by a single lock.
 #[derive(Debug)]
 struct Marks {
     role: Role,
@@ -191,18 +192,19 @@ struct Marks {
     alone: bool,
     log_start: i64,
     high_watermark: i64,
-    /// Where the earliest open transaction begins.
+    /// The first offset of the earliest open transaction.
     unstable: Option<i64>,
     durable: Option<LogId>,
     durable_end: i64,
-    /// The place for the next snapshot; openraft gets no snapshot while this is `None`.
+    /// Where to take the next snapshot. No snapshot is taken while this is `None`.
     boundary: Option<(Boundary, Members)>,
-    /// The last entry that the latest release asked openraft to purge.
-    unneeded: u64,
-    /// The same of the release before, if a follower still holds it up: openraft purges no entries that it may have to send.
-    held_up: u64,
+    /// The index up to which `Partition::release` last asked openraft to purge.
+    purge_target: u64,
+    /// The previous purge target, if a lagging follower still blocks it, otherwise 0. openraft does not purge entries
+    /// that it may need to send.
+    blocked_purge_target: u64,
     snapshot: Option<SnapshotContents>,
-    /// The entry as of which `saved_producers` last saved the state.
+    /// The index at which the producer state was last saved with a checkpoint.
     producers_saved: u64,
     invariants: Invariants,
 }
@@ -218,11 +220,11 @@ struct Boundary {
 
 /// Everything that is needed to open a partition.
 pub(crate) struct PartitionSetup<'a> {
-    /// Its recovered (or new) state.
+    /// The recovered or initial Raft group state.
     pub(crate) state: &'a GroupState,
-    /// Whether only the broker writes it, and no clients.
+    /// Whether this is an internal topic, written only by the broker.
     pub(crate) internal: bool,
-    /// The lane of its runtime.
+    /// The flush lane of the partition's runtime.
     pub(crate) lane: Arc<Lane>,
     /// Free space of the data disk.
     pub(crate) space: Arc<Space>,
@@ -232,76 +234,76 @@ pub(crate) struct PartitionSetup<'a> {
     pub(crate) now: Arc<dyn Fn() -> i64 + Send + Sync>,
     /// Largest batch that fits into the write-ahead log.
     pub(crate) max_batch_bytes: usize,
-    /// Gets the ids of groups that a full disk stopped and that can restart.
+    /// Requests the restart of a replica that was stopped, for example by a full disk.
     pub(crate) revive: mpsc::UnboundedSender<ReplicaId>,
-    /// Counts the changes that other nodes have to hear of: where this node leads, and which replicas are in sync.
+    /// The node's counter of leadership and ISR changes, which tells peers to refresh their view.
     pub(crate) changes: Arc<AtomicU64>,
 }
 
-/// One partition of this node.
+/// A local replica of a partition.
 pub struct Partition {
     topic: Arc<str>,
     topic_id: Uuid,
     index: i32,
     replica: ReplicaId,
-    /// Whether only the broker writes it, and no clients.
+    /// Whether this is an internal topic, written only by the broker.
     internal: bool,
-    /// The log; `None` if recovery found it damaged. Replaced when the group restarts after a full disk.
+    /// `None` if recovery found the log corrupt. Replaced when the replica restarts after a full disk.
     log: ArcSwapOption<Log>,
     lane: Arc<Lane>,
     space: Arc<Space>,
     now: Arc<dyn Fn() -> i64 + Send + Sync>,
     max_batch_bytes: usize,
-    /// Gets this replica's id when the group, stopped by a full disk, can restart.
+    /// Requests a restart of this replica after it was stopped, for example by a full disk.
     revive: mpsc::UnboundedSender<ReplicaId>,
     restart: Restart,
-    /// The core, while the partition serves. Locked while an append is validated and submitted, so that batches reach the
-    /// core in the order in which they were validated.
-    submit: Mutex<Option<Core>>,
-    /// The core, as long as it exists.
-    core: Mutex<Option<Core>>,
-    rest: Rest,
+    /// The Raft handle, set only while serving as leader. Locked across validating and submitting an append, so that
+    /// batches reach Raft in validation order.
+    submit: Mutex<Option<RaftHandle>>,
+    /// The Raft handle in any role; `None` while no Raft task is running.
+    core: Mutex<Option<RaftHandle>>,
+    rest: Hibernation,
     producers: Arc<Mutex<Producers>>,
     marks: Mutex<Marks>,
     waiters: Mutex<Vec<Weak<FetchWaiter>>>,
-    /// Appends with `acks=1` that wait for this disk, by index.
+    /// `acks=1` appends waiting for local durability, in index order.
     local: Mutex<VecDeque<(u64, Appended, Ticket)>>,
     unsent: Mutex<Unsent>,
-    /// What readers of committed records have to know of closed segments.
+    /// Cached aborted transactions of closed segments, for `read_committed` fetches.
     closed: ClosedSegments,
     /// Start offsets of segments that have no applied batch yet. When their first batch is applied, the producer state is
     /// written to a file.
     segment_starts: Mutex<VecDeque<i64>>,
     files: Arc<Files>,
-    /// Whether the directory still belongs to this replica. Locked while index files are written to it: two threads do
-    /// that, and after the replica is dropped the next replica of the partition uses the same paths.
+    /// Whether the directory still belongs to this replica. Locked while writing index files, because two threads write
+    /// them, and a later replica of the partition reuses the same paths.
     owns_directory: Mutex<bool>,
-    /// No batch below this offset is in the write-ahead log any more.
+    /// Batches below this offset are covered by a checkpoint and are never replayed from the WAL.
     covered: AtomicI64,
-    /// A write into a segment failed: the flusher drops everything that the core still queues.
+    /// Set after a segment write failed. The flusher then drops all of this replica's queued appends.
     broken: AtomicBool,
-    /// Files that a reader found damaged, with the error of each.
+    /// Files that failed to read, with their errors.
     unreadable: Mutex<BTreeMap<PathBuf, Unreadable>>,
     repeated_reads: Mutex<corruption::RepeatedReads>,
     /// See [`PartitionSetup::changes`].
     changes: Arc<AtomicU64>,
-    /// On the leader: which replicas are in sync, one bit for each in the order of the topic's placement.
+    /// On the leader: the ISR as a bitmask, in replica assignment order.
     in_sync: AtomicU32,
-    /// On the leader: a [`Commits`].
+    /// On the leader: the commit status, a `Commits` value stored as `u8`.
     commits: AtomicU8,
     candidacy: crate::cluster::elections::Candidacy,
     takeover: crate::cluster::elections::Takeover,
-    /// Its log contradicts the leader's, so it may have acknowledged records that no other replica has.
+    /// Set if the log conflicts with the leader's, so it may hold acknowledged records that no other replica has.
     has_diverged: AtomicBool,
 }
 
-/// Whether a leader gets its entries committed; `progress` sets it, and each commit resets it.
+/// Whether a leader is committing its entries promptly. Set by the progress watchdog and reset by each commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Commits {
     Timely,
     /// An entry has waited for half a second or more.
     Late,
-    /// It has waited for seconds although a majority is reachable. Other replicas may take over.
+    /// An entry has waited for seconds although a majority is reachable. Other replicas may take over.
     Stuck,
 }
 
@@ -309,26 +311,26 @@ pub(crate) enum Commits {
 #[derive(Debug)]
 struct Unreadable {
     reason: String,
-    /// Whether the disk has lost it, rather than that the system lacked something for a moment.
+    /// Whether the data is lost, as opposed to a transient error.
     is_lost: bool,
 }
 
-/// The system's error for a disk that cannot read.
+/// The errno for a disk I/O error.
 const EIO: i32 = 5;
 
-/// How a replica is.
+/// A replica's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// Nothing of it is known to be damaged.
-    Well,
-    /// It is offline, or some of its records cannot be read.
+    /// No known corruption.
+    Healthy,
+    /// Offline, or some records are unreadable.
     Damaged,
-    /// It is stopped or removed, or waits for room on the disk.
-    Ends,
+    /// Stopped, deleted, or waiting for disk space.
+    Inactive,
 }
 
-/// The handle to a group's core.
-pub(crate) type Core = Raft<TypeConfig, StateMachine>;
+/// A handle to a replica's Raft task (openraft's `RaftCore`).
+pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 
 impl std::fmt::Debug for Partition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -337,22 +339,20 @@ impl std::fmt::Debug for Partition {
 }
 
 impl Partition {
-    /// The topic's name.
     pub fn topic(&self) -> &Arc<str> {
         &self.topic
     }
 
-    /// The topic's id.
     pub fn topic_id(&self) -> Uuid {
         self.topic_id
     }
 
-    /// Whether its topic is one of the broker's own, which may use the reserved disk space.
+    /// Whether this is an internal topic, which may use the reserved disk space.
     pub(crate) fn is_internal(&self) -> bool {
         self.internal
     }
 
-    /// Which partition of the topic.
+    /// The partition index within the topic.
     pub fn index(&self) -> i32 {
         self.index
     }
@@ -365,31 +365,33 @@ impl Partition {
         self.append_in_transaction(batch, acks, completion, None);
     }
 
-    /// Notes that a batch was refused with an error after which clients send it again, so that no later batch of its producer overtakes it.
-    pub fn note_refusal(&self, header: &log_store::BatchHeader) {
-        lock(&self.producers).refused((header.producer_id, header.producer_epoch), header.base_sequence);
+    /// Records that a batch was rejected with a retriable error, so that its producer's later batches cannot overtake
+    /// the retry.
+    pub fn note_rejection(&self, header: &log_store::BatchHeader) {
+        lock(&self.producers).rejected((header.producer_id, header.producer_epoch), header.base_sequence);
     }
 
-    /// What to ask a producer's coordinator before a batch of its transaction is appended; `None` if that is open here already.
-    pub fn question(&self, producer_id: i64, producer_epoch: i16) -> Option<Question> {
-        lock(&self.producers).question(producer_id, producer_epoch)
+    /// The verification to request from the transaction coordinator before appending a transactional batch; `None` if
+    /// the transaction is already open in this partition.
+    pub fn start_verification(&self, producer_id: i64, producer_epoch: i16) -> Option<VerificationGuard> {
+        lock(&self.producers).start_verification(producer_id, producer_epoch)
     }
 
-    /// [`Partition::append`] for a batch whose producer's coordinator has said that it has a transaction in this partition; `asked` is from
-    /// [`Partition::question`].
+    /// `Partition::append` after the coordinator has verified that this partition is part of the producer's
+    /// transaction. `verification` comes from `Partition::start_verification`.
     pub fn append_in_transaction(
         self: &Arc<Self>,
         batch: RecordBatch,
         acks: Acks,
         completion: Completion,
-        asked: Option<Question>,
+        verification: Option<VerificationGuard>,
     ) {
         let mut ticket = Ticket::new(completion, acks);
-        // the broker's own topics (offsets, metadata) may use the reserved space
+        // Internal topics (offsets, metadata) may use the reserved space.
         if !self.internal
             && let Err(error) = self.space.admit()
         {
-            self.note_refusal(&batch.header());
+            self.note_rejection(&batch.header());
             return ticket.fail(&error);
         }
         if batch.size() > self.max_batch_bytes {
@@ -399,16 +401,16 @@ impl Partition {
         let submit = lock(&self.submit);
         if submit.is_none() {
             drop(submit);
-            self.note_refusal(&batch.header());
-            return ticket.fail(&self.refuse());
+            self.note_rejection(&batch.header());
+            return ticket.fail(&self.reject());
         }
         let header = batch.header();
         if header.has_producer() && header.base_sequence >= 0 {
             let mut completion = ticket.into_completion();
-            let admission = lock(&self.producers).admit(&header, &mut completion, asked);
+            let admission = lock(&self.producers).admit(&header, &mut completion, verification);
             ticket = Ticket::new(completion, acks);
             match admission {
-                Ok(Admission::New) => ticket.in_flight(InFlightPlace {
+                Ok(Admission::New) => ticket.in_flight(InFlightKey {
                     producers: Arc::clone(&self.producers),
                     producer_id: header.producer_id,
                     base_sequence: header.base_sequence,
@@ -417,19 +419,20 @@ impl Partition {
                     let log_start = lock(&self.marks).log_start;
                     return ticket.succeed(Appended { base_offset, log_start, log_append_time: timestamp });
                 }
-                // the batch in flight will answer this one, too
+                // This is a retry of an in-flight batch and will complete with it.
                 Ok(Admission::Joined) => return drop(ticket.into_completion()),
-                Err(error) => return self.refuse_sequence(ticket, error),
+                Err(error) => return self.reject_sequence(ticket, error),
             }
         } else if header.is_transactional()
-            && let Err(error) = lock(&self.producers).admit_unnumbered(&header, asked)
+            && let Err(error) = lock(&self.producers).admit_unsequenced(&header, verification)
         {
             return ticket.fail(&error);
         }
         self.submit(submit, batch, ticket);
     }
 
-    /// Appends the marker that ends a producer's transaction here. `bumped`: it has a later epoch than the batches (KIP-890).
+    /// Appends a transaction marker. `bumped` means that the marker has a higher producer epoch than the transaction's
+    /// batches (KIP-890).
     ///
     /// # Errors
     /// [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`], [`ReplicationError::NotLeader`]: nothing is appended,
@@ -446,7 +449,7 @@ impl Partition {
         let submit = lock(&self.submit);
         if submit.is_none() {
             drop(submit);
-            return Err(self.refuse());
+            return Err(self.reject());
         }
         lock(&self.producers).admit_marker((producer_id, producer_epoch), marker, bumped)?;
         let batch = marker.into_batch(producer_id, producer_epoch, self.now_ms());
@@ -454,16 +457,16 @@ impl Partition {
         Ok(())
     }
 
-    /// Gives a batch to the core, whose lock `submit` is.
-    fn submit(&self, submit: MutexGuard<'_, Option<Core>>, batch: RecordBatch, ticket: Ticket) {
+    /// Proposes a batch to Raft while holding the `submit` lock.
+    fn submit(&self, submit: MutexGuard<'_, Option<RaftHandle>>, batch: RecordBatch, ticket: Ticket) {
         let Some(core) = &*submit else { return ticket.fail(&ReplicationError::NotLeader) };
         let (ticket, responder) = match ticket.acks() {
             Acks::All => (None, Some(Responder::new(ticket, Ticket::finish_write))),
             Acks::None | Acks::Leader => (Some(ticket), None),
         };
-        // The core's queue is far longer than the node's limit for bytes in flight can fill it, so the first poll
-        // completes. (`unconstrained` switches off tokio's budget for cooperation, which could make it wait.) If it does
-        // not complete, or if the core has ended, ticket and responder are dropped, which fails the append.
+        // The node's in-flight byte limit keeps the Raft queue far from full, so the first poll completes.
+        // (`unconstrained` disables tokio's cooperative budget, which could force a yield.) If it does not, or the Raft
+        // task has exited, dropping the ticket and responder fails the append.
         let submitted = core.client_write_ff(Proposal::Batch { batch, ticket }, responder);
         if !matches!(tokio::task::unconstrained(submitted).now_or_never(), Some(Ok(()))) {
             let core = core.clone();
@@ -472,15 +475,15 @@ impl Partition {
         }
     }
 
-    /// Answers a batch with an error that ends its producer. A leader that was cut off does not know what the producer wrote
-    /// to its successor since, so it first asks its peers whether it still leads.
-    fn refuse_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
+    /// Rejects a batch with an error that is fatal to its producer. Confirms leadership first, because a deposed leader
+    /// does not know what the producer has written to its successor.
+    fn reject_sequence(self: &Arc<Self>, ticket: Ticket, error: ReplicationError) {
         let (is_alone, led) = {
             let marks = lock(&self.marks);
             (marks.alone, marks.leading)
         };
         test_hook! {
-            let is_alone = is_alone || planted::has(Bug::ProducersEndedAlone);
+            let is_alone = is_alone || planted::has(Bug::ProducerErrorWithoutQuorum);
         }
         if is_alone {
             return ticket.fail(&error);
@@ -494,9 +497,6 @@ impl Partition {
     }
 
     /// [`Partition::append`] with [`Acks::All`]; waits for the result.
-    ///
-    /// # Errors
-    /// The error of the append.
     pub async fn append_committed(self: &Arc<Self>, batch: RecordBatch) -> AppendResult {
         let (sender, receiver) = oneshot::channel();
         self.append(batch, Acks::All, Completion::Once(sender));
@@ -519,7 +519,7 @@ impl Partition {
         self.read_within(self.offsets()?, offset, max_bytes, at_least_one, isolation, waiting)
     }
 
-    /// [`Partition::read`] from a replica that another one leads ([`Partition::follower_offsets`]).
+    /// `Partition::read` on a follower, bounded by `Partition::follower_offsets`.
     ///
     /// # Errors
     /// As [`Partition::read`].
@@ -564,7 +564,7 @@ impl Partition {
         }
         let read = match self.log().read(offset, max_bytes, at_least_one, end, waiting) {
             Ok(read) => read,
-            // its files may be missing because the topic was deleted
+            // Prefer the role's error: the files may be missing because the topic was deleted.
             Err(error) => {
                 let ended = self.applied_offsets().err();
                 return Err(ended.unwrap_or_else(|| self.read_failed(error)));
@@ -581,7 +581,7 @@ impl Partition {
             Isolation::ReadUncommitted => None,
         };
         for segment in read.unchecked {
-            self.check_at_rest(segment);
+            self.schedule_segment_check(segment);
         }
         self.check_if_repeated(offset, read.bytes);
         Ok(ReadOutcome {
@@ -594,10 +594,10 @@ impl Partition {
         })
     }
 
-    /// The offsets.
+    /// The leader's current offsets.
     ///
     /// # Errors
-    /// The reason why this replica does not serve, usually [`ReplicationError::NotLeader`].
+    /// This replica is not serving as leader; usually `ReplicationError::NotLeader`.
     pub fn offsets(&self) -> Result<Offsets, ReplicationError> {
         let marks = lock(&self.marks);
         if let Some(error) = marks.role.error() {
@@ -677,7 +677,7 @@ impl Partition {
         if offset <= log_start {
             return Ok(log_start);
         }
-        let Some(core) = self.core() else { return Err(self.refusal()) };
+        let Some(core) = self.core() else { return Err(self.rejection()) };
         self.close_below(offset);
         let written = core.client_write(Proposal::Trim { log_start: offset }).await;
         let log_start = match written.map(|response| response.data) {
@@ -685,52 +685,53 @@ impl Partition {
             Ok(other) => return Err(ReplicationError::Storage(format!("a trim was applied as {other:?}"))),
             Err(_) => {
                 self.check(&core);
-                return Err(self.refusal());
+                return Err(self.rejection());
             }
         };
         self.release().await;
         Ok(log_start)
     }
 
-    /// The damage that readers found since the start.
+    /// Describes the read errors and corruption found since startup, if any.
     pub fn damage(&self) -> Option<String> {
         let unreadable = lock(&self.unreadable);
         (!unreadable.is_empty())
             .then(|| unreadable.values().map(|it| it.reason.as_str()).collect::<Vec<_>>().join("; "))
     }
 
-    /// Bytes in segments.
+    /// The total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
         self.log.load().as_ref().map_or(0, |log| log.size())
     }
 
-    /// How far the log is compacted; `None` where topics keep all records.
+    /// Compaction progress; `None` unless the log cleaner compacts this topic.
     pub fn compacted(&self) -> Option<Compacted> {
         let log = self.open_log()?;
         (log.config().cleanup_policy.compact && !self.is_internal()).then(|| log.compacted())
     }
 
-    /// When the segment with this offset was appended to last, milliseconds since the epoch.
+    /// The time of the last append to the segment containing `offset`, in milliseconds since the epoch.
     pub fn appended_ms(&self, offset: i64) -> i64 {
         self.log.load().as_ref().map_or(0, |log| log.appended_ms(offset))
     }
 
-    /// The log; `None` where it is damaged.
+    /// The log, or `None` if recovery found it corrupt.
     pub(crate) fn open_log(&self) -> Option<Arc<Log>> {
         self.log.load_full()
     }
 
-    /// Whether the directory belongs to this replica; locked by whoever changes files in it beside the flusher.
+    /// Whether the directory still belongs to this replica. Any code other than the flusher must hold this lock while
+    /// changing files in it.
     pub(crate) fn directory_owner(&self) -> &Mutex<bool> {
         &self.owns_directory
     }
 
-    /// Notes that a checkpoint covers all segments below one.
+    /// Records that a checkpoint covers all segments below base offset `segment`.
     pub(crate) fn covered(&self, segment: i64) {
         self.covered.store(segment, Ordering::Release);
     }
 
-    /// No batch below this offset is in the write-ahead log any more.
+    /// Batches below this offset are covered by a checkpoint and are never replayed from the WAL.
     pub(crate) fn covered_upto(&self) -> i64 {
         self.covered.load(Ordering::Acquire)
     }
@@ -755,7 +756,7 @@ impl Partition {
         lock(&self.producers).expire_marker_only();
     }
 
-    /// Whether it keeps state for this producer.
+    /// Whether this replica has state for the producer.
     pub fn knows_producer(&self, producer: i64) -> bool {
         lock(&self.producers).knows(producer)
     }
@@ -772,7 +773,7 @@ impl Partition {
         }
     }
 
-    /// Removes segments that are too old or too many: moves the log start after them by a trim. Returns what was removed.
+    /// Enforces time and size retention by advancing the log start offset. Returns what was removed.
     ///
     /// The age of a segment is measured from the later of its largest record timestamp and its last append. By record
     /// timestamps alone, a topic filled with last year's events would be empty at once.
@@ -786,7 +787,8 @@ impl Partition {
     ) -> Result<Option<Expired>, ReplicationError> {
         let offsets = match self.offsets() {
             Err(ReplicationError::NotLeader) => {
-                // the leader decides what is old, and a trim that was applied before the start may have left segments
+                // Only the leader applies retention. A follower just removes segments left over from a trim applied
+                // before its restart.
                 self.close_below(self.log().log_start());
                 self.release().await;
                 return Ok(None);
@@ -816,10 +818,10 @@ impl Partition {
         Ok(Some(expired))
     }
 
-    /// Waits until this replica serves.
+    /// Waits until this replica is serving as leader.
     ///
     /// # Errors
-    /// The reason why it never will.
+    /// The replica has failed, stopped or been deleted.
     pub(crate) async fn serving(&self) -> Result<(), ReplicationError> {
         let waiter = Arc::new(FetchWaiter::default());
         self.wait(&waiter);
@@ -833,7 +835,7 @@ impl Partition {
         }
     }
 
-    /// Closes the active segment if all its batches are below the new log start, even if no new batch has done so.
+    /// Rolls the active segment if all its batches are below the new log start offset.
     pub(crate) fn close_below(&self, log_start: i64) {
         if self.log().segments().iter().any(|segment| segment.active && segment.end_offset <= log_start) {
             self.log().roll();
@@ -848,35 +850,36 @@ impl Partition {
         }
         let Some((boundary, members)) = self.releasable(&lock(&self.marks)) else { return };
         let Some(core) = self.awake().await else { return };
-        if let Err(error) = self.keep_producers(boundary, None).await {
-            // free space is worth more than to know producers again that were idle until a power cut
-            tracing::debug!(%error, partition = ?self, "the producers' state at the log's start is not durable");
+        if let Err(error) = self.persist_producers(boundary, None).await {
+            // Continue anyway: freeing space matters more than keeping idle producers' state across a power failure.
+            tracing::debug!(%error, partition = ?self, "failed to persist the producer state at the log start");
         }
         {
             let floor = self.log().floor().map_or(0, |floor| floor.index);
             let mut marks = lock(&self.marks);
             marks.boundary = Some((boundary, members));
-            marks.held_up = if floor < marks.unneeded { marks.unneeded } else { 0 };
-            marks.unneeded = boundary.log_id.index;
+            marks.blocked_purge_target = if floor < marks.purge_target { marks.purge_target } else { 0 };
+            marks.purge_target = boundary.log_id.index;
         }
-        // A leader that has to wait for a follower and loses its lead forgets to purge. It frees the segments with the next ones, or
-        // here, once it has rested and so has a new core.
+        // openraft forgets a purge that was waiting for a follower if leadership is lost. The segments are then freed
+        // by the next purge, or by this retry once hibernation has restarted the Raft task.
         if self.snapshot().is_some_and(|snapshot| snapshot.log_id == Some(boundary.log_id)) {
             let _ = core.trigger().purge_log(boundary.log_id.index).await;
         }
-        // If the core stops meanwhile, the next run of retention finds the segments again.
+        // If the Raft task stops meanwhile, the next retention check retries.
         let _ = core.trigger().snapshot().await;
     }
 
-    /// Whether a follower that has the entries up to `last` keeps this log from being purged for longer than one release. It gets a
-    /// snapshot instead of the entries that are no longer needed.
-    pub(crate) fn is_held_up_by(&self, last: u64) -> bool {
-        let held_up = lock(&self.marks).held_up;
-        last < held_up && self.log().floor().is_none_or(|floor| floor.index < held_up)
+    /// Whether a follower whose log ends at `last` has blocked purging since the previous `Partition::release`. Such a
+    /// follower is sent a snapshot instead of the obsolete entries.
+    pub(crate) fn is_purge_blocked_by(&self, last: u64) -> bool {
+        let blocked_purge_target = lock(&self.marks).blocked_purge_target;
+        last < blocked_purge_target
+            && self.log().floor().is_none_or(|floor| floor.index < blocked_purge_target)
     }
 
-    /// The last entry that is no longer needed, if purging it frees a segment: the one before the first segment that has to
-    /// be kept. With it, the group's members as of that entry.
+    /// The purge point, if purging would free a segment: the last entry before the first retained segment, and the Raft
+    /// membership at that entry.
     fn releasable(&self, marks: &Marks) -> Option<(Boundary, Members)> {
         // Read `applied` before the segments. In the other order, a batch could be appended and applied in between, into a
         // segment that was still empty when it was looked at, and the boundary would wrongly be after that batch. In this
@@ -899,7 +902,7 @@ impl Partition {
         Some((Boundary { log_id: LogId { term, index }, next_offset }, members))
     }
 
-    /// The group's members as of an entry that was applied and not purged.
+    /// The Raft membership as of an applied, unpurged entry.
     fn members_at(&self, marks: &Marks, index: u64) -> Option<Members> {
         let is_old = |members: &Members| members.log_id().is_some_and(|set_by| set_by.index <= index);
         if is_old(&marks.membership) {
@@ -910,19 +913,19 @@ impl Partition {
             Ok(Payload::Membership(members)) => Some(Members::new(Some(to_raft(control.log_id)), members)),
             _ => None,
         });
-        // what was purged is in the last snapshot
+        // If the membership entry was purged, the last snapshot has it.
         let before = || marks.snapshot.as_ref().map(|snapshot| snapshot.membership.clone());
         changes.next().or_else(before).filter(is_old)
     }
 
     /// Why the partition does not accept appends at the moment.
-    fn refusal(&self) -> ReplicationError {
+    fn rejection(&self) -> ReplicationError {
         lock(&self.marks).role.error().unwrap_or(ReplicationError::NotLeader)
     }
 }
 
 impl Offsets {
-    /// Where the records end that such a reader sees.
+    /// The end offset visible at this isolation level.
     pub fn visible_to(&self, isolation: Isolation) -> i64 {
         match isolation {
             Isolation::ReadUncommitted => self.high_watermark,
@@ -931,7 +934,7 @@ impl Offsets {
     }
 }
 
-/// Called by the group's storage and state machine, all on the partition's runtime.
+/// Called by the Raft log storage and state machine, on the partition's runtime.
 impl Marks {
     fn new(state: &GroupState, applied: Option<LogId>) -> Self {
         Self {
@@ -949,15 +952,15 @@ impl Marks {
             durable: state.end.last,
             durable_end: state.end.next_offset,
             boundary: None,
-            unneeded: 0,
-            held_up: 0,
+            purge_target: 0,
+            blocked_purge_target: 0,
             snapshot: None,
             producers_saved: 0,
             invariants: Invariants::new(state.vote, applied, applied),
         }
     }
 
-    /// What readers of committed records see ends here.
+    /// The last stable offset, which bounds `read_committed` fetches.
     fn last_stable(&self) -> i64 {
         // the records at the beginning of an open transaction may have been deleted
         self.unstable
@@ -982,8 +985,8 @@ impl Marks {
     }
 }
 
-/// Waits until a core has ended. If it panicked, the only sign is that its metrics are no longer updated.
-pub(crate) async fn ended(core: &Core) {
+/// Waits for a Raft task to exit. After a panic, the only sign is that its metrics channel closes.
+pub(crate) async fn ended(core: &RaftHandle) {
     let mut metrics = core.metrics();
     while metrics.borrow_watched().running_state.is_ok() {
         if metrics.changed().await.is_err() {
@@ -992,7 +995,7 @@ pub(crate) async fn ended(core: &Core) {
     }
 }
 
-/// Saving a vote refuses terms above `i32::MAX`.
+/// Converts a Raft term to a leader epoch. It always fits, because votes with terms above `i32::MAX` are rejected.
 fn epoch_of(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }

@@ -1,15 +1,15 @@
 //! The connections between the nodes of a cluster.
 //!
 //! ```text
-//!  groups ── Transport ──┬─ hurried: votes, heartbeats, questions between nodes ──> TCP ──> answers ── Replicas, Dispatcher
-//!                        └─ bulk: entries and snapshots                          ──> TCP ──>
+//!  Raft groups ── Transport ──┬─ priority: votes, heartbeats, node requests ──> TCP ──> handlers ── Replicas, Node
+//!                             └─ bulk: entries and snapshots                ──> TCP ──>
 //! ```
-//! Each node calls each other one, with one connection for each of the two kinds, so that a large append holds up no
-//! heartbeat. All groups share them. `codec` has the messages, `frame` the greeting and the framing, `link` the
-//! side that asks, `relay` the way around a broken link.
+//! Each node opens two connections to every other node, so that a large append cannot delay a heartbeat. All Raft groups share
+//! them. `codec` defines the messages, `frame` the handshake and framing, `link` the client side, and `relay` the routing around
+//! a broken link.
 //!
-//! Two nodes that greet each other check that they belong together ([`Book::check`]). After that they trust each other:
-//! without TLS ([`net::Sealing`]), any program that can connect to this port can change the cluster's data.
+//! During the handshake, two nodes verify that they belong to the same cluster (`PeerRegistry::check`). After that they trust
+//! each other: without TLS, any program that can connect to the peer port can change the cluster's data.
 //!
 //! `registry` knows the peers and admits their connections. `lost_writes` detects peers that lost acknowledged writes, and
 //! `known_loss` records that this node did. `net` and `resolver` open connections; `probe` identifies the node at an address.
@@ -55,12 +55,14 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::registry::{Book, cannot_return, id_in_use};
+pub(crate) use self::registry::{PeerRegistry, cannot_return, id_in_use};
 use self::{
     codec::Pieces,
-    frame::{APPEND, Hello, Messages, Outgoing, Request, answer_head, hear_hello, say_hello, say_refusal},
+    frame::{
+        APPEND, Hello, Messages, Outgoing, Request, read_hello, response_head, write_hello, write_rejection,
+    },
     link::{Dialer, Link},
-    lost_writes::Promises,
+    lost_writes::LostWriteDetector,
     net::{Net, Stream},
 };
 use crate::{
@@ -74,67 +76,65 @@ use crate::{
     },
 };
 
-/// How long a greeting may take.
-const GREETING: Duration = Duration::from_secs(2);
-/// Most connections that have not greeted yet; a further one closes the oldest.
-const MOST_GREETINGS: usize = 64;
-/// How long a greeting waits for another process with the same node ID to respond.
-const RIVAL_TIMEOUT: Duration = Duration::from_millis(250);
-/// How soon a replica is looked for again whose node is not known.
-const UNKNOWN: Duration = Duration::from_millis(200);
-/// How long a vote, a heartbeat or a question to another node may take.
-const SHORT: Duration = Duration::from_millis(1000);
-/// How long a node may take to write entries.
-const LONG: Duration = Duration::from_secs(10);
-/// How long a node may take to install a snapshot.
-const LONGEST: Duration = Duration::from_secs(60);
-/// How long an answer of the metadata's leader may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-/// How soon something that could not be done yet is tried again.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of pending handshakes. Beyond it, the oldest connection is closed.
+const MAX_PENDING_HANDSHAKES: usize = 64;
+/// How long a handshake probes for another process with the same node ID.
+const DUPLICATE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Retry interval for a replica whose node is unknown.
+const UNKNOWN_REPLICA_BACKOFF: Duration = Duration::from_millis(200);
+/// Timeout for votes, heartbeats and other small requests.
+const CONTROL_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Timeout for appending entries.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for installing a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for requests to the controller.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const RETRY: Duration = Duration::from_millis(50);
 
-/// What a request asks for, if it is not [`APPEND`].
+/// Raft request kinds other than `APPEND`.
 const VOTE: u8 = 2;
 const PRE_VOTE: u8 = 3;
 const SNAPSHOT: u8 = 4;
-const HAND_OVER: u8 = 5;
+const TRANSFER_LEADER: u8 = 5;
 
-/// A question to another node rather than to one of its replicas.
+/// A request addressed to a node rather than to one of its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Question {
-    /// Are you there? Have your leaders changed?
-    Pulse,
-    /// Which replicas lead there?
+pub(crate) enum NodeRequest {
+    /// Requests a heartbeat, which includes the leadership change counter.
+    NodeHeartbeat,
+    /// Lists the node's leader replicas.
     Leaders,
-    /// To the leader of the metadata: here is a node that starts.
+    /// To the controller: registers a starting node.
     Register,
-    /// To the leader of the metadata: producer ids for this node.
+    /// To the controller: allocates a block of producer IDs.
     ProducerIds,
-    /// To the leader of the metadata: a request of a client.
+    /// A forwarded client request.
     Client,
-    /// Lead this partition: its leader could not hand over.
+    /// Asks a replica to start an election after a leadership transfer timed out.
     TakeOver,
-    /// To the leader of the metadata: these replicas have moved.
+    /// To the controller: reports completed reassignments.
     Settled,
-    /// To the leader of a partition: have another node lead it.
+    /// To a partition leader: transfers leadership to another node.
     MoveLeader,
-    /// To the leader of the metadata: these replicas are damaged.
+    /// To the controller: requests replacement of corrupt replicas.
     Renew,
-    /// How full is your disk, and what do these replicas hold?
+    /// Requests disk usage and replica statistics.
     Survey,
-    /// To the leader of the metadata: this node lost what it had promised.
+    /// To the controller: requests new replicas for a node that lost acknowledged writes.
     Rejoin,
     /// To the controller: the offset up to which the metadata is committed, confirmed by a quorum.
     ReadIndex,
-    /// Where do the logs of these replicas end, and who votes in their groups?
+    /// Requests the log ends and voter sets of the given replicas.
     LogEnds,
     /// From the controller: these replicas have won unclean elections.
     LeadAlone,
 }
 
-impl Question {
+impl NodeRequest {
     const ALL: [Self; 14] = [
-        Self::Pulse,
+        Self::NodeHeartbeat,
         Self::Leaders,
         Self::Register,
         Self::ProducerIds,
@@ -159,33 +159,33 @@ impl Question {
     }
 }
 
-/// Why another node did not answer.
+/// Why a peer request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
-    /// It cannot be reached or cannot answer at the moment.
+    /// The peer is unreachable or temporarily unable to respond.
     #[error("{0}")]
     Unreachable(String),
-    /// Its machine says that no such process runs.
-    #[error("it does not run")]
+    /// The connection was refused, so the peer's process is not running.
+    #[error("it is not running")]
     Down,
-    /// It will never accept this.
+    /// The peer rejected the request permanently.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
-/// The result of a request, as its answer has it.
+/// A response's status code.
 #[derive(Clone, Copy)]
 enum Status {
     Done = 0,
     Failed = 1,
-    Refused = 2,
+    Rejected = 2,
 }
 
 impl Status {
     fn of(status: u8) -> Self {
         match status {
             0 => Self::Done,
-            2 => Self::Refused,
+            2 => Self::Rejected,
             _ => Self::Failed,
         }
     }
@@ -194,7 +194,7 @@ impl Status {
 /// Both connections to one node.
 #[derive(Debug)]
 struct Links {
-    hurried: Link,
+    priority: Link,
     bulk: Link,
     /// The address of the node that relays both connections, unless they are direct.
     relay: watch::Sender<Option<Arc<str>>>,
@@ -207,7 +207,7 @@ pub(crate) fn unreachable(error: impl fmt::Display) -> Failure {
 /// The calls from the peer connections into the components above them, which this module must not import.
 pub(crate) trait RequestHandler: Send + Sync {
     /// Handles a request that is not addressed to a Raft group.
-    fn handle(&self, question: Question, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
+    fn handle(&self, question: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>>;
 
     fn is_alive(&self, node: i32) -> bool;
 
@@ -217,8 +217,8 @@ pub(crate) trait RequestHandler: Send + Sync {
 
 /// The transport over TCP.
 pub(crate) struct Wire {
-    pub(crate) book: Arc<Book>,
-    /// The number of this node's run.
+    pub(crate) book: Arc<PeerRegistry>,
+    /// Identifies this run of the node's process.
     run: u64,
     net: Arc<dyn Net>,
     links: Mutex<HashMap<Arc<str>, Arc<Links>>>,
@@ -242,17 +242,17 @@ impl fmt::Debug for Wire {
 }
 
 impl Wire {
-    /// The transport of a node that is `own`.
+    /// Creates the transport. `own` is this node's handshake message.
     pub(crate) fn new(
         own: Hello,
         pinned_cluster: Option<String>,
-        promises: Promises,
+        promises: LostWriteDetector,
         net: Arc<dyn Net>,
         runtime: tokio::runtime::Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             run: own.run.map_or(0, |run| run.id),
-            book: Arc::new(Book::new(own, pinned_cluster, promises)),
+            book: Arc::new(PeerRegistry::new(own, pinned_cluster, promises)),
             net,
             links: Mutex::default(),
             runtime,
@@ -267,32 +267,32 @@ impl Wire {
         })
     }
 
-    /// Notes where the founders of the cluster are, whose replicas of the metadata are numbered in their order.
-    pub(crate) fn expect_founders(&self) {
-        for (replica, address) in (1..).map(ReplicaId).zip(self.book.own().founders) {
+    /// Records the initial voters' addresses. Their metadata replica IDs follow the order of the list.
+    pub(crate) fn register_initial_voters(&self) {
+        for (replica, address) in (1..).map(ReplicaId).zip(self.book.own().initial_voters) {
             self.book.expect(replica, &address);
         }
     }
 
-    /// Answers other nodes from now on.
+    /// Starts accepting peer connections.
     pub(crate) fn listen(self: &Arc<Self>, replicas: &Arc<Replicas>) {
         let _ = self.replicas.set(Arc::downgrade(replicas));
         let listening = self.runtime.spawn(Arc::clone(self).accept()).abort_handle();
         *lock(&self.listening) = Some(listening);
     }
 
-    /// Answers questions to the node, too.
-    pub(crate) fn answer_for(&self, node: Weak<dyn RequestHandler>) {
+    /// Starts handling node-level requests in addition to Raft requests.
+    pub(crate) fn attach_node(&self, node: Weak<dyn RequestHandler>) {
         let _ = self.node.set(node);
     }
 
     /// Handles a request that this node addresses to itself, without a connection.
-    pub(crate) async fn ask_locally(&self, question: Question, body: Bytes) -> Result<Bytes, Failure> {
+    pub(crate) async fn ask_locally(&self, question: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
         let node = self.node.get().and_then(Weak::upgrade).ok_or(Failure::Down)?;
         node.handle(question, body).await
     }
 
-    /// Ends all connections, and makes no new ones.
+    /// Closes all connections and prevents new ones.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
         if let Some(listening) = lock(&self.listening).take() {
@@ -302,9 +302,9 @@ impl Wire {
         lock(&self.links).clear();
     }
 
-    /// Changes what this node tells about itself, and makes new connections, so that the others judge it anew.
-    pub(crate) fn greet_anew(&self, change: impl FnOnce(&mut Hello)) {
-        self.book.tell_anew(change);
+    /// Updates this node's handshake message and reconnects, so that peers validate it again.
+    pub(crate) fn update_hello_and_reconnect(&self, change: impl FnOnce(&mut Hello)) {
+        self.book.reset_hello(change);
         lock(&self.links).clear();
     }
 
@@ -313,30 +313,30 @@ impl Wire {
     }
 
     async fn accept(self: Arc<Self>) {
-        // dropped with this task, which ends all of them
+        // Dropping the set with this task closes all connections.
         let mut connections = JoinSet::new();
-        // those whose greetings have not ended, the oldest first
-        let mut greeting = std::collections::VecDeque::<(tokio::task::AbortHandle, Weak<()>)>::new();
+        // Connections with pending handshakes, oldest first.
+        let mut handshake = std::collections::VecDeque::<(tokio::task::AbortHandle, Weak<()>)>::new();
         loop {
             tokio::select! {
                 accepted = self.net.accept() => match accepted {
                     Ok(stream) => {
-                        greeting.retain(|(_, greets)| greets.strong_count() > 0);
-                        if greeting.len() >= MOST_GREETINGS && let Some((oldest, _)) = greeting.pop_front() {
+                        handshake.retain(|(_, handshake_guard)| handshake_guard.strong_count() > 0);
+                        if handshake.len() >= MAX_PENDING_HANDSHAKES && let Some((oldest, _)) = handshake.pop_front() {
                             oldest.abort();
                             tokio::task::yield_now().await;
                         }
-                        let (wire, greets) = (Arc::clone(&self), Arc::new(()));
-                        let watched = Arc::downgrade(&greets);
+                        let (wire, handshake_guard) = (Arc::clone(&self), Arc::new(()));
+                        let watched = Arc::downgrade(&handshake_guard);
                         let connection = connections.spawn(async move {
-                            if let Err(error) = wire.serve(stream, greets).await {
-                                tracing::info!("connection of another node ended: {error}");
+                            if let Err(error) = wire.serve(stream, handshake_guard).await {
+                                tracing::info!("peer connection closed: {error}");
                             }
                         });
-                        greeting.push_back((connection, watched));
+                        handshake.push_back((connection, watched));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "could not accept a connection of another node");
+                        tracing::warn!(%error, "failed to accept a peer connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 },
@@ -345,36 +345,36 @@ impl Wire {
         }
     }
 
-    /// `greets` is dropped when the greeting has ended.
-    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, greets: Arc<()>) -> io::Result<()> {
-        if let Some(sealing) = self.net.sealing() {
-            stream = timeout(GREETING, sealing.answer(stream)).await??;
+    /// Serves one peer connection. Drops `handshake_guard` when the handshake is complete.
+    async fn serve(self: Arc<Self>, mut stream: Box<dyn Stream>, handshake_guard: Arc<()>) -> io::Result<()> {
+        if let Some(encryption) = self.net.encryption() {
+            stream = timeout(HANDSHAKE_TIMEOUT, encryption.respond(stream)).await??;
         }
-        let greeting = async {
-            let other = hear_hello(&mut stream).await?;
-            if other.node == probe::NOBODY {
-                say_hello(&mut stream, &self.book.own()).await?;
-                return Err(io::Error::other("it only asked who listens here"));
+        let handshake = async {
+            let other = read_hello(&mut stream).await?;
+            if other.node == probe::PROBE_NODE_ID {
+                write_hello(&mut stream, &self.book.own()).await?;
+                return Err(io::Error::other("the connection was only an identity probe"));
             }
             let loss = self.book.loss(&other).filter(|_| other.is_suspect != Some(true));
             let is_gone = self.book.is_gone(&other) && !self.book.is_foreign(&other);
-            let stranger = match self.book.check(&other) {
-                Ok(()) => self.rival_of(&other).await,
-                Err(refusal) => Some(refusal),
+            let identity_error = match self.book.check(&other) {
+                Ok(()) => self.check_duplicate_id(&other).await,
+                Err(rejection) => Some(rejection),
             };
-            let lost = u64::from(loss.is_some() && stranger.is_none());
+            let lost = u64::from(loss.is_some() && identity_error.is_none());
             let relay_to = other.relay_to.clone().filter(|to| self.book.node_at(to).is_some());
-            say_hello(&mut stream, &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.book.own() })
+            write_hello(&mut stream, &Hello { lost, is_gone, relay_to: relay_to.clone(), ..self.book.own() })
                 .await?;
-            let refusal = stranger.or(loss).unwrap_or_default();
-            say_refusal(&mut stream, &refusal).await?;
-            match refusal.is_empty() {
+            let rejection = identity_error.or(loss).unwrap_or_default();
+            write_rejection(&mut stream, &rejection).await?;
+            match rejection.is_empty() {
                 true => Ok(Hello { relay_to, ..other }),
-                false => Err(io::Error::other(refusal)),
+                false => Err(io::Error::other(rejection)),
             }
         };
-        let other = timeout(GREETING, greeting).await??;
-        drop(greets);
+        let other = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        drop(handshake_guard);
         if let Some(address) = &other.relay_to {
             return self.relay(stream, address).await;
         }
@@ -382,17 +382,17 @@ impl Wire {
         if !is_suspect && !is_claimant {
             self.book.met(other.clone());
         }
-        let is_allowed = move |kind| match Question::of(kind) {
-            Some(Question::Rejoin) => true,
-            Some(Question::Pulse | Question::Register) => !is_suspect,
+        let is_allowed = move |kind| match NodeRequest::of(kind) {
+            Some(NodeRequest::Rejoin) => true,
+            Some(NodeRequest::NodeHeartbeat | NodeRequest::Register) => !is_suspect,
             _ => !is_suspect && !is_claimant,
         };
         let (mut from, mut to) = tokio::io::split(stream);
-        let (answered, mut answers) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
+        let (responded, mut responses) = mpsc::unbounded_channel::<(u64, Result<Pieces, Failure>)>();
         let receive = async {
             let mut messages = Messages::default();
             while let Some(message) = messages.next(&mut from).await? {
-                // it connects again, and is judged anew
+                // Close the connection, so that the peer reconnects and is validated again.
                 if self.book.is_gone(&other) || self.book.is_claimant(&other) != is_claimant {
                     return Err(io::Error::other(format!(
                         "the registration of node {} has changed",
@@ -400,32 +400,32 @@ impl Wire {
                     )));
                 }
                 let request = Request::decode(message)?;
-                let (wire, answered) = (Arc::clone(&self), answered.clone());
-                // it goes on even if the connection ends
+                let (wire, responded) = (Arc::clone(&self), responded.clone());
+                // Spawn, so that the request completes even if the connection closes.
                 tokio::spawn(async move {
                     let number = request.number;
-                    let answer = match is_allowed(request.kind) {
-                        true => wire.answer(request).await,
+                    let response = match is_allowed(request.kind) {
+                        true => wire.respond(request).await,
                         false => Err(Failure::Unreachable(
                             "the controller has not admitted this node yet".to_owned(),
                         )),
                     };
-                    let _ = answered.send((number, answer));
+                    let _ = responded.send((number, response));
                 });
             }
             Ok(())
         };
         let send = async {
             let mut batch = Vec::new();
-            while answers.recv_many(&mut batch, 64).await > 0 {
+            while responses.recv_many(&mut batch, 64).await > 0 {
                 let mut outgoing = Outgoing::default();
-                for (number, answer) in batch.drain(..) {
-                    let (status, body) = match answer {
+                for (number, response) in batch.drain(..) {
+                    let (status, body) = match response {
                         Ok(body) => (Status::Done, body),
-                        Err(Failure::Refused(reason)) => (Status::Refused, vec![reason.into()]),
+                        Err(Failure::Rejected(reason)) => (Status::Rejected, vec![reason.into()]),
                         Err(failure) => (Status::Failed, vec![failure.to_string().into()]),
                     };
-                    outgoing.push(answer_head(status as u8, number, &body)?);
+                    outgoing.push(response_head(status as u8, number, &body)?);
                     outgoing.extend(body);
                 }
                 to.write_all_buf(&mut outgoing).await?;
@@ -439,31 +439,35 @@ impl Wire {
         }
     }
 
-    /// Why a node is rejected if another process with its ID responds.
-    async fn rival_of(&self, other: &Hello) -> Option<String> {
+    /// Returns a rejection message if another live process has the connecting node's ID.
+    async fn check_duplicate_id(&self, other: &Hello) -> Option<String> {
         let is_heard = self.node.get()?.upgrade()?.is_alive(other.node);
         let address = self
             .book
             .address_of_node(other.node)
             .filter(|_| is_heard && !self.book.promises.is_last_run(other))?;
-        let heartbeat = self.ask(&address, Question::Pulse, Bytes::new(), RIVAL_TIMEOUT).await.ok()?;
-        // after a restart, this has reached the caller itself
-        let is_rival = other.run.is_some() && !heartbeat.is_empty() && !self.book.promises.is_last_run(other);
-        is_rival.then(|| id_in_use(other.node, &address))
+        let heartbeat = self
+            .ask(&address, NodeRequest::NodeHeartbeat, Bytes::new(), DUPLICATE_PROBE_TIMEOUT)
+            .await
+            .ok()?;
+        // After an ordinary restart, the probe reaches the connecting process itself, which is no duplicate.
+        let is_duplicate =
+            other.run.is_some() && !heartbeat.is_empty() && !self.book.promises.is_last_run(other);
+        is_duplicate.then(|| id_in_use(other.node, &address))
     }
 
-    /// Rare requests are boxed, so that the task of each append is small.
-    async fn answer(&self, request: Request) -> Result<Pieces, Failure> {
+    /// Handles a peer request. The futures of rare requests are boxed to keep each append's task small.
+    async fn respond(&self, request: Request) -> Result<Pieces, Failure> {
         let Request { kind, replica, body, .. } = request;
         let malformed = |error: io::Error| Failure::Unreachable(format!("a malformed request: {error}"));
-        if let Some(question) = Question::of(kind) {
-            if question == Question::Pulse {
-                self.note_promise(&mut body.clone());
+        if let Some(question) = NodeRequest::of(kind) {
+            if question == NodeRequest::NodeHeartbeat {
+                self.record_durable_position(&mut body.clone());
             }
             return match self.node.get().and_then(Weak::upgrade) {
-                Some(node) => node.handle(question, body).await.map(|answer| vec![answer]),
-                // it is there, and leads nothing yet
-                None if question == Question::Pulse => Ok(Vec::new()),
+                Some(node) => node.handle(question, body).await.map(|response| vec![response]),
+                // A starting node responds with an empty heartbeat.
+                None if question == NodeRequest::NodeHeartbeat => Ok(Vec::new()),
                 None => Err(Failure::Unreachable("this node is starting".to_owned())),
             };
         }
@@ -477,7 +481,7 @@ impl Wire {
                 false => Ok(()),
             }
         };
-        let mut answer = match kind {
+        let mut response = match kind {
             APPEND => {
                 let request = codec::get_append(body).map_err(malformed)?;
                 check_sender(&request.vote)?;
@@ -499,15 +503,16 @@ impl Wire {
             }
             VOTE | PRE_VOTE => {
                 let request = codec::get_vote_request(body).map_err(malformed)?;
-                // a pre-vote names the last leader, and changes nothing
+                // Skip the check for a pre-vote: it carries the last leader's ID rather than the sender's, and changes
+                // no state.
                 if kind == VOTE {
                     check_sender(&request.vote)?;
                 }
                 let voted = Box::pin(replicas.vote(replica, request, kind == PRE_VOTE)).await;
                 voted.map(|it| codec::put_voted(&it)).map_err(unreachable)
             }
-            HAND_OVER => {
-                let request = codec::get_hand_over(body).map_err(malformed)?;
+            TRANSFER_LEADER => {
+                let request = codec::get_transfer_leader(body).map_err(malformed)?;
                 check_sender(request.from_leader())?;
                 Box::pin(replicas.hand_over(replica, request)).await.map(|()| Vec::new()).map_err(unreachable)
             }
@@ -517,23 +522,23 @@ impl Wire {
                 let installed = Box::pin(replicas.install(replica, vote, snapshot)).await;
                 installed.map(|it| codec::put_installed(&it)).map_err(unreachable)
             }
-            kind => Err(Failure::Unreachable(format!("this node knows no request of kind {kind}"))),
+            kind => Err(Failure::Unreachable(format!("unsupported request kind {kind}"))),
         }?;
-        // what the answer promises is in this round or an earlier one
-        answer.push(self.promise(&replicas));
-        Ok(answer)
+        // Attach the last durable WAL round, which covers everything that this response acknowledges.
+        response.push(self.durable_position(&replicas));
+        Ok(response)
     }
 
-    /// This node's run and its last durable round (`lost_writes`).
-    pub(crate) fn promise(&self, replicas: &Replicas) -> Bytes {
-        let mut promise = BytesMut::with_capacity(16);
-        promise.put_u64(self.run);
-        promise.put_u64(replicas.durable_round());
-        promise.freeze()
+    /// Encodes this node's run ID and last durable WAL round, which peers use to detect lost writes.
+    pub(crate) fn durable_position(&self, replicas: &Replicas) -> Bytes {
+        let mut durable_position = BytesMut::with_capacity(16);
+        durable_position.put_u64(self.run);
+        durable_position.put_u64(replicas.durable_round());
+        durable_position.freeze()
     }
 
-    fn note_promise(&self, bytes: &mut Bytes) {
-        // older versions send none
+    fn record_durable_position(&self, bytes: &mut Bytes) {
+        // Older versions omit these fields.
         if let (Ok(run), Ok(round)) = (bytes.try_get_u64(), bytes.try_get_u64()) {
             self.book.promises.heard(run, round);
         }
@@ -544,16 +549,19 @@ impl Wire {
         if self.is_stopped() {
             return Err(Failure::Unreachable("this node is stopping".to_owned()));
         }
-        if self.book.is_shunned(address) {
-            return Err(Failure::Unreachable("it is an address from before the cluster moved".to_owned()));
+        if self.book.is_address_blocked(address) {
+            return Err(Failure::Unreachable(
+                "the address predates the cluster's move to new addresses".to_owned(),
+            ));
         }
-        // a link's task ends early only in a panic
-        if let Some(links) = links.get(address).filter(|it| it.hurried.is_running() && it.bulk.is_running()) {
+        // Recreate the links if one of their tasks has panicked.
+        if let Some(links) = links.get(address).filter(|it| it.priority.is_running() && it.bulk.is_running())
+        {
             return Ok(Arc::clone(links));
         }
         let (relay, silenced) = (watch::Sender::default(), Arc::default());
         let new = || Link::new(self.dialer(address), relay.subscribe(), Arc::clone(&silenced), &self.runtime);
-        let new = Arc::new(Links { hurried: new(), bulk: new(), relay });
+        let new = Arc::new(Links { priority: new(), bulk: new(), relay });
         links.insert(Arc::clone(address), Arc::clone(&new));
         Ok(new)
     }
@@ -562,11 +570,11 @@ impl Wire {
     pub(crate) fn unreachable_addresses(&self) -> Vec<String> {
         let others = self.book.others();
         let links = lock(&self.links);
-        let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.hurried.is_down());
+        let is_down = |address: &&Arc<str>| links.get(*address).is_some_and(|it| it.priority.is_down());
         others.iter().filter(is_down).map(ToString::to_string).collect()
     }
 
-    /// Whether entries for a node wait for bandwidth.
+    /// Whether replication to a node is limited by bandwidth.
     pub(crate) fn is_congested(&self, node: i32) -> bool {
         let Some(address) = self.book.address_of_node(node) else { return false };
         lock(&self.links).get(&address).is_some_and(|links| links.bulk.is_congested())
@@ -576,39 +584,39 @@ impl Wire {
         Dialer { address: Arc::clone(address), book: Arc::clone(&self.book), net: Arc::clone(&self.net) }
     }
 
-    /// Asks the node at an address.
+    /// Sends a request to the node at `address`.
     pub(crate) async fn ask(
         &self,
         address: &Arc<str>,
-        question: Question,
+        question: NodeRequest,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, Failure> {
         let links = self.links(address)?;
-        let link = if question == Question::Client { &links.bulk } else { &links.hurried };
-        link.ask(question.kind(), ReplicaId(0), vec![body], patience).await
+        let link = if question == NodeRequest::Client { &links.bulk } else { &links.priority };
+        link.ask(question.kind(), ReplicaId(0), vec![body], timeout).await
     }
 
-    /// Asks a replica, and reads its answer.
-    async fn ask_replica<T>(
+    /// Sends a Raft request to a replica and decodes the response.
+    async fn request_replica<T>(
         &self,
         target: Target,
         kind: u8,
         body: io::Result<Pieces>,
-        patience: Duration,
+        timeout: Duration,
         read: fn(&mut Bytes) -> io::Result<T>,
     ) -> Result<T, Unreachable<TypeConfig>> {
         let unreachable = |error: String| Unreachable::new(&AnyError::error(error));
         let body = body.map_err(|error| unreachable(error.to_string()))?;
         let address = self.book.address_of(target);
         let address = address
-            .ok_or_else(|| unreachable(format!("it is not known where replica {} is", target.replica)))?;
+            .ok_or_else(|| unreachable(format!("the address of replica {} is unknown", target.replica)))?;
         let links = self.links(&address).map_err(|failure| unreachable(failure.to_string()))?;
-        let link = if patience == SHORT { &links.hurried } else { &links.bulk };
-        let answer = link.ask(kind, target.replica, body, patience).await;
-        let mut answer = answer.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
-        let read = read(&mut answer).map_err(|error| unreachable(format!("{address}: {error}")))?;
-        self.note_promise(&mut answer);
+        let link = if timeout == CONTROL_TIMEOUT { &links.priority } else { &links.bulk };
+        let response = link.ask(kind, target.replica, body, timeout).await;
+        let mut response = response.map_err(|failure| unreachable(format!("{address}: {failure}")))?;
+        let read = read(&mut response).map_err(|error| unreachable(format!("{address}: {error}")))?;
+        self.record_durable_position(&mut response);
         Ok(read)
     }
 }
@@ -620,8 +628,8 @@ impl Transport for Wire {
 
     fn absence(&self, peer: Target) -> Option<BoxFuture<'static, ()>> {
         match self.book.address_of(peer).and_then(|address| self.links(&address).ok()) {
-            Some(links) => links.hurried.is_down().then(|| links.hurried.reached().boxed()),
-            None => Some(tokio::time::sleep(UNKNOWN).boxed()),
+            Some(links) => links.priority.is_down().then(|| links.priority.reached().boxed()),
+            None => Some(tokio::time::sleep(UNKNOWN_REPLICA_BACKOFF).boxed()),
         }
     }
 
@@ -630,9 +638,9 @@ impl Transport for Wire {
         peer: Target,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
-        let patience = if request.entries.is_empty() { SHORT } else { LONG };
+        let timeout = if request.entries.is_empty() { CONTROL_TIMEOUT } else { APPEND_TIMEOUT };
         let body = codec::put_append(request);
-        self.ask_replica(peer, APPEND, body, patience, codec::get_appended).boxed()
+        self.request_replica(peer, APPEND, body, timeout, codec::get_appended).boxed()
     }
 
     fn vote(
@@ -641,7 +649,8 @@ impl Transport for Wire {
         mut request: VoteRequest<TypeConfig>,
         before: bool,
     ) -> Answer<'_, VoteResponse<TypeConfig>> {
-        // only `elections` lets these groups elect, after it found that nobody leads: no lease may stand in the way
+        // Bypass the leader lease for data partitions: their elections start only after node heartbeats have shown that
+        // there is no leader.
         request.leadership_transfer |= peer.topic != METADATA_TOPIC_ID;
         let kind = if before { PRE_VOTE } else { VOTE };
         let body = codec::put_vote_request(&request);
@@ -651,14 +660,14 @@ impl Transport for Wire {
                     tokio::time::sleep(Duration::from_millis(120)).await;
                 }
             }
-            self.ask_replica(peer, kind, Ok(body), SHORT, codec::get_voted).await
+            self.request_replica(peer, kind, Ok(body), CONTROL_TIMEOUT, codec::get_voted).await
         }
         .boxed()
     }
 
     fn hand_over(&self, peer: Target, request: TransferLeaderRequest<TypeConfig>) -> Answer<'_, ()> {
-        let body = codec::put_hand_over(&request);
-        self.ask_replica(peer, HAND_OVER, Ok(body), SHORT, |_| Ok(())).boxed()
+        let body = codec::put_transfer_leader(&request);
+        self.request_replica(peer, TRANSFER_LEADER, Ok(body), CONTROL_TIMEOUT, |_| Ok(())).boxed()
     }
 
     fn snapshot(
@@ -668,6 +677,6 @@ impl Transport for Wire {
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> Answer<'_, SnapshotResponse<TypeConfig>> {
         let body = codec::put_snapshot(&vote, snapshot);
-        self.ask_replica(peer, SNAPSHOT, Ok(body), LONGEST, codec::get_installed).boxed()
+        self.request_replica(peer, SNAPSHOT, Ok(body), SNAPSHOT_TIMEOUT, codec::get_installed).boxed()
     }
 }

@@ -1,11 +1,11 @@
-//! `alluvium recover`: makes a stopped node serve again after the majority of its cluster is lost for good.
+//! `alluvium recover`: brings a stopped node back into service after a majority of its cluster is permanently lost.
 //!
 //! ```text
 //!  first survivor    becomes the metadata's only voter -> fences the lost nodes and drops their replicas -> becomes the only voter of each
 //!                    partition that no other survivor has
 //!  other survivors   keep their partitions. Their next start sets their metadata aside, once the first has accepted them
 //! ```
-//! A file in the data directory keeps a server from starting between these steps. Each step can be repeated. The file lists the partitions
+//! A marker file keeps the server from starting between these steps. Each step is idempotent. The file lists the partitions
 //! that start empty, because the metadata no longer shows that when the command is repeated.
 
 use std::{
@@ -23,26 +23,28 @@ use log_store::{
 use uuid::Uuid;
 
 use crate::{
-    NodeOptions, ReplicationError, Sealing,
+    NodeOptions, PeerEncryption, ReplicationError,
     context::NodeContext,
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataImage, MetadataRecord, PeerInfo, TopicInfo},
     node::Unopened,
-    peers::{known_loss, lost_writes::former_life, probe::probe},
+    peers::{known_loss, lost_writes::former_incarnation, probe::probe},
 };
 
-/// How many replica IDs and producer IDs are skipped. The lost nodes may have given out some that the survivor never heard of.
+/// How many replica IDs and producer IDs to skip, because the lost nodes may have allocated some that the survivor does
+/// not know about.
 const SKIPPED_IDS: u32 = 1 << 24;
-/// The same for replicas of the metadata, of which each node that joins takes one.
+/// How many metadata replica IDs to skip. Each joining node uses one.
 const SKIPPED_METADATA_REPLICAS: u64 = 1 << 10;
-/// Stands for the lost nodes that the survivor never heard of. Its [`Gone`] fences every unregistered directory with a lower replica ID.
+/// A placeholder directory ID for lost nodes that the survivor does not know about. Its `Gone` record fences every
+/// unregistered directory with a lower metadata replica ID.
 pub(crate) const UNKNOWN_DIRECTORIES: Uuid = Uuid::max();
 
-/// What the operator asks for.
+/// The options of `alluvium recover`.
 #[derive(Clone, Debug, Default)]
 pub struct Recovery {
-    /// The nodes that stay, the one whose metadata counts first. Empty: only this one.
+    /// The surviving nodes; the first one's metadata is kept. Empty means only this node.
     pub survivors: Vec<i32>,
-    /// The ID of the new cluster that they become.
+    /// If set, the survivors form a new cluster with this ID.
     pub new_cluster: Option<String>,
 }
 
@@ -51,14 +53,14 @@ pub fn new_cluster_id(entropy: impl Fn() -> u64) -> String {
     kafka_uuid(Uuid::from_u128(u128::from(entropy()) << 64 | u128::from(entropy())))
 }
 
-/// What becomes of a partition.
+/// A partition's state after recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// This node serves it; lost replicas may have had later records.
+    /// This node serves the partition. Lost replicas may have had later records.
     Served,
-    /// This node serves it, and had a replica in every majority.
+    /// This node serves the partition and was part of every majority, so it has all committed records.
     Complete,
-    /// Other survivors have replicas, and are a majority.
+    /// The surviving replicas still form a majority.
     KeepsMajority,
     /// Other survivors have replicas, and an unclean election has to choose one.
     NeedsElection,
@@ -71,33 +73,30 @@ pub enum Outcome {
 /// One partition in a [`Report`].
 #[derive(Clone, Debug)]
 pub struct PartitionReport {
-    /// The topic's name.
     pub topic: Arc<str>,
-    /// The partition's index.
     pub partition: i32,
     /// The offset after the last record on this node, if it has a replica.
     pub end_offset: Option<i64>,
-    /// What becomes of it.
     pub outcome: Outcome,
 }
 
 /// What a recovery has done.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The metadata before it.
+    /// The metadata before the recovery.
     before: Arc<MetadataImage>,
-    /// The nodes of the metadata's voters before it; `None` for a voter that is not registered.
+    /// The metadata voters' node IDs before the recovery; `None` for an unregistered voter.
     voters: Vec<Option<i32>>,
     node: i32,
-    /// The last entry of this node's metadata before it.
+    /// The last entry in the local metadata log before the recovery.
     pub metadata_end: Option<LogId>,
-    /// Why this node lacks records or votes that it had acknowledged, if it was told so and has not rejoined since.
+    /// A peer's report that this node lost acknowledged records or votes, unless it has rejoined since.
     pub known_loss: Option<String>,
-    /// The cluster's ID afterwards.
+    /// The cluster ID after the recovery.
     pub cluster_id: String,
-    /// Whether that ID is new.
+    /// Whether the cluster ID was changed.
     pub is_new_cluster: bool,
-    /// The nodes that cannot come back.
+    /// The nodes that were fenced and cannot rejoin.
     pub lost: Vec<i32>,
     /// Empty on all survivors but the first.
     pub partitions: Vec<PartitionReport>,
@@ -109,16 +108,17 @@ impl Report {
     /// Checks that no other node of the old cluster runs. Returns a warning for each address where that is not certain.
     ///
     /// # Errors
-    /// Nodes respond.
+    /// Another node of the cluster is running.
     pub async fn check_others_are_down(
         &self,
-        sealing: Option<Arc<dyn Sealing>>,
+        encryption: Option<Arc<dyn PeerEncryption>>,
     ) -> Result<Vec<String>, ReplicationError> {
         let image = &self.before;
         let others =
             image.brokers.keys().filter(|node| **node != self.node).filter_map(|node| image.peer(*node));
-        let probes = others.map(|peer| probe(&peer.address, sealing.clone()).map(move |hello| (peer, hello)));
-        // by node: whether it votes, which it does not while it waits to rejoin
+        let probes =
+            others.map(|peer| probe(&peer.address, encryption.clone()).map(move |hello| (peer, hello)));
+        // Maps each running node to whether it can vote; a node that is waiting to rejoin cannot.
         let (mut running, mut warnings) = (BTreeMap::new(), Vec::new());
         for (peer, hello) in join_all(probes).await {
             match hello {
@@ -145,7 +145,7 @@ impl Report {
             }
             false => "stop them, and name every node that stays with --survivors",
         };
-        Err(ReplicationError::Refused(format!(
+        Err(ReplicationError::Rejected(format!(
             "other nodes of cluster {} respond ({}): {advice}",
             image.cluster_id,
             running.keys().map(i32::to_string).collect::<Vec<_>>().join(", ")
@@ -172,7 +172,7 @@ pub(crate) fn remove(options: &NodeOptions, name: &str) -> Result<(), LogStoreEr
     disk.sync_dir(&options.data_dir).map_err(LogStoreError::io("sync", &options.data_dir))
 }
 
-/// Recovers the data directory of a stopped node. On a disk that keeps no write, this is a preview.
+/// Recovers a stopped node's data directory. With a `Disk` that does not persist writes, this is a dry run.
 ///
 /// # Errors
 /// The directory is in use or cannot be opened, or the request does not fit its cluster.
@@ -212,24 +212,25 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         false => !has_metadata || is_superseded(&options),
     };
     let unknown = survivors.iter().find(|it| !image.brokers.contains_key(it)).filter(|_| has_metadata);
-    let refusal = if !survivors.contains(&own) {
+    let rejection = if !survivors.contains(&own) {
         Some(format!("this is node {own}, which is not among the survivors"))
     } else if is_first && !image.brokers.contains_key(&own) {
         Some(format!("node {own} has no complete metadata: name another survivor first"))
     } else if !is_first && report.voters == [Some(own)] && !is_superseded(&options) {
-        // after a recovery its partitions have terms that would win against any other replica
+        // After a recovery, this node's partitions have terms high enough to override any other replica.
         Some(format!(
             "node {own} is the metadata's only voter, as after a recovery with it first, which cannot be undone: name it first, or keep it off \
              and recover the others without it"
         ))
     } else {
         unknown.map(|node| {
-            format!("this node's metadata has no node {node}. If an earlier recovery removed it, keep it off, or recover it apart with --new-cluster")
+            format!("this node's metadata has no node {node}. If an earlier recovery removed it, keep it off, or recover it \
+             separately with --new-cluster")
         })
     };
-    if refusal.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
+    if rejection.is_some() || is_done && !was_interrupted && !report.is_new_cluster {
         unopened.close().await;
-        return refusal.map_or(Ok(report), |reason| Err(ReplicationError::Refused(reason)));
+        return rejection.map_or(Ok(report), |reason| Err(ReplicationError::Rejected(reason)));
     }
     let mark = |name: &str| {
         let path = options.data_dir.join(name);
@@ -252,14 +253,15 @@ pub async fn recover(options: NodeOptions, recovery: &Recovery) -> Result<Report
         unopened.close().await;
         marked?;
     }
-    // what the survivors remember of each other may be from after the time of a backup
+    // Reset lost-write detection: a survivor restored from backup may be older than its peers remember.
     remove(&options, PROMISES)?;
     remove(&options, REJOINING)?;
     remove(&options, RECOVERING)?;
     Ok(Report { has_changed: true, ..report })
 }
 
-/// Drops a topic's replicas on lost nodes. A partition that has none left gets a new one on `own`. Returns what becomes of each partition.
+/// Drops a topic's replicas on lost nodes. A partition that has none left gets a new one on `own`. Returns each
+/// partition's outcome.
 fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &mut u64) -> Vec<Outcome> {
     let before = topic.clone();
     let factor = before.indexes().map(|index| before.wanted(index).count()).max();
@@ -290,7 +292,7 @@ fn drop_lost(topic: &mut TopicInfo, survivors: &[i32], own: i32, next_replica: &
     );
     let outcomes = outcomes.collect();
     let kept: BTreeSet<ReplicaId> = topic.replicas.iter().flatten().copied().collect();
-    // each group has begun already, or begins with an unclean election
+    // No replica may initialize a Raft group: each group either exists or is started by an unclean election.
     topic.moves.added = kept;
     topic.moves.joining.clear();
     topic.moves.leaving.clear();
@@ -318,7 +320,7 @@ fn remember_empty(
     write_file_atomically(disk, &path, list.as_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
-/// The first survivor's part.
+/// Performs the recovery steps of the first survivor.
 async fn take_over_cluster(
     context: &NodeContext,
     survivors: &[i32],
@@ -326,7 +328,7 @@ async fn take_over_cluster(
 ) -> Result<Vec<PartitionReport>, ReplicationError> {
     if context.metadata.applied_offsets()?.is_none() {
         let reason = "this node was catching up, and its metadata is incomplete: name another survivor first";
-        return Err(ReplicationError::Refused(reason.to_owned()));
+        return Err(ReplicationError::Rejected(reason.to_owned()));
     }
     context.metadata.lead_alone().await?;
     let (image, own) = (context.store.advance()?, context.node_id());
@@ -343,12 +345,12 @@ async fn take_over_cluster(
     remember_empty(&*context.options.disk, &context.options.data_dir, &mut partitions)?;
     records.push(MetadataRecord::Replicas { next: next_replica });
     records.push(MetadataRecord::ProducerIds { next: image.next_producer_id + i64::from(SKIPPED_IDS) });
-    let turn = context.store.turn().await;
+    let change_lock = context.store.change_lock().await;
     for records in records.chunks(crate::metadata::REWRITE_BATCH) {
-        context.store.commit(&turn, records).await?;
+        context.store.commit(&change_lock, records).await?;
     }
     context.replicas.reconcile(&context.metadata()).await.serve().await?;
-    drop(turn);
+    drop(change_lock);
     let recovered = partitions.into_iter().map(async |(topic, partition, mut outcome)| {
         let here = context.partition(topic.id, partition);
         let end_offset = here.as_ref().and_then(|it| it.open_log()).map(|log| log.next_offset());
@@ -374,7 +376,8 @@ fn fence_others(
     let gone = Gone { node: -1, replica: fence };
     let mut records = vec![MetadataRecord::BrokerGone { directory: UNKNOWN_DIRECTORIES, gone }];
     let mut next = ReplicaId(fence.0 + 1);
-    // The original may still run at this node's former address. With several survivors, a start shuns all such addresses.
+    // Clear this node's old address, where the original node may still be running. With several survivors, startup
+    // blocks all old addresses instead.
     if let Some(own) =
         image.brokers.get(&context.node_id()).filter(|_| forgets_addresses && survivors.len() < 2)
     {
@@ -393,11 +396,11 @@ fn fence_others(
             replica: next,
             directory,
         });
-        records.push(MetadataRecord::BrokerGone { directory: former_life(directory, replica), gone });
+        records.push(MetadataRecord::BrokerGone { directory: former_incarnation(directory, replica), gone });
         records.push(MetadataRecord::Broker(BrokerInfo { peer, ..broker.clone() }));
         next.0 += 1;
     }
-    // a survivor must not be decommissioned or kept from leading
+    // Clear any maintenance or decommissioning state on the survivors.
     for node in survivors {
         let mut configs = image.broker_configs(Some(*node)).clone();
         if configs.remove("node.state").is_some() {

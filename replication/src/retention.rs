@@ -1,4 +1,5 @@
-//! Applies retention to the partitions of a node, all at once: a trim waits for a quorum, which one partition may lack for days.
+//! Applies retention to all of a node's partitions concurrently, because a trim waits for a quorum, which one partition
+//! may lack for days.
 
 use std::{
     collections::HashSet,
@@ -17,17 +18,17 @@ use crate::{
     partition::{Expired, replicas::log_config},
 };
 
-/// Nothing is deleted while this node's clock differs from those of most others by more than this.
-const DOUBTED_CLOCK_MS: i64 = 3_600_000;
-/// A run logs one line for each of so many partitions, and one line with the number of the others.
+/// Retention is suspended while the local clock differs from the cluster's median by more than this.
+const MAX_CLOCK_SKEW_MS: i64 = 3_600_000;
+/// Each run logs at most this many partitions individually, and summarizes the rest in one line.
 const LOGGED_PARTITIONS: usize = 20;
-/// How long a run in a cluster waits for its trims. The others go on in the background.
+/// How long a retention run in a cluster waits for its trims. Unfinished ones continue in the background.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The replicas whose trim has not completed. Later runs skip them.
 type Trimming = Arc<Mutex<HashSet<ReplicaId>>>;
 
-/// An entry in [`Trimming`].
+/// A guard that removes a replica from `Trimming` when dropped.
 struct Claim(Trimming, ReplicaId);
 
 impl Drop for Claim {
@@ -55,10 +56,10 @@ impl Retention {
     /// Applies `retention.ms` and `retention.bytes` to every partition, and forgets idle producers. A timer calls this.
     pub(crate) async fn retention(&self, now_ms: i64, producer_expiration_ms: i64) {
         let behind_ms = self.membership.behind_ms();
-        if behind_ms.abs() > DOUBTED_CLOCK_MS {
+        if behind_ms.abs() > MAX_CLOCK_SKEW_MS {
             let hours = behind_ms as f64 / 3_600_000.0;
             tracing::warn!(
-                "nothing is deleted for its age: this node's clock is {hours:.1} h behind those of the others"
+                "retention is suspended: this node's clock is {hours:.1} h behind the other nodes' clocks"
             );
             return;
         }
@@ -112,7 +113,7 @@ async fn log_results(
                 segments += expired.segments;
                 bytes += expired.bytes;
             }
-            Err(error) => tracing::debug!(%error, ?partition, "retention is tried again later"),
+            Err(error) => tracing::debug!(%error, ?partition, "retention failed; will retry"),
         }
     }
     if partitions > LOGGED_PARTITIONS {

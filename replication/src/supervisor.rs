@@ -4,7 +4,7 @@ use std::{panic::AssertUnwindSafe, time::Duration};
 
 use futures_util::FutureExt;
 
-/// Keeps a task that panics at once from filling the log.
+/// Keeps a panic loop from flooding the log.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs the future that `start` returns until it completes. After a panic it runs a new one.

@@ -74,7 +74,7 @@ pub(crate) fn options(dir: &Path, clock: &Clock) -> NodeOptions {
 
 pub(crate) fn options_on(disk: Arc<dyn Disk>, dir: &Path, clock: &Clock) -> NodeOptions {
     let clock = clock.clone();
-    // nodes in this process share the seed, because these tests need unique numbers, not random ones
+    // All nodes in this process share one generator, because these tests need unique numbers rather than random ones.
     static SEED: AtomicU64 = AtomicU64::new(0x9e37_79b9_7f4a_7c15);
     NodeOptions {
         data_dir: dir.to_owned(),
@@ -152,7 +152,7 @@ pub(crate) fn reopened(node: &Arc<Node>, name: &str) -> Arc<Partition> {
     node.partition(topic.id, 0).unwrap()
 }
 
-/// All values of a partition from an offset on.
+/// Reads a partition's (offset, value) pairs, starting at offset `from`.
 pub(crate) fn values(partition: &Arc<Partition>, from: i64) -> Vec<(i64, String)> {
     let mut values = Vec::new();
     let mut next = from;
@@ -165,7 +165,7 @@ pub(crate) fn values(partition: &Arc<Partition>, from: i64) -> Vec<(i64, String)
     }
 }
 
-/// Adds the values of batches from an offset on; returns the offset after them.
+/// Collects the record values in `slices`, starting at offset `from`. Returns the next offset.
 fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>) -> i64 {
     let mut next = from;
     let pieces = slices.into_iter().map(|slice| match slice {
@@ -176,12 +176,12 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
             bytes
         }
     });
-    // joined, because a batch that is not in its file yet comes as two slices
+    // Concatenate the slices, because a batch not yet written to its segment is returned as two.
     let mut bytes = pieces.collect::<Vec<_>>().concat().into();
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
-        assert!(batch.crc_holds());
-        let mut inflater = log_store::batch::compression::Inflater::default();
-        for record in batch.records_in(&mut inflater).unwrap() {
+        assert!(batch.is_crc_valid());
+        let mut decompressor = log_store::batch::compression::RecordDecompressor::default();
+        for record in batch.records_in(&mut decompressor).unwrap() {
             let record = record.unwrap();
             if record.offset >= next {
                 values.push((record.offset, String::from_utf8(record.value.unwrap().to_vec()).unwrap()));
@@ -192,9 +192,10 @@ fn add_values(slices: Vec<LogSlice>, from: i64, values: &mut Vec<(i64, String)>)
     next
 }
 
-/// Other nodes compare the count to see whether they know what this one leads.
+/// The leadership change counter must not repeat after a restart: other nodes use it to tell whether their view of this
+/// node's leaders is current.
 #[tokio::test]
-async fn a_node_that_starts_again_repeats_no_count_of_changes() {
+async fn the_change_counter_does_not_repeat_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let mut highest = 0;
@@ -209,12 +210,12 @@ async fn a_node_that_starts_again_repeats_no_count_of_changes() {
     }
 }
 
-/// Gives openraft's suite a group of its own for each test.
+/// Builds a fresh Raft group for each test in openraft's storage suite.
 struct Groups {
     blank_as_batch: bool,
 }
 
-/// Keeps the node and the directory of a group of the suite until the test ends.
+/// Keeps a storage suite test's node and data directory alive until the test ends.
 struct Alive {
     _dir: TempDir,
     node: Arc<Node>,
@@ -239,22 +240,22 @@ impl Drop for Alive {
 }
 
 impl Node {
-    /// Ends the node like a killed process. The directory can be used again once the node is dropped.
+    /// Stops the node as if its process were killed. The directory can be reused once the node is dropped.
     pub(crate) fn abandon(&self) {
         self.context.flusher.abandon();
     }
 
-    /// Ends groups and removes their files. Returns once their directories were renamed.
+    /// Stops these replicas and deletes their files. Returns once their directories have been renamed.
     pub(crate) async fn drop_partitions(&self, gone: Vec<Arc<Partition>>) -> Result<(), ReplicationError> {
         for partition in gone {
-            self.context.replicas.give_up(partition, Fate::Removed).await?;
+            self.context.replicas.remove_replica(partition, Fate::Removed).await?;
         }
         Ok(())
     }
 
-    /// A group with storage, but without a core.
+    /// Creates a partition with storage but no Raft task.
     pub(crate) fn bare_partition(&self) -> Arc<Partition> {
-        // the suite uses votes of node 0
+        // openraft's suite uses votes for node 0.
         let state = GroupState::new(ReplicaId(0), Uuid::from_u128(77), "suite".to_owned(), 0);
         let log = Log::create(
             self.context.replicas.pool(),
@@ -290,19 +291,19 @@ impl Node {
     }
 }
 
-/// Proves: openraft's storage suite holds for control entries.
+/// Proves: openraft's storage suite passes with control entries.
 #[tokio::test]
 async fn the_storage_suite_passes() {
     Suite::test_all(Groups { blank_as_batch: false }).await.unwrap();
 }
 
-/// Proves: openraft's storage suite holds where its blank entries are record batches.
+/// Proves: openraft's storage suite passes when its blank entries are stored as record batches.
 #[tokio::test]
 async fn the_storage_suite_passes_with_batches_for_blank_entries() {
     Suite::test_all(Groups { blank_as_batch: true }).await.unwrap();
 }
 
-/// Proves: I7, L8, R1: what was acknowledged is read back after a restart, under a higher epoch.
+/// Proves: I7, L8, R1: acknowledged records survive a restart, and the leader epoch increases.
 #[tokio::test]
 async fn records_survive_a_restart_and_the_epoch_rises() {
     let dir = tempfile::tempdir().unwrap();
@@ -332,13 +333,13 @@ async fn records_survive_a_restart_and_the_epoch_rises() {
         let again = orders.offsets().unwrap();
         assert_eq!(again.high_watermark, 3);
         assert!(again.epoch >= before.epoch + start, "{again:?} after {before:?}");
-        // the epoch of what was written before ends where it ended
+        // The end offset of the earlier leader epoch is unchanged.
         assert_eq!(orders.end_offset_for_epoch(before.epoch).unwrap(), Some((before.epoch, 3)));
         node.shutdown().await;
     }
 }
 
-/// Waits for the next result of a queue.
+/// Waits until the completion queue has results, and returns them.
 async fn next(queue: &CompletionQueue) -> Vec<(u64, AppendResult)> {
     let mut finished = Vec::new();
     while finished.is_empty() {
@@ -348,7 +349,7 @@ async fn next(queue: &CompletionQueue) -> Vec<(u64, AppendResult)> {
     finished
 }
 
-/// Proves: fault K03, P13: whatever was acknowledged before a kill is there after it, for each kind of acks.
+/// Proves: fault K03, P13: acknowledged batches survive a kill, for each `acks` setting.
 #[tokio::test]
 async fn acknowledged_batches_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
@@ -382,7 +383,8 @@ async fn acknowledged_batches_survive_a_kill() {
     node.shutdown().await;
 }
 
-/// Proves: I3, I4, I5, I6: sequences per producer, duplicates of what is in flight and of what is stored.
+/// Proves: I3, I4, I5, I6: sequence numbers are checked per producer, and duplicates of in-flight and stored batches
+/// are detected.
 #[tokio::test]
 async fn sequences_are_checked_and_duplicates_are_answered_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -391,7 +393,7 @@ async fn sequences_are_checked_and_duplicates_are_answered_once() {
     let orders = partition(&node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
     let submit = |token, batch| orders.append(batch, Acks::All, Completion::Queue(Arc::clone(&queue), token));
-    // five in flight, and each one sent again before any is answered
+    // Five batches in flight, each retried before any is acknowledged.
     for token in 0..5 {
         submit(token, sequenced(7, 0, token as i32 * 2, &["a", "b"]));
     }
@@ -406,7 +408,7 @@ async fn sequences_are_checked_and_duplicates_are_answered_once() {
         assert_eq!(result.unwrap().base_offset, (token as i64 % 10) * 2, "token {token}");
     }
     assert_eq!(orders.offsets().unwrap().log_end, 10, "duplicates appended nothing");
-    // stored duplicates, also of an older batch
+    // Duplicates of stored batches, including an older one.
     for sequence in [0, 8] {
         let again = orders.append_committed(sequenced(7, 0, sequence, &["a", "b"])).await.unwrap();
         assert_eq!(again.base_offset, i64::from(sequence));
@@ -456,7 +458,7 @@ async fn duplicates_are_recognised_after_a_restart() {
     }
 }
 
-/// Proves: I9: the state of a producer that wrote nothing for long is forgotten, and it may begin anew.
+/// Proves: I9: an idle producer's state expires, and it may then restart its sequence.
 #[tokio::test]
 async fn idle_producers_are_forgotten() {
     let dir = tempfile::tempdir().unwrap();
@@ -472,7 +474,7 @@ async fn idle_producers_are_forgotten() {
     node.shutdown().await;
 }
 
-/// Proves: I2: producer ids are never given out twice, over restarts and kills.
+/// Proves: I2: producer IDs are never reused, even across restarts and kills.
 #[tokio::test]
 async fn producer_ids_are_unique() {
     let dir = tempfile::tempdir().unwrap();
@@ -490,7 +492,7 @@ async fn producer_ids_are_unique() {
     }
 }
 
-/// Proves: M17: success of a creation means that every partition takes a produce at once.
+/// Proves: M17: once topic creation succeeds, every partition accepts produce requests immediately.
 #[tokio::test]
 async fn a_created_topic_serves_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -526,9 +528,9 @@ async fn a_created_topic_serves_at_once() {
     node.shutdown().await;
 }
 
-/// Proves: D22: a deleted topic ends fetches at once; created again under its name it begins at 0.
+/// Proves: D22: deleting a topic ends its fetches immediately, and a recreated topic starts at offset 0.
 #[tokio::test]
-async fn a_deleted_topic_ends_at_once_and_begins_anew() {
+async fn a_deleted_topic_stops_at_once_and_is_recreated_empty() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -547,7 +549,7 @@ async fn a_deleted_topic_ends_at_once_and_begins_anew() {
     let again = partition(&node, "orders").await;
     assert_ne!(again.topic_id(), first);
     assert_eq!(again.offsets().unwrap().log_end, 0);
-    // sequences of the former topic are forgotten
+    // The deleted topic's producer sequences do not carry over.
     assert_eq!(again.append_committed(sequenced(7, 0, 0, &["b"])).await.unwrap().base_offset, 0);
     node.abandon();
     drop((orders, again, node));
@@ -556,9 +558,9 @@ async fn a_deleted_topic_ends_at_once_and_begins_anew() {
     node.shutdown().await;
 }
 
-/// Proves: L10 (a trim is part of the log): the log start moves forward only, and stays over restarts.
+/// Proves: L10 (record deletion is a log entry): the log start offset only advances, and survives restarts.
 #[tokio::test]
-async fn a_trim_moves_the_start_for_good() {
+async fn a_trim_advances_the_log_start_durably() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -608,16 +610,16 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 
 fn small_segments(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     let mut topic = new_topic(name, 1);
-    // Kafka's smallest value is 1 MiB; the internal setting exists for tests
+    // Kafka's minimum `segment.bytes` is 1 MiB; this internal setting lets tests go lower.
     topic.configs.insert("internal.segment.bytes".to_owned(), "1024".to_owned());
     topic.configs.extend(configs.iter().map(|(name, value)| (name.to_string(), value.to_string())));
     topic
 }
 
-/// Proves: L11 (the start moves forward only), fault P03's purge: retention by size gives up whole segments, their files go,
-/// and the group elects itself again afterwards although its membership entry is purged.
+/// Proves: L11 (the log start offset only advances), fault P03's purge: size-based retention deletes whole segments and
+/// their files, and the Raft group can still elect a leader after its membership entry is purged.
 #[tokio::test]
-async fn retention_by_size_gives_up_segments_and_survives_kills() {
+async fn retention_by_size_deletes_segments_and_survives_kills() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -644,7 +646,7 @@ async fn retention_by_size_gives_up_segments_and_survives_kills() {
         assert_eq!((offsets.log_start, offsets.high_watermark), (start, 40));
         let kept = values(&orders, start);
         assert_eq!(kept.len() as i64, 40 - start);
-        // the producer state comes from the snapshot at a segment's start and the headers after it
+        // Producer state is rebuilt from the snapshot at a segment's start and the batch headers after it.
         assert_eq!(orders.append_committed(sequenced(7, 0, 39, &[&value])).await.unwrap().base_offset, 39);
         let gap = orders.append_committed(sequenced(7, 0, 41, &[&value])).await;
         assert!(matches!(gap, Err(ReplicationError::OutOfOrderSequence { expected: 40, .. })), "{gap:?}");
@@ -652,8 +654,8 @@ async fn retention_by_size_gives_up_segments_and_survives_kills() {
     }
 }
 
-/// A snapshot is taken only at the boundary that a release requested. openraft takes one for each of several releases that
-/// run at the same time, and purges everything that it covers.
+/// A snapshot must end exactly where segment deletion was requested, because openraft takes one snapshot per concurrent
+/// request and purges everything that it covers.
 #[tokio::test]
 async fn only_what_is_released_is_purged() {
     let dir = tempfile::tempdir().unwrap();
@@ -686,7 +688,7 @@ async fn only_what_is_released_is_purged() {
     node.shutdown().await;
 }
 
-/// Segments below `dir` that this process has open although they were unlinked: their space is not free yet.
+/// Deleted segments under `dir` that this process still has open, so their space is not yet freed.
 fn unlinked_but_open(dir: &Path) -> Vec<String> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
     open.filter_map(|entry| Some(std::fs::read_link(entry.ok()?.path()).ok()?.to_str()?.to_owned()))
@@ -694,8 +696,8 @@ fn unlinked_but_open(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Proves: fault D04 (deleting topics and lower retention free space): what is deleted or purged is closed, also where somebody
-/// holds the partition and nothing else is written.
+/// Proves: fault D04 (deleting topics and lowering retention free space): deleted and purged segments are closed, even
+/// if the partition is still referenced and nothing else is written.
 #[tokio::test]
 async fn deleted_and_purged_segments_give_their_space_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -710,7 +712,7 @@ async fn deleted_and_purged_segments_give_their_space_back() {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
     let before = log_files(dir.path(), "orders-0");
-    // a reader opens them all
+    // Reading the whole log opens every segment.
     assert_eq!(values(&orders, 0).len(), 40);
     node.retention(clock.now(), i64::MAX).await;
     until("files are purged", || log_files(dir.path(), "orders-0").len() < before.len() / 2).await;
@@ -731,7 +733,8 @@ async fn deleted_and_purged_segments_give_their_space_back() {
     node.shutdown().await;
 }
 
-/// Proves: retention by time counts the later of record and append time, and empties an idle partition for good.
+/// Proves: time-based retention uses the later of the record timestamp and the append time, and durably empties an idle
+/// partition.
 #[tokio::test]
 async fn retention_by_time_empties_an_idle_partition() {
     let dir = tempfile::tempdir().unwrap();
@@ -740,7 +743,7 @@ async fn retention_by_time_empties_an_idle_partition() {
     let created =
         node.create_topics(vec![small_segments("orders", &[("retention.ms", "60000")])], false).await;
     let orders = node.partition(created[0].as_ref().unwrap().id, 0).unwrap();
-    // records of last year, appended now
+    // Append records with year-old timestamps.
     for _ in 0..10 {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.append(clock.now() - 365 * 86_400_000, None, Some(b"old"), &[]);
@@ -762,19 +765,19 @@ async fn retention_by_time_empties_an_idle_partition() {
     node.shutdown().await;
 }
 
-/// Proves: R2: until an entry of its own term is applied, a replica answers that it does not lead.
+/// Proves: R2: a new leader returns `NotLeader` until it has applied an entry from its own term.
 #[tokio::test]
 async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
     let bare = node.bare_partition();
-    let refused = bare.append_committed(one_record_batch()).await;
-    assert!(matches!(refused, Err(ReplicationError::NotLeader)), "{refused:?}");
+    let rejected = bare.append_committed(one_record_batch()).await;
+    assert!(matches!(rejected, Err(ReplicationError::NotLeader)), "{rejected:?}");
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));
-    // the vote alone is not enough
+    // Winning the election is not enough.
     let vote = log_store::Vote { term: 4, node: 0, committed: true };
-    bare.vote_comes(vote).unwrap();
+    bare.before_save_vote(vote).unwrap();
     bare.vote_saved(vote);
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));
     let mut results = Vec::new();
@@ -783,13 +786,13 @@ async fn a_replica_serves_only_with_an_entry_of_its_own_term() {
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)), "an entry of an earlier term");
     bare.apply(&mut vec![entry(4, 1)], &mut results).unwrap();
     assert_eq!(bare.offsets().unwrap().epoch, 4);
-    // and a later vote ends it at once
-    bare.vote_comes(log_store::Vote { term: 5, node: 9, committed: false }).unwrap();
+    // A vote in a higher term ends leadership immediately.
+    bare.before_save_vote(log_store::Vote { term: 5, node: 9, committed: false }).unwrap();
     assert!(matches!(bare.offsets(), Err(ReplicationError::NotLeader)));
     node.abandon();
 }
 
-/// Proves: fault R01: a control entry that is applied is the one that was appended.
+/// Proves: fault R01: an applied control entry must match the one that was appended.
 #[tokio::test]
 async fn a_control_entry_has_one_content() {
     let dir = tempfile::tempdir().unwrap();
@@ -807,8 +810,8 @@ async fn a_control_entry_has_one_content() {
     node.abandon();
 }
 
-/// Damages a byte of a group's state in the checkpoint and in its copy. `name` is the topic's.
-fn rot_state(dir: &Path, name: &str) {
+/// Corrupts one byte of the replica state of topic `name`, in both checkpoint files.
+fn corrupt_checkpoint_state(dir: &Path, name: &str) {
     for file in ["checkpoint", "checkpoint.copy"] {
         let path = dir.join(file);
         let mut bytes = std::fs::read(&path).unwrap();
@@ -818,10 +821,10 @@ fn rot_state(dir: &Path, name: &str) {
     }
 }
 
-/// Proves: fault D25: a partition whose state rotted in both checkpoints is offline and keeps its files, over restarts and
-/// kills, while the others serve; it can be deleted, and its topic made anew.
+/// Proves: fault D25: a partition whose state is corrupt in both checkpoints stays offline and keeps its files across
+/// restarts and kills, while other partitions keep serving. Its topic can be deleted and recreated.
 #[tokio::test]
-async fn a_partition_whose_state_rotted_is_offline_until_it_is_deleted() {
+async fn a_partition_with_corrupt_state_is_offline_until_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -830,13 +833,13 @@ async fn a_partition_whose_state_rotted_is_offline_until_it_is_deleted() {
     }
     node.shutdown().await;
     drop(node);
-    rot_state(dir.path(), "orders");
+    corrupt_checkpoint_state(dir.path(), "orders");
     let kept = std::fs::read(dir.path().join("orders-0/00000000000000000000.log")).unwrap();
     for start in 0..3 {
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();
         let (orders, other) = (reopened(&node, "orders"), reopened(&node, "other"));
-        let refused = orders.append_committed(batch(&["b"])).await;
-        assert!(matches!(refused, Err(ReplicationError::Storage(_))), "start {start}: {refused:?}");
+        let rejected = orders.append_committed(batch(&["b"])).await;
+        assert!(matches!(rejected, Err(ReplicationError::Storage(_))), "start {start}: {rejected:?}");
         assert_eq!(other.append_committed(batch(&["b"])).await.unwrap().base_offset, start + 1);
         assert_eq!(std::fs::read(dir.path().join("orders-0/00000000000000000000.log")).unwrap(), kept);
         match start {
@@ -859,9 +862,10 @@ async fn a_partition_whose_state_rotted_is_offline_until_it_is_deleted() {
     assert!(checkpoint.damaged.is_empty(), "what was deleted is forgotten");
 }
 
-/// Proves: fault D25: without the metadata group's state nothing starts, nothing is removed, and the message says what to do.
+/// Proves: fault D25: if the metadata Raft group's state is corrupt, startup fails, deletes nothing, and reports how to
+/// recover.
 #[tokio::test]
-async fn a_node_whose_metadata_state_rotted_does_not_start() {
+async fn a_node_with_corrupt_metadata_state_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -870,12 +874,12 @@ async fn a_node_whose_metadata_state_rotted_does_not_start() {
     drop(node);
     let read = |file: &str| std::fs::read(dir.path().join(file)).unwrap();
     let whole = read("checkpoint");
-    rot_state(dir.path(), "__cluster_metadata");
+    corrupt_checkpoint_state(dir.path(), "__cluster_metadata");
     let rotten = read("checkpoint");
     for _ in 0..2 {
-        let refused = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
+        let rejected = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
         for part in ["checkpoint", "metadata", "Nothing was changed", "backup"] {
-            assert!(refused.contains(part), "{refused}");
+            assert!(rejected.contains(part), "{rejected}");
         }
     }
     assert_eq!(read("checkpoint"), rotten);
@@ -887,7 +891,7 @@ async fn a_node_whose_metadata_state_rotted_does_not_start() {
     node.shutdown().await;
 }
 
-/// Proves: O11: a topic of the longest name (Kafka's 249 characters) is deleted and made again as others are.
+/// Proves: O11: a topic with the longest legal name (249 characters) can be deleted and recreated.
 #[tokio::test]
 async fn a_topic_with_the_longest_name_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
@@ -901,7 +905,7 @@ async fn a_topic_with_the_longest_name_is_deleted() {
     assert_eq!(again.append_committed(batch(&["new"])).await.unwrap().base_offset, 0);
     node.abandon();
     drop((former, again, node));
-    // the directory of an earlier deletion whose files could not be removed
+    // Simulate a directory left over from an incomplete deletion.
     let left = dir.path().join(format!("{}-0.{}-delete", &name[..210], "0".repeat(32)));
     std::fs::create_dir(&left).unwrap();
     std::fs::write(left.join("00000000000000000000.log"), "old").unwrap();
@@ -918,8 +922,8 @@ fn change_state(dir: &Path, topic: &str, change: impl FnOnce(&mut GroupState)) {
     checkpoint.write(&RealDisk, dir).unwrap();
 }
 
-/// Proves: fault D25, fault P05: one group that cannot be opened is offline and loses nothing; the others serve. Without the
-/// metadata group nothing starts.
+/// Proves: fault D25, fault P05: a replica that cannot be opened goes offline without losing data, and the others keep
+/// serving. If it is the metadata replica, startup fails.
 #[tokio::test]
 async fn a_group_that_cannot_be_opened_is_offline_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -930,13 +934,13 @@ async fn a_group_that_cannot_be_opened_is_offline_alone() {
     }
     node.shutdown().await;
     drop(node);
-    // the meta of a snapshot, as a later version might write it
+    // Unreadable snapshot metadata, as a newer version might write.
     let unreadable = Bytes::from_static(&[0xff; 40]);
     change_state(dir.path(), "orders", |state| state.snapshot = unreadable.clone());
     for start in 0..2 {
         let node = Node::start(options(dir.path(), &clock)).await.unwrap();
-        let refused = reopened(&node, "orders").append_committed(batch(&["b"])).await;
-        assert!(matches!(refused, Err(ReplicationError::Storage(_))), "{refused:?}");
+        let rejected = reopened(&node, "orders").append_committed(batch(&["b"])).await;
+        assert!(matches!(rejected, Err(ReplicationError::Storage(_))), "{rejected:?}");
         let other = reopened(&node, "other").append_committed(batch(&["b"])).await;
         assert_eq!(other.unwrap().base_offset, start + 1);
         node.shutdown().await;
@@ -948,12 +952,12 @@ async fn a_group_that_cannot_be_opened_is_offline_alone() {
     drop(node);
 
     change_state(dir.path(), "__cluster_metadata", |state| state.snapshot = unreadable);
-    let refused = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
-    assert!(refused.contains("metadata cannot be read") && refused.contains("backup"), "{refused}");
+    let rejected = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
+    assert!(rejected.contains("metadata cannot be read") && rejected.contains("backup"), "{rejected}");
 }
 
-/// Proves: O11: a checkpoint that began before a topic was deleted writes no index of it into the directory of the next
-/// topic of that name, which would be offline with it.
+/// Proves: O11: a checkpoint that started before a topic was deleted must not write the old index into a recreated
+/// topic's directory, which would take the new topic offline.
 #[tokio::test]
 async fn a_late_checkpoint_leaves_the_next_topic_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -979,10 +983,10 @@ async fn a_late_checkpoint_leaves_the_next_topic_alone() {
     node.shutdown().await;
 }
 
-/// Proves: the data directory of another cluster is refused: the words say of which, nothing is written into the
-/// metadata, and with its own identity everything is there.
+/// Proves: a data directory with another cluster's metadata is rejected. The error names that cluster, the metadata is
+/// not modified, and all data is intact under the original cluster ID.
 #[tokio::test]
-async fn a_directory_with_the_metadata_of_another_cluster_is_refused() {
+async fn a_directory_with_the_metadata_of_another_cluster_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -996,9 +1000,9 @@ async fn a_directory_with_the_metadata_of_another_cluster_is_refused() {
     let other = "b".repeat(22);
     std::fs::write(&meta, own.replace(&held, &other)).unwrap();
     for _ in 0..2 {
-        let refused = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
+        let rejected = Node::start(options(dir.path(), &clock)).await.unwrap_err().to_string();
         for part in [&*held, &*other, "Nothing was removed", "choose"] {
-            assert!(refused.contains(part), "{refused}");
+            assert!(rejected.contains(part), "{rejected}");
         }
         assert_eq!(std::fs::read(dir.path().join(log)).unwrap(), before);
     }

@@ -1,7 +1,8 @@
-//! Members of the classic protocol in a consumer group, so that a program changes its protocol one instance at a time.
+//! Classic protocol members in a consumer group, which let an application switch protocols with a rolling restart.
 //!
-//! Such a member sees its epoch as the generation, and is never the leader. Its JoinGroup counts as a heartbeat with the partitions that
-//! it still has, SyncGroup gives it its assignment, and Heartbeat tells it to join again when that has to change.
+//! A classic member sees its member epoch as the generation and is never the leader. JoinGroup acts as a heartbeat that
+//! reports its owned partitions, SyncGroup returns its assignment, and Heartbeat tells it to rejoin when the assignment
+//! must change.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::{
     GroupError, RecordError, State,
-    classic::{ClassicGroup, Turn},
+    classic::{ClassicGroup, GroupContext},
     record::{GroupMetadata, MemberMetadata, Reader, put_string},
     request::{Heartbeat, JoinGroup, JoinedGroup, LeavingMember, RebalanceCause, SyncGroup, SyncedGroup},
 };
@@ -20,24 +21,24 @@ use crate::{
 const CONSUMER: &str = "consumer";
 
 impl AssignedGroup {
-    /// The consumer group with the members of a classic one. `None` unless all are plain consumers: data that an assignor of their own
-    /// adds to assignments would be lost.
-    pub(crate) fn upgraded(id: Arc<str>, classic: &ClassicGroup, turn: &Turn<'_>) -> Option<Self> {
+    /// Converts a classic group to a consumer group. Returns `None` unless all members are plain consumers, because
+    /// user data that a custom assignor adds to assignments would be lost.
+    pub(crate) fn upgraded(id: Arc<str>, classic: &ClassicGroup, context: &GroupContext<'_>) -> Option<Self> {
         let GroupMetadata { protocol_type, generation, members, .. } = classic.metadata();
-        let mut group = Self::new(id, Kind::Consumer, turn.now_ms);
-        if *protocol_type != *CONSUMER || !group.rules(turn).upgrades {
+        let mut group = Self::new(id, Kind::Consumer, context.now_ms);
+        if *protocol_type != *CONSUMER || !group.rules(context).upgrades {
             return None;
         }
         (group.head.epoch, group.head.target_epoch) = (generation.max(1), generation.max(1));
         let mut claims = Vec::new();
         for old in members {
             let protocols = classic.protocols_of(&old.member_id);
-            let (names, mut owned) = read_subscription(&protocols.first()?.1, turn.catalog).ok()?;
+            let (names, mut owned) = read_subscription(&protocols.first()?.1, context.catalog).ok()?;
             claims.push((Arc::clone(&old.member_id), owned.clone()));
             if !old.assignment.is_empty() {
                 let mut reader = Reader::new("an assignment", &old.assignment);
                 reader.int16().ok()?;
-                owned = read_partitions(&mut reader, turn.catalog).ok()?;
+                owned = read_partitions(&mut reader, context.catalog).ok()?;
                 reader.bytes().ok().filter(Bytes::is_empty)?;
             } else if classic.state() == State::Stable {
                 owned.clear();
@@ -56,7 +57,8 @@ impl AssignedGroup {
                 ..Member::default()
             };
         }
-        // Between the two rounds of a cooperative rebalance, a member still has partitions that are assigned to nobody.
+        // Between the two rounds of a cooperative rebalance, a member still owns partitions that are assigned to
+        // nobody.
         for (id, claimed) in claims {
             let unassigned = claimed.into_iter().filter(|it| group.owned.insert(*it));
             group.edit(&id).revoking = unassigned.map(|it| (it, generation)).collect();
@@ -64,11 +66,12 @@ impl AssignedGroup {
         Some(group)
     }
 
-    /// The classic group that this one becomes when only classic members are left, and all have their targets.
-    pub(crate) fn downgraded(&self, turn: &Turn<'_>) -> Option<GroupMetadata> {
+    /// Converts this group to a classic group, if only classic members remain and all have reached their target
+    /// assignment.
+    pub(crate) fn downgraded(&self, context: &GroupContext<'_>) -> Option<GroupMetadata> {
         if !self.members.values().all(Member::is_classic)
             || self.state() != State::Stable
-            || !self.rules(turn).downgrades
+            || !self.rules(context).downgrades
         {
             return None;
         }
@@ -80,7 +83,7 @@ impl AssignedGroup {
             .as_ref()?
             .protocols
             .iter()
-            .find(|(name, _)| self.all_speak(name))?;
+            .find(|(name, _)| self.all_support(name))?;
         let members = self.members.iter().map(|(id, member)| {
             let classic = member.classic.as_ref()?;
             Some(MemberMetadata {
@@ -91,7 +94,7 @@ impl AssignedGroup {
                 rebalance_timeout_ms: member.rebalance_timeout_ms,
                 session_timeout_ms: classic.session_timeout_ms,
                 subscription: classic.protocols.iter().find(|(name, _)| name == protocol)?.1.clone().into(),
-                assignment: write_assignment(member, turn.catalog),
+                assignment: write_assignment(member, context.catalog),
             })
         });
         let metadata = GroupMetadata {
@@ -99,25 +102,25 @@ impl AssignedGroup {
             generation: self.head.epoch,
             protocol: Some(protocol.as_str().into()),
             leader: None,
-            state_timestamp_ms: turn.now_ms,
+            state_timestamp_ms: context.now_ms,
             members: members.collect::<Option<_>>()?,
         };
-        (metadata.encode().len() + self.id.len() < turn.config.max_record_bytes).then_some(metadata)
+        (metadata.encode().len() + self.id.len() < context.config.max_record_bytes).then_some(metadata)
     }
 
     pub(crate) fn classic_join(
         &mut self,
         join: &JoinGroup,
         new_id: Arc<str>,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<JoinedGroup, GroupError> {
         let fits = self.head.kind == Kind::Consumer && *join.protocol_type == *CONSUMER;
-        let common = join.protocols.iter().find(|(name, _)| fits && self.all_speak(name));
+        let common = join.protocols.iter().find(|(name, _)| fits && self.all_support(name));
         let (protocol, metadata) = common.ok_or(GroupError::InconsistentProtocol)?;
         let (names, owned) =
-            read_subscription(metadata, turn.catalog).map_err(|_| GroupError::InconsistentProtocol)?;
+            read_subscription(metadata, context.catalog).map_err(|_| GroupError::InconsistentProtocol)?;
         let bytes = join.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
-        if bytes > turn.config.max_record_bytes / 2 {
+        if bytes > context.config.max_record_bytes / 2 {
             return Err(GroupError::GroupTooLarge { bytes });
         }
         let instance = join.instance_id.as_deref();
@@ -129,7 +132,7 @@ impl AssignedGroup {
             (id, Some(_)) => self.member(id, instance).map(|_| id.into())?,
             (id, None) => id.into(),
         };
-        self.admit(&member_id, instance, turn)?;
+        self.admit(&member_id, instance, context)?;
         self.edit(&member_id).classic = Some(Classic::new(join.session_timeout_ms, &join.protocols));
         let beat = MemberHeartbeat {
             member_id: Arc::clone(&member_id),
@@ -139,8 +142,8 @@ impl AssignedGroup {
             names: Some(names),
             ..MemberHeartbeat::default()
         };
-        self.update(beat, turn);
-        self.advance(&member_id, Some(&owned), turn);
+        self.update(beat, context);
+        self.advance(&member_id, Some(&owned), context);
         Ok(JoinedGroup {
             generation: self.members[&member_id].epoch,
             protocol_type: Some(CONSUMER.into()),
@@ -155,44 +158,46 @@ impl AssignedGroup {
     pub(crate) fn classic_sync(
         &self,
         sync: &SyncGroup,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<SyncedGroup, GroupError> {
         let member = self.classic_member(&sync.member_id, sync.instance_id.as_deref(), sync.generation)?;
-        self.restart_session(&sync.member_id, turn);
-        let assignment = write_assignment(member, turn.catalog);
+        self.restart_session(&sync.member_id, context);
+        let assignment = write_assignment(member, context.catalog);
         Ok(SyncedGroup { protocol_type: Some(CONSUMER.into()), protocol: sync.protocol.clone(), assignment })
     }
 
     pub(crate) fn classic_heartbeat(
         &mut self,
         beat: &Heartbeat,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
-        self.compute_targets(turn);
+        self.compute_targets(context);
         let member = self.classic_member(&beat.member_id, beat.instance_id.as_deref(), beat.generation)?;
-        self.restart_session(&beat.member_id, turn);
+        self.restart_session(&beat.member_id, context);
         if member.epoch == self.head.target_epoch && self.free_for(member).next().is_none() {
             return Ok(());
         }
-        self.await_member(&beat.member_id, turn);
+        self.start_rebalance_timeout(&beat.member_id, context);
         Err(GroupError::RebalanceInProgress)
     }
 
-    /// Administrators remove members of either protocol by this, too.
+    /// Handles LeaveGroup for one member. Admin clients also use it to remove members of either protocol.
     pub(crate) fn classic_leave(
         &mut self,
         leaving: &LeavingMember,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
         let id = match (&*leaving.member_id, leaving.instance_id.as_deref()) {
             _ if self.head.kind == Kind::Share => return Err(GroupError::UnknownMember),
-            ("", Some(instance)) => Arc::clone(self.holder_of(instance).ok_or(GroupError::UnknownMember)?.0),
+            ("", Some(instance)) => {
+                Arc::clone(self.find_static_member(instance).ok_or(GroupError::UnknownMember)?.0)
+            }
             (id, instance) => self.member(id, instance).map(|_| id.into())?,
         };
-        self.expel(
+        self.remove_member(
             &id,
             RebalanceCause::MemberLeft { member_id: Arc::clone(&id), reason: leaving.reason.clone() },
-            turn,
+            context,
         );
         Ok(())
     }
@@ -210,8 +215,8 @@ impl AssignedGroup {
         }
     }
 
-    /// Whether all classic members have this protocol.
-    fn all_speak(&self, protocol: &str) -> bool {
+    /// Whether all classic members support this protocol.
+    fn all_support(&self, protocol: &str) -> bool {
         let mut classic = self.members.values().filter_map(|member| member.classic.as_ref());
         classic.all(|classic| classic.protocols.iter().any(|(name, _)| name == protocol))
     }
@@ -225,7 +230,7 @@ impl Classic {
     }
 }
 
-/// The topics that a consumer subscribes to, and the partitions that it still has.
+/// Parses a classic consumer's subscription into its topics and owned partitions.
 fn read_subscription(
     bytes: &[u8],
     catalog: &dyn Catalog,
@@ -253,7 +258,7 @@ fn read_partitions(
     Ok(partitions)
 }
 
-/// An assignment in version 0, which every consumer reads.
+/// Encodes the member's assignment in version 0, which every consumer supports.
 fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
     let all: Vec<_> = member.assigned.keys().collect();
     let topics =
@@ -267,7 +272,7 @@ fn write_assignment(member: &Member, catalog: &dyn Catalog) -> Bytes {
         out.put_i32(partitions.len() as i32);
         partitions.iter().for_each(|(_, index)| out.put_i32(*index));
     }
-    // no data of an assignor
+    // Empty user data.
     out.put_i32(0);
     out.freeze()
 }

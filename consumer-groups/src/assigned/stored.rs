@@ -1,7 +1,8 @@
-//! What is stored of a group: one record for each member, and one for the group itself.
+//! Persistent state of a group: one record per member and one for the group itself.
 //!
-//! A large change takes several batches, of which only the first may survive. Each member's record says what it owns, so no partition
-//! gets two owners by that. The group's record comes last, so targets that were stored in part are computed again.
+//! A large change spans several batches, and a crash may preserve only a prefix of them. Each member's record lists the
+//! partitions that it owns, so a partial write cannot give a partition two owners. The group's record is written last,
+//! so a partly stored target assignment is recomputed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use uuid::Uuid;
 use super::{AssignedGroup, Assignor, Kind, PartitionId};
 use crate::{
     Record, RecordError,
-    classic::Turn,
+    classic::GroupContext,
     own_record::{Part, value_of},
 };
 
@@ -23,55 +24,51 @@ use crate::{
 pub(super) struct Head {
     pub(super) kind: Kind,
     pub(super) epoch: i32,
-    /// The epoch for which the targets were computed.
+    /// The group epoch for which the target assignment was computed.
     pub(super) target_epoch: i32,
-    /// The subscribed topics at that time, with their numbers of partitions.
+    /// The subscribed topics and their partition counts at `target_epoch`.
     pub(super) topics: BTreeMap<Uuid, i32>,
-    /// When the epoch was raised last.
+    /// When the group epoch was last bumped.
     pub(super) changed_ms: i64,
 }
 
-/// A member of a group.
+/// A member of a consumer group or share group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The name of a static member.
+    /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// The client's rack.
     pub rack: Option<String>,
-    /// The client's id.
     pub client_id: String,
-    /// The client's address.
     pub client_host: String,
-    /// What it wants to read.
     pub subscription: Subscription,
-    /// The epoch of the last target that it has taken up.
+    /// The member epoch: the epoch of the last target assignment that the member moved to.
     pub epoch: i32,
-    /// What it is to read now, each with the epoch since which.
+    /// The current assignment, with the epoch at which each partition was assigned.
     pub assigned: BTreeMap<PartitionId, i32>,
-    /// What it is to read in the end.
+    /// The target assignment, which `assigned` converges to.
     pub target: BTreeSet<PartitionId>,
     pub(super) revoking: BTreeMap<PartitionId, i32>,
     pub(super) previous_epoch: i32,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) classic: Option<Classic>,
-    /// The catalog's version and the time when its pattern was matched.
+    /// Catalog version and time at which the subscription regex was last evaluated.
     #[serde(skip)]
     pub(super) matched_at: Option<(i64, i64)>,
 }
 
 impl Member {
-    /// Whether it speaks the classic protocol.
+    /// Whether the member uses the classic protocol.
     pub fn is_classic(&self) -> bool {
         self.classic.is_some()
     }
 }
 
-/// What a member wants to read.
+/// A member's topic subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
-    /// Topics by name.
+    /// Subscribed topic names.
     pub names: BTreeSet<String>,
-    /// Topics by pattern.
+    /// Subscribed topic regex.
     pub pattern: Option<String>,
     pub(super) matched: BTreeSet<String>,
     pub(super) assignor: Option<Assignor>,
@@ -83,15 +80,15 @@ impl Subscription {
     }
 }
 
-/// What a member of the classic protocol joined with.
+/// The JoinGroup parameters of a classic protocol member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Classic {
     pub(super) session_timeout_ms: i32,
-    /// (name, metadata), preferred first.
+    /// (name, metadata) pairs, in order of preference.
     pub(super) protocols: Vec<(String, Vec<u8>)>,
 }
 
-/// The live records of a group, and what has changed since they were written.
+/// The latest stored records of a group, and the members changed since they were written.
 #[derive(Debug, Default)]
 pub(super) struct Stored {
     records: BTreeMap<Bytes, Bytes>,
@@ -105,7 +102,7 @@ impl Stored {
         self.touched.insert(Arc::clone(member));
     }
 
-    /// Notes a record. Returns it unless it says what is stored already.
+    /// Remembers a record as stored. Returns it for writing unless its value is unchanged.
     fn put(&mut self, record: Record) -> Option<Record> {
         let before = match &record.value {
             Some(value) => self.records.insert(record.key.clone(), value.clone()),
@@ -118,7 +115,7 @@ impl Stored {
 }
 
 impl AssignedGroup {
-    /// Writes the records of what has changed.
+    /// Appends a record to `records` for each change since the last call.
     pub(crate) fn store(&mut self, records: &mut Vec<Record>) {
         let touched = std::mem::take(&mut self.stored.touched);
         let is_changed = self.stored.head.as_ref() != Some(&self.head);
@@ -140,15 +137,18 @@ impl AssignedGroup {
         }
     }
 
-    /// Ends the group's timeouts and removes its records.
-    pub(crate) fn end(mut self, turn: &mut Turn<'_>) {
+    /// Cancels the group's timeouts and writes tombstones for its records.
+    pub(crate) fn end(mut self, context: &mut GroupContext<'_>) {
         while let Some(id) = self.members.keys().next().cloned() {
-            self.take(&id, turn);
+            self.take(&id, context);
         }
-        turn.outcome.records.extend(self.stored.records.into_keys().rev().map(|key| Record::new(key, None)));
+        context
+            .outcome
+            .records
+            .extend(self.stored.records.into_keys().rev().map(|key| Record::new(key, None)));
     }
 
-    /// Applies a record of the group itself or of a member.
+    /// Replays a stored group record or member record.
     pub(crate) fn replay(&mut self, part: &Part, value: Option<&[u8]>) -> Result<(), RecordError> {
         let record = if let Part::Member(id) = part {
             match value_of(value)? {

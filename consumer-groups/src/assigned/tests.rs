@@ -31,16 +31,16 @@ struct Client {
 }
 
 proptest! {
-    /// Members come, go, fall silent and lose answers, and the coordinator changes. No two members ever read one partition, and in the
-    /// end all are read.
+    /// Members join, leave, stop heartbeating and lose responses, and the coordinator fails over. No partition ever has
+    /// two consumers, and eventually every partition has one.
     ///
     /// Proves: N3, N10, N11.
     #[test]
-    fn no_partition_has_two_readers(steps in vec((0..10, 0..4_usize, 0..3000_i64), 0..120)) {
+    fn no_partition_has_two_consumers(steps in vec((0..10, 0..4_usize, 0..3000_i64), 0..120)) {
         let empty = || Coordinator::with_catalog(GroupConfig::default(), Arc::new(OneTopic));
         let (mut coordinator, mut log, mut now_ms) = (empty(), Outcome::default(), 0);
         let mut clients = vec![Client::default(); 4];
-        for (step, at, pause_ms) in steps.into_iter().chain((0..32).map(|turn| (9, turn % 4, 500))) {
+        for (step, at, pause_ms) in steps.into_iter().chain((0..32).map(|context| (9, context % 4, 500))) {
             now_ms += pause_ms;
             log.records.extend(coordinator.tick(now_ms).records);
             if step == 0 {
@@ -57,7 +57,7 @@ proptest! {
                 group_id: "g".into(),
                 member_id: at.to_string().into(),
                 instance_id: (at == 0).then(|| "static".into()),
-                epoch: match (step, at) { (1, 0) => COMES_BACK, (1, _) => LEAVES, _ => clients[at].epoch },
+                epoch: match (step, at) { (1, 0) => STATIC_LEAVE_EPOCH, (1, _) => LEAVE_GROUP_EPOCH, _ => clients[at].epoch },
                 rebalance_timeout_ms: Some(9000),
                 names: Some(["t".to_owned()].into()),
                 owned: Some(clients[at].reads.clone()),
@@ -65,7 +65,7 @@ proptest! {
             };
             match coordinator.heartbeat(beat, now_ms, &mut log) {
                 _ if step == 2 => {}
-                Ok(Beat { epoch, assignment: Some(reads), .. }) => clients[at] = Client { epoch, reads },
+                Ok(MemberHeartbeatResponse { epoch, assignment: Some(reads), .. }) => clients[at] = Client { epoch, reads },
                 _ => clients[at] = Client::default(),
             }
             coordinator.check_invariants();
@@ -79,8 +79,8 @@ proptest! {
 }
 
 #[test]
-fn a_partition_that_a_classic_member_is_giving_up_is_not_free() {
-    // version 1, the topic, no user data, and partition 6 as its own
+fn a_partition_that_a_classic_member_is_revoking_is_not_reassigned() {
+    // A version 1 subscription: topic "t", no user data, owned partition 6.
     let subscription = b"\0\x01\0\0\0\x01\0\x01t\0\0\0\0\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\x06";
     let old = MemberMetadata {
         member_id: "old".into(),

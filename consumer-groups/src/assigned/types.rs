@@ -1,4 +1,4 @@
-//! What the broker tells these groups, and what they answer.
+//! Request, response and settings types for consumer groups and share groups.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,10 +12,10 @@ use uuid::Uuid;
 use super::{Assignor, Member};
 use crate::State;
 
-/// A topic's id and a partition of it.
+/// (topic ID, partition index).
 pub type PartitionId = (Uuid, i32);
 
-/// How the members of a group read.
+/// The group type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// Each partition has one owner.
@@ -26,7 +26,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The name in Kafka's protocol.
+    /// The group type's name in the Kafka protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Consumer => "consumer",
@@ -35,15 +35,13 @@ impl Kind {
     }
 }
 
-/// The cluster's topics, and the settings of its groups.
+/// Gives the coordinator access to topic metadata and per-group settings.
 pub trait Catalog: Debug + Send + Sync {
-    /// Changes whenever topics do.
+    /// A number that changes whenever topic metadata changes.
     fn version(&self) -> i64;
-    /// A topic's id and its number of partitions.
+    /// Looks up a topic's ID and partition count.
     fn topic(&self, name: &str) -> Option<(Uuid, i32)>;
-    /// A topic's name.
     fn name(&self, topic: Uuid) -> Option<Arc<str>>;
-    /// The settings of a group.
     fn rules(&self, _group: &str, _kind: Kind) -> Rules {
         Rules {
             session_timeout_ms: 45_000,
@@ -56,7 +54,7 @@ pub trait Catalog: Debug + Send + Sync {
     }
 }
 
-/// The catalog of a coordinator that was given none.
+/// The default, empty catalog.
 #[derive(Debug)]
 pub struct NoTopics;
 
@@ -77,13 +75,13 @@ impl Catalog for NoTopics {
 /// The settings of a group.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// A member that is silent for so long is removed.
+    /// A member that sends no heartbeat for this long is removed.
     pub session_timeout_ms: i32,
     /// How often members send heartbeats.
     pub heartbeat_interval_ms: i32,
-    /// Targets are computed at most this often.
+    /// Minimum interval between computations of the target assignment.
     pub assignment_interval_ms: i32,
-    /// Most members.
+    /// Maximum number of members.
     pub max_size: usize,
     /// Whether a classic group with members may become a consumer group.
     pub upgrades: bool,
@@ -91,61 +89,55 @@ pub struct Rules {
     pub downgrades: bool,
 }
 
-/// A heartbeat. `None` means: as before.
+/// A ConsumerGroupHeartbeat or ShareGroupHeartbeat request. `None` means unchanged since the last heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct MemberHeartbeat {
-    /// The kind of group that the member wants.
+    /// The group type that the request is for.
     pub kind: Kind,
-    /// The group.
     pub group_id: Arc<str>,
-    /// The member.
     pub member_id: Arc<str>,
-    /// The member's epoch; 0 joins, [`super::LEAVES`] and [`super::COMES_BACK`] leave.
+    /// The member epoch: 0 to join, `LEAVE_GROUP_EPOCH` or `STATIC_LEAVE_EPOCH` to leave.
     pub epoch: i32,
-    /// The name of a static member.
+    /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// The client's rack.
     pub rack: Option<String>,
-    /// The client's id.
     pub client_id: String,
-    /// The client's address.
     pub client_host: String,
-    /// How long it may take to give up partitions.
+    /// How long the member may take to revoke partitions.
     pub rebalance_timeout_ms: Option<i32>,
-    /// The topics that it subscribes to.
+    /// Subscribed topic names.
     pub names: Option<BTreeSet<String>>,
-    /// The pattern that it subscribes to; empty for none.
+    /// Subscribed topic regex; an empty string clears it.
     pub pattern: Option<String>,
-    /// A version of the catalog, and its topics that match the pattern and that the client may see.
+    /// The catalog version at which the regex was evaluated, and the matching topics that the client is authorized to
+    /// see.
     pub matched: Option<(i64, BTreeSet<String>)>,
-    /// The assignor that it wants.
+    /// The member's preferred server-side assignor.
     pub assignor: Option<Assignor>,
-    /// The partitions that it reads.
+    /// The partitions that the member currently owns.
     pub owned: Option<BTreeSet<PartitionId>>,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Beat {
+pub struct MemberHeartbeatResponse {
     /// The member's epoch.
     pub epoch: i32,
-    /// When the next heartbeat is due.
+    /// Time until the next heartbeat is due.
     pub interval_ms: i32,
-    /// The partitions that it is to read, unless they are as before.
+    /// The member's assignment; `None` if unchanged.
     pub assignment: Option<BTreeSet<PartitionId>>,
 }
 
-/// A group as tools show it.
+/// A group as reported by ConsumerGroupDescribe and ShareGroupDescribe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// Its state.
     pub state: State,
-    /// Rises with each change of members, subscriptions or topics.
+    /// The group epoch, bumped on every change of members, subscriptions or topics.
     pub epoch: i32,
-    /// The epoch for which the targets were computed.
+    /// The group epoch for which the target assignment was computed.
     pub target_epoch: i32,
-    /// What computes them.
     pub assignor: Assignor,
-    /// Its members by id.
+    /// Keyed by member ID.
     pub members: BTreeMap<Arc<str>, Member>,
 }

@@ -4,66 +4,73 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ClassicGroup, LARGE_PROTOCOLS, Member, Turn};
+use super::{ClassicGroup, GroupContext, MAX_PROTOCOLS_SIZE_FACTOR, Member};
 use crate::{
     GroupError, State,
     request::{JoinGroup, JoinedGroup, JoinedMember, RebalanceCause, Token},
 };
 
 impl ClassicGroup {
-    /// JoinGroup. `new_member_id` is used where the member has none yet.
+    /// Handles JoinGroup. `new_member_id` is used if the request has no member ID.
     pub(crate) fn join(
         &mut self,
         request: JoinGroup,
         token: Token,
         new_member_id: Arc<str>,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) {
-        if !self.accepts(&request.member_id, turn.config.max_size) {
-            self.remove(&request.member_id, turn);
-            turn.joined(token, Err(GroupError::GroupFull { max_size: turn.config.max_size }));
-            self.complete_join_if_ready(turn);
+        if !self.accepts(&request.member_id, context.config.max_size) {
+            self.remove(&request.member_id, context);
+            context.joined(token, Err(GroupError::GroupFull { max_size: context.config.max_size }));
+            self.complete_join_if_ready(context);
         } else if let bytes = request.protocols.iter().map(|(_, metadata)| metadata.len()).sum::<usize>()
-            && bytes > turn.config.max_record_bytes.saturating_mul(LARGE_PROTOCOLS)
+            && bytes > context.config.max_record_bytes.saturating_mul(MAX_PROTOCOLS_SIZE_FACTOR)
         {
-            turn.joined(token, Err(GroupError::GroupTooLarge { bytes }));
+            context.joined(token, Err(GroupError::GroupTooLarge { bytes }));
         } else if !self.supports(&request.protocol_type, &request.protocols) {
-            turn.joined(token, Err(GroupError::InconsistentProtocol));
+            context.joined(token, Err(GroupError::InconsistentProtocol));
         } else if request.member_id.is_empty() {
-            self.join_new(request, token, new_member_id, turn);
+            self.join_new(request, token, new_member_id, context);
         } else {
-            self.join_known(request, token, turn);
+            self.join_known(request, token, context);
         }
     }
 
-    fn join_new(&mut self, request: JoinGroup, token: Token, new_member_id: Arc<str>, turn: &mut Turn<'_>) {
+    fn join_new(
+        &mut self,
+        request: JoinGroup,
+        token: Token,
+        new_member_id: Arc<str>,
+        context: &mut GroupContext<'_>,
+    ) {
         if let Some(instance_id) = &request.instance_id {
             match self.static_members.get(instance_id).cloned() {
-                Some(old) => self.replace_static(&old, new_member_id, request, token, turn),
-                None => self.add_and_rebalance(request, token, new_member_id, turn),
+                Some(old) => self.replace_static(&old, new_member_id, request, token, context),
+                None => self.add_and_rebalance(request, token, new_member_id, context),
             }
         } else if request.requires_known_member_id {
             self.pending_join.insert(new_member_id.clone());
-            turn.deadlines
-                .set(self.session(&new_member_id), turn.now_ms + i64::from(request.session_timeout_ms));
-            turn.joined(token, Err(GroupError::MemberIdRequired { member_id: new_member_id }));
+            context
+                .deadlines
+                .set(self.session(&new_member_id), context.now_ms + i64::from(request.session_timeout_ms));
+            context.joined(token, Err(GroupError::MemberIdRequired { member_id: new_member_id }));
         } else {
-            self.add_and_rebalance(request, token, new_member_id, turn);
+            self.add_and_rebalance(request, token, new_member_id, context);
         }
     }
 
-    fn join_known(&mut self, request: JoinGroup, token: Token, turn: &mut Turn<'_>) {
+    fn join_known(&mut self, request: JoinGroup, token: Token, context: &mut GroupContext<'_>) {
         let member_id = request.member_id.clone();
         if self.pending_join.contains(&member_id) {
             match request.instance_id {
-                None => self.add_and_rebalance(request, token, member_id, turn),
-                // Only dynamic members are given an id with which to join again.
-                Some(_) => turn.joined(token, Err(GroupError::UnknownMember)),
+                None => self.add_and_rebalance(request, token, member_id, context),
+                // Only dynamic members are asked to rejoin with an assigned member ID.
+                Some(_) => context.joined(token, Err(GroupError::UnknownMember)),
             }
             return;
         }
         if let Err(error) = self.check_member(&member_id, request.instance_id.as_ref()) {
-            turn.joined(token, Err(error));
+            context.joined(token, Err(error));
             return;
         }
         let unchanged =
@@ -71,12 +78,12 @@ impl ClassicGroup {
         let is_leader = self.leader.as_ref() == Some(&member_id);
         match self.state {
             State::CompletingRebalance if unchanged => {
-                // The member did not get the answer to its last join, and nothing has changed: answer it again.
-                turn.joined(token, Ok(self.joined(&member_id)));
+                // The member missed its last JoinGroup response and nothing has changed, so resend it.
+                context.joined(token, Ok(self.joined(&member_id)));
             }
             State::Stable if unchanged && !is_leader => {
                 let joined = JoinedGroup { members: Vec::new(), ..self.joined(&member_id) };
-                turn.joined(token, Ok(joined));
+                context.joined(token, Ok(joined));
             }
             State::PreparingRebalance | State::CompletingRebalance | State::Stable => {
                 let reason = request.reason.clone();
@@ -84,20 +91,20 @@ impl ClassicGroup {
                     (true, true) => RebalanceCause::LeaderRejoined { member_id: member_id.clone(), reason },
                     _ => RebalanceCause::MetadataChanged { member_id: member_id.clone(), reason },
                 };
-                self.update(&member_id, request, token, turn);
-                self.rebalance_or_complete(cause, turn);
+                self.update(&member_id, request, token, context);
+                self.rebalance_or_complete(cause, context);
             }
             State::Empty | State::Dead | State::Assigning | State::Reconciling => {
-                turn.joined(token, Err(GroupError::UnknownMember))
+                context.joined(token, Err(GroupError::UnknownMember))
             }
         }
     }
 
-    /// Whether a member may join, as far as the group's size allows.
+    /// Whether the group size limit allows this member to join.
     fn accepts(&self, member_id: &Arc<str>, max_size: usize) -> bool {
         match self.state {
             State::Empty | State::Dead | State::Assigning | State::Reconciling => true,
-            // Members count in the order in which they joined, so that a group that is too large loses its slowest members.
+            // Count only members that have rejoined, so that an oversized group drops those that rejoin last.
             State::PreparingRebalance => {
                 self.awaiting_join < max_size
                     || self.members.get(member_id).is_some_and(|member| member.awaiting_join.is_some())
@@ -121,7 +128,7 @@ impl ClassicGroup {
         request: JoinGroup,
         token: Token,
         member_id: Arc<str>,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) {
         if let Some(initial) = &mut self.initial_delay {
             initial.member_added = true;
@@ -142,58 +149,63 @@ impl ClassicGroup {
             awaiting_sync: None,
             is_new: true,
         });
-        turn.deadlines.set(self.session(&member_id), turn.now_ms + turn.config.new_member_join_timeout_ms);
-        self.rebalance_or_complete(RebalanceCause::MemberJoined { member_id, reason: request.reason }, turn);
+        context
+            .deadlines
+            .set(self.session(&member_id), context.now_ms + context.config.new_member_join_timeout_ms);
+        self.rebalance_or_complete(
+            RebalanceCause::MemberJoined { member_id, reason: request.reason },
+            context,
+        );
     }
 
-    /// A static member is back, as a new process that does not know its member id: it takes over its earlier place.
+    /// Handles a restarted static member, which joins without a member ID and replaces its previous incarnation.
     fn replace_static(
         &mut self,
         old_id: &Arc<str>,
         new_id: Arc<str>,
         request: JoinGroup,
         token: Token,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) {
         if self.state == State::Stable {
             let bytes = self.record_bytes(&self.metadata_with(old_id, &new_id, &request).encode());
-            if bytes > turn.config.max_record_bytes {
-                turn.joined(token, Err(GroupError::GroupTooLarge { bytes }));
+            if bytes > context.config.max_record_bytes {
+                context.joined(token, Err(GroupError::GroupTooLarge { bytes }));
                 return;
             }
         }
         let old_leader = self.leader.clone();
         let supports_skip_assignment = request.supports_skip_assignment;
-        self.rename(old_id, &new_id, turn);
+        self.rename(old_id, &new_id, context);
         if let Some(member) = self.members.get_mut(&new_id) {
             member.client_id = request.client_id.clone();
             member.client_host = request.client_host.clone();
         }
         let instance_id = request.instance_id.clone().unwrap_or_default();
-        self.update(&new_id, request, token, turn);
-        self.restart_session(&new_id, turn);
+        self.update(&new_id, request, token, context);
+        self.restart_session(&new_id, context);
         let cause = RebalanceCause::StaticMemberReplaced { member_id: new_id.clone(), instance_id };
         match self.state {
             State::Stable if self.protocol == self.select_protocol() => {
                 self.subscribed = self.subscribed_topics();
                 let stored = self.metadata().encode();
-                self.store(stored, turn);
+                self.store(stored, context);
                 self.take_awaiting_join(&new_id);
                 let mut joined = self.joined(&new_id);
                 if supports_skip_assignment {
                     joined.skip_assignment = self.leader.as_ref() == Some(&new_id);
                 } else {
-                    // A member that does not know `skip_assignment` would assign if the answer named it as the leader. So the answer
-                    // names the earlier leader, which is perhaps the id that this member had before.
+                    // A client without `skip_assignment` support would compute an assignment if the response named it
+                    // as leader. So the response names the previous leader ID, which may be this member's old ID.
                     joined.leader = old_leader.unwrap_or_default();
                     joined.members = Vec::new();
                 }
-                turn.joined(token, Ok(joined));
+                context.joined(token, Ok(joined));
             }
-            State::Stable => self.rebalance_or_complete(cause, turn),
-            // The leader may already be working with the old id, so the new one would get no assignment.
-            State::CompletingRebalance => self.prepare_rebalance(cause, turn),
-            State::PreparingRebalance => self.complete_join_if_ready(turn),
+            State::Stable => self.rebalance_or_complete(cause, context),
+            // The leader may already be assigning to the old member ID, so the new ID would get no assignment.
+            State::CompletingRebalance => self.prepare_rebalance(cause, context),
+            State::PreparingRebalance => self.complete_join_if_ready(context),
             State::Empty | State::Dead | State::Assigning | State::Reconciling => {
                 unreachable!("group {} has a member and is {}", self.group_id, self.state)
             }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ClassicGroup, Member, Turn};
+use super::{ClassicGroup, GroupContext, Member};
 use crate::{
     GroupError, State,
     deadlines::Deadline,
@@ -12,11 +12,14 @@ use crate::{
 };
 
 impl ClassicGroup {
-    /// Heartbeat.
-    pub(crate) fn heartbeat(&mut self, request: &Heartbeat, turn: &mut Turn<'_>) -> Result<(), GroupError> {
+    pub(crate) fn heartbeat(
+        &mut self,
+        request: &Heartbeat,
+        context: &mut GroupContext<'_>,
+    ) -> Result<(), GroupError> {
         self.check_member(&request.member_id, request.instance_id.as_ref())?;
         self.check_generation(request.generation)?;
-        self.restart_session(&request.member_id, turn);
+        self.restart_session(&request.member_id, context);
         match self.state {
             State::PreparingRebalance => Err(GroupError::RebalanceInProgress),
             State::CompletingRebalance | State::Stable => Ok(()),
@@ -26,29 +29,37 @@ impl ClassicGroup {
         }
     }
 
-    /// LeaveGroup: a result for each member named.
-    pub(crate) fn leave(&mut self, request: &LeaveGroup, turn: &mut Turn<'_>) -> Vec<Result<(), GroupError>> {
+    /// Handles LeaveGroup. Returns one result per member in the request.
+    pub(crate) fn leave(
+        &mut self,
+        request: &LeaveGroup,
+        context: &mut GroupContext<'_>,
+    ) -> Vec<Result<(), GroupError>> {
         let mut cause = None;
         let mut results = Vec::with_capacity(request.members.len());
         for leaving in &request.members {
             let members = self.members.len();
-            results.push(self.leave_one(leaving, turn).map(|member_id| {
-                // A pending member was never in the generation, so its leaving does not end that.
+            results.push(self.leave_one(leaving, context).map(|member_id| {
+                // A pending member was never part of the generation, so its departure triggers no rebalance.
                 if self.members.len() < members {
                     cause = Some(RebalanceCause::MemberLeft { member_id, reason: leaving.reason.clone() });
                 }
             }));
         }
         match cause {
-            Some(cause) if self.state != State::Empty => self.rebalance_or_complete(cause, turn),
-            _ => self.complete_join_if_ready(turn),
+            Some(cause) if self.state != State::Empty => self.rebalance_or_complete(cause, context),
+            _ => self.complete_join_if_ready(context),
         }
         results
     }
 
-    fn leave_one(&mut self, leaving: &LeavingMember, turn: &mut Turn<'_>) -> Result<Arc<str>, GroupError> {
+    fn leave_one(
+        &mut self,
+        leaving: &LeavingMember,
+        context: &mut GroupContext<'_>,
+    ) -> Result<Arc<str>, GroupError> {
         let member_id = if leaving.member_id.is_empty() {
-            // An administrator removes static members by name.
+            // Admin clients remove static members by instance ID alone.
             let named =
                 leaving.instance_id.as_ref().and_then(|instance_id| self.static_members.get(instance_id));
             named.cloned().ok_or(GroupError::UnknownMember)?
@@ -58,25 +69,28 @@ impl ClassicGroup {
             self.check_member(&leaving.member_id, leaving.instance_id.as_ref())?;
             leaving.member_id.clone()
         };
-        self.remove(&member_id, turn);
+        self.remove(&member_id, context);
         Ok(member_id)
     }
 
-    /// A member, or a pending one, was silent for its session timeout.
-    pub(crate) fn session_expired(&mut self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+    /// Handles the session timeout of a member or pending member.
+    pub(crate) fn session_expired(&mut self, member_id: &Arc<str>, context: &mut GroupContext<'_>) {
         if self.pending_join.contains(member_id) {
-            self.remove(member_id, turn);
-            self.complete_join_if_ready(turn);
+            self.remove(member_id, context);
+            self.complete_join_if_ready(context);
             return;
         }
-        // A member that waits for our answer cannot send heartbeats; its session starts anew with that answer. New members are
-        // timed while they wait, because their client may have left long ago.
+        // A member that is awaiting a response cannot send heartbeats, so it does not expire; the response restarts its
+        // session. New members do expire while waiting, because their client may be long gone.
         let expired = self.members.get(member_id).is_some_and(|member| {
             member.is_new || (member.awaiting_join.is_none() && member.awaiting_sync.is_none())
         });
         if expired {
-            self.remove(member_id, turn);
-            self.rebalance_or_complete(RebalanceCause::SessionExpired { member_id: member_id.clone() }, turn);
+            self.remove(member_id, context);
+            self.rebalance_or_complete(
+                RebalanceCause::SessionExpired { member_id: member_id.clone() },
+                context,
+            );
         }
     }
 
@@ -84,9 +98,11 @@ impl ClassicGroup {
         Deadline::Session { group_id: self.group_id.clone(), member_id: member_id.clone() }
     }
 
-    pub(super) fn restart_session(&self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+    pub(super) fn restart_session(&self, member_id: &Arc<str>, context: &mut GroupContext<'_>) {
         if let Some(member) = self.members.get(member_id) {
-            turn.deadlines.set(self.session(member_id), turn.now_ms + i64::from(member.session_timeout_ms));
+            context
+                .deadlines
+                .set(self.session(member_id), context.now_ms + i64::from(member.session_timeout_ms));
         }
     }
 
@@ -104,11 +120,11 @@ impl ClassicGroup {
         assert!(earlier.is_none(), "a member is added twice to {}", self.group_id);
     }
 
-    /// Removes a member or pending member, answers its waiting requests, and names another leader if it led.
-    pub(super) fn remove(&mut self, member_id: &Arc<str>, turn: &mut Turn<'_>) {
+    /// Removes a member or pending member, fails its pending requests, and picks a new leader if it was the leader.
+    pub(super) fn remove(&mut self, member_id: &Arc<str>, context: &mut GroupContext<'_>) {
         self.pending_join.remove(member_id);
         self.pending_sync.remove(member_id);
-        turn.deadlines.cancel(&self.session(member_id));
+        context.deadlines.cancel(&self.session(member_id));
         let Some(member) = self.members.remove(member_id) else { return };
         self.count_protocols(&member.protocols, false);
         if let Some(instance_id) = &member.instance_id {
@@ -116,10 +132,10 @@ impl ClassicGroup {
         }
         if let Some(token) = member.awaiting_join {
             self.awaiting_join -= 1;
-            turn.joined(token, Err(GroupError::UnknownMember));
+            context.joined(token, Err(GroupError::UnknownMember));
         }
         if let Some(token) = member.awaiting_sync {
-            turn.synced(token, Err(GroupError::UnknownMember));
+            context.synced(token, Err(GroupError::UnknownMember));
         }
         if self.leader.as_ref() == Some(member_id) {
             self.leader = self.members.keys().next().cloned();
@@ -137,13 +153,13 @@ impl ClassicGroup {
         }
     }
 
-    /// A member joins again, perhaps with other metadata.
+    /// Updates a rejoining member, whose metadata may have changed.
     pub(super) fn update(
         &mut self,
         member_id: &Arc<str>,
         request: JoinGroup,
         token: Token,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) {
         let Some(member) = self.members.get_mut(member_id) else { return };
         let earlier = std::mem::replace(&mut member.protocols, request.protocols);
@@ -151,25 +167,25 @@ impl ClassicGroup {
         member.rebalance_timeout_ms = request.rebalance_timeout_ms;
         member.session_timeout_ms = request.session_timeout_ms;
         match member.awaiting_join.replace(token) {
-            // The same member asked before, on a connection that it has given up.
-            Some(superseded) => turn.joined(superseded, Err(GroupError::RebalanceInProgress)),
+            // The member's earlier JoinGroup is still pending, on a connection that it has abandoned.
+            Some(superseded) => context.joined(superseded, Err(GroupError::RebalanceInProgress)),
             None => self.awaiting_join += 1,
         }
         self.count_protocols(&earlier, false);
         self.count_protocols(&protocols, true);
     }
 
-    /// Gives a static member's place to its successor; waiting requests of the old member are answered with "fenced".
-    pub(super) fn rename(&mut self, old_id: &Arc<str>, new_id: &Arc<str>, turn: &mut Turn<'_>) {
+    /// Changes a static member's ID. Pending requests under the old ID fail with FENCED_INSTANCE_ID.
+    pub(super) fn rename(&mut self, old_id: &Arc<str>, new_id: &Arc<str>, context: &mut GroupContext<'_>) {
         let Some(mut member) = self.members.remove(old_id) else { return };
         if let Some(token) = member.awaiting_join.take() {
             self.awaiting_join -= 1;
-            turn.joined(token, Err(GroupError::FencedInstance));
+            context.joined(token, Err(GroupError::FencedInstance));
         }
         if let Some(token) = member.awaiting_sync.take() {
-            turn.synced(token, Err(GroupError::FencedInstance));
+            context.synced(token, Err(GroupError::FencedInstance));
         }
-        turn.deadlines.cancel(&self.session(old_id));
+        context.deadlines.cancel(&self.session(old_id));
         member.member_id = new_id.clone();
         member.is_new = false;
         if let Some(instance_id) = &member.instance_id {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use super::{ClassicGroup, Turn};
+use super::{ClassicGroup, GroupContext};
 use crate::{GroupError, State, record::subscribed_topics};
 
 impl ClassicGroup {
@@ -20,13 +20,13 @@ impl ClassicGroup {
         self.check_generation(generation)
     }
 
-    /// Whether this client may commit offsets now; if it is a member, that also keeps its session.
+    /// Checks that this client may commit offsets now. A member's commit also resets its session timeout.
     pub(crate) fn check_commit(
         &mut self,
         member_id: &Arc<str>,
         instance_id: Option<&Arc<str>>,
         generation: i32,
-        turn: &mut Turn<'_>,
+        context: &mut GroupContext<'_>,
     ) -> Result<(), GroupError> {
         if generation < 0 && self.state == State::Empty {
             return Ok(());
@@ -39,7 +39,7 @@ impl ClassicGroup {
         match self.state {
             State::CompletingRebalance => Err(GroupError::RebalanceInProgress),
             State::PreparingRebalance | State::Stable => {
-                self.restart_session(member_id, turn);
+                self.restart_session(member_id, context);
                 Ok(())
             }
             State::Empty | State::Dead | State::Assigning | State::Reconciling => Ok(()),
@@ -54,12 +54,14 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether offsets may be deleted: if the group has members, it must be known which topics they read.
-    pub(crate) fn may_lose_offsets(&self) -> bool {
+    /// Whether offsets may be deleted: the group must be empty or use the consumer protocol, so that its subscribed
+    /// topics are known.
+    pub(crate) fn allows_offset_deletion(&self) -> bool {
         self.state == State::Empty || self.uses_consumer_protocol()
     }
 
-    /// Since when the retention of an offset committed at `commit_ms` runs; `None` while it does not.
+    /// When the retention period starts for an offset committed at `commit_ms`; `None` if the offset cannot currently
+    /// expire.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match (&self.protocol_type, self.state) {
             (None, _) => Some(commit_ms),
@@ -71,7 +73,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The topics that the members read, if the group is one of consumers and every subscription can be read.
+    /// The members' subscribed topics, if the protocol type is `consumer` and every subscription can be parsed.
     pub(super) fn subscribed_topics(&self) -> Option<HashSet<Arc<str>>> {
         if !self.uses_consumer_protocol() {
             return None;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{ClassicGroup, InitialDelay, Member, SHORTEST_WAIT_MS, Turn};
+use super::{ClassicGroup, GroupContext, InitialDelay, MIN_JOIN_WAIT_MS, Member};
 use crate::{
     GroupError, State,
     deadlines::Deadline,
@@ -10,36 +10,40 @@ use crate::{
 };
 
 impl ClassicGroup {
-    pub(super) fn rebalance_or_complete(&mut self, cause: RebalanceCause, turn: &mut Turn<'_>) {
+    pub(super) fn rebalance_or_complete(&mut self, cause: RebalanceCause, context: &mut GroupContext<'_>) {
         match self.state {
-            State::PreparingRebalance => self.complete_join_if_ready(turn),
-            State::Empty | State::CompletingRebalance | State::Stable => self.prepare_rebalance(cause, turn),
+            State::PreparingRebalance => self.complete_join_if_ready(context),
+            State::Empty | State::CompletingRebalance | State::Stable => {
+                self.prepare_rebalance(cause, context)
+            }
             State::Dead | State::Assigning | State::Reconciling => {
                 unreachable!("a group in memory is never dead")
             }
         }
     }
 
-    pub(super) fn prepare_rebalance(&mut self, cause: RebalanceCause, turn: &mut Turn<'_>) {
+    pub(super) fn prepare_rebalance(&mut self, cause: RebalanceCause, context: &mut GroupContext<'_>) {
         if self.state == State::CompletingRebalance {
-            self.cancel_syncs(&GroupError::RebalanceInProgress, turn);
+            self.cancel_syncs(&GroupError::RebalanceInProgress, context);
         }
         self.pending_sync.clear();
-        turn.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
-        Rebalance { started_ms: turn.now_ms, generation: self.generation, cause }
-            .keep_in(&mut self.rebalances);
+        context.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
+        Rebalance { started_ms: context.now_ms, generation: self.generation, cause }
+            .append_to(&mut self.rebalances);
 
         let first = self.state == State::Empty;
-        self.transition(State::PreparingRebalance, turn);
-        let delay_ms = i64::from(turn.config.initial_rebalance_delay_ms);
+        self.transition(State::PreparingRebalance, context);
+        let delay_ms = i64::from(context.config.initial_rebalance_delay_ms);
         if first && delay_ms > 0 {
             let remaining_ms = (self.rebalance_timeout_ms() - delay_ms).max(0);
             self.initial_delay = Some(InitialDelay { delay_ms, remaining_ms, member_added: false });
-            turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, turn.now_ms + delay_ms);
+            context
+                .deadlines
+                .set(Deadline::Join { group_id: self.group_id.clone() }, context.now_ms + delay_ms);
         } else if first || self.all_joined() {
-            self.complete_join(turn);
+            self.complete_join(context);
         } else {
-            self.wait_for_joins(0, turn);
+            self.wait_for_joins(0, context);
         }
     }
 
@@ -47,9 +51,9 @@ impl ClassicGroup {
         self.members.len() == self.awaiting_join && self.pending_join.is_empty()
     }
 
-    fn wait_for_joins(&self, at_least_ms: i64, turn: &mut Turn<'_>) {
-        let due_ms = turn.now_ms + self.rebalance_timeout_ms().max(at_least_ms);
-        turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, due_ms);
+    fn wait_for_joins(&self, at_least_ms: i64, context: &mut GroupContext<'_>) {
+        let due_ms = context.now_ms + self.rebalance_timeout_ms().max(at_least_ms);
+        context.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, due_ms);
     }
 
     /// The longest rebalance timeout of any member.
@@ -57,8 +61,8 @@ impl ClassicGroup {
         self.members.values().map(|member| i64::from(member.rebalance_timeout_ms)).max().unwrap_or(0)
     }
 
-    /// The time for members to join is over.
-    pub(crate) fn join_expired(&mut self, turn: &mut Turn<'_>) {
+    /// Handles expiry of the join phase: extends the initial delay or completes the join.
+    pub(crate) fn join_expired(&mut self, context: &mut GroupContext<'_>) {
         if self.state != State::PreparingRebalance {
             return;
         }
@@ -67,24 +71,26 @@ impl ClassicGroup {
             && initial.remaining_ms > 0
         {
             initial.member_added = false;
-            let next_ms = i64::from(turn.config.initial_rebalance_delay_ms).min(initial.remaining_ms);
+            let next_ms = i64::from(context.config.initial_rebalance_delay_ms).min(initial.remaining_ms);
             initial.remaining_ms = (initial.remaining_ms - initial.delay_ms).max(0);
             initial.delay_ms = next_ms;
-            turn.deadlines.set(Deadline::Join { group_id: self.group_id.clone() }, turn.now_ms + next_ms);
+            context
+                .deadlines
+                .set(Deadline::Join { group_id: self.group_id.clone() }, context.now_ms + next_ms);
             return;
         }
-        self.complete_join(turn);
+        self.complete_join(context);
     }
 
-    pub(super) fn complete_join_if_ready(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn complete_join_if_ready(&mut self, context: &mut GroupContext<'_>) {
         if self.state == State::PreparingRebalance && self.initial_delay.is_none() && self.all_joined() {
-            self.complete_join(turn);
+            self.complete_join(context);
         }
     }
 
     /// Begins the next generation with the members that joined.
-    fn complete_join(&mut self, turn: &mut Turn<'_>) {
-        turn.deadlines.cancel(&Deadline::Join { group_id: self.group_id.clone() });
+    fn complete_join(&mut self, context: &mut GroupContext<'_>) {
+        context.deadlines.cancel(&Deadline::Join { group_id: self.group_id.clone() });
         self.initial_delay = None;
         let absent: Vec<_> = self
             .members
@@ -93,25 +99,25 @@ impl ClassicGroup {
             .map(|member| member.member_id.clone())
             .collect();
         for member_id in &absent {
-            self.remove(member_id, turn);
+            self.remove(member_id, context);
         }
         if self.members.is_empty() {
             self.generation = self.generation.checked_add(1).unwrap_or(1);
             self.protocol = None;
             self.leader = None;
             self.subscribed = self.subscribed_topics();
-            self.transition(State::Empty, turn);
+            self.transition(State::Empty, context);
             let stored = self.metadata().encode();
-            self.store(stored, turn);
+            self.store(stored, context);
         } else if self.elect_joined_leader() {
-            self.begin_generation(turn);
+            self.begin_generation(context);
         } else {
-            // Only static members are left, and none has come back: they keep their places until their sessions end.
-            self.wait_for_joins(SHORTEST_WAIT_MS, turn);
+            // Only static members remain and none has rejoined. They stay in the group until their sessions expire.
+            self.wait_for_joins(MIN_JOIN_WAIT_MS, context);
         }
     }
 
-    /// Makes sure that the leader is a member that joined; `false` if none has.
+    /// Ensures that the leader is a member that has rejoined. Returns `false` if none has.
     fn elect_joined_leader(&mut self) -> bool {
         let joined = |member: &Member| member.awaiting_join.is_some();
         if self.leader.as_ref().and_then(|leader| self.members.get(leader)).is_some_and(joined) {
@@ -126,26 +132,27 @@ impl ClassicGroup {
         }
     }
 
-    fn begin_generation(&mut self, turn: &mut Turn<'_>) {
+    fn begin_generation(&mut self, context: &mut GroupContext<'_>) {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol = self.select_protocol();
         self.subscribed = self.subscribed_topics();
-        self.transition(State::CompletingRebalance, turn);
+        self.transition(State::CompletingRebalance, context);
         self.pending_sync = self.members.keys().cloned().collect();
         for member_id in self.pending_sync.clone() {
             if let Some(token) = self.take_awaiting_join(&member_id) {
-                turn.joined(token, Ok(self.joined(&member_id)));
+                context.joined(token, Ok(self.joined(&member_id)));
             }
-            self.restart_session(&member_id, turn);
+            self.restart_session(&member_id, context);
             if let Some(member) = self.members.get_mut(&member_id) {
                 member.is_new = false;
             }
         }
-        let due_ms = turn.now_ms + self.rebalance_timeout_ms();
-        turn.deadlines.set(Deadline::Sync { group_id: self.group_id.clone() }, due_ms);
+        let due_ms = context.now_ms + self.rebalance_timeout_ms();
+        context.deadlines.set(Deadline::Sync { group_id: self.group_id.clone() }, due_ms);
     }
 
-    /// Among the protocols that all support, each member votes for its first; the earliest name wins a tie.
+    /// Each member votes for its preferred protocol among those that all members support. Ties go to the name that
+    /// sorts first.
     pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {

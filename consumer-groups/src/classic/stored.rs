@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ClassicGroup, Member, Turn};
+use super::{ClassicGroup, GroupContext, Member};
 use crate::{
     State,
     record::{GroupMetadata, Key, MemberMetadata, Record},
@@ -12,7 +12,8 @@ use crate::{
 };
 
 impl ClassicGroup {
-    /// The group that a record describes. If it has members it is stable, whatever its state was when the coordinator stopped.
+    /// Restores a group from its record. A group with members starts as `Stable`, whatever its state was when the
+    /// coordinator stopped.
     pub(crate) fn load(group_id: Arc<str>, metadata: GroupMetadata, stored: Bytes) -> Self {
         let mut group = Self::new(group_id, 0);
         group.stored = Some(stored);
@@ -48,13 +49,13 @@ impl ClassicGroup {
     }
 
     /// Starts the timeouts of a group that was just loaded.
-    pub(crate) fn loaded(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn loaded(&mut self, context: &mut GroupContext<'_>) {
         let ids: Vec<_> = self.members.keys().cloned().collect();
         for member_id in &ids {
-            self.restart_session(member_id, turn);
+            self.restart_session(member_id, context);
         }
-        if ids.len() > turn.config.max_size {
-            self.prepare_rebalance(RebalanceCause::OverCapacity, turn);
+        if ids.len() > context.config.max_size {
+            self.prepare_rebalance(RebalanceCause::OverCapacity, context);
         }
     }
 
@@ -83,7 +84,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The group's metadata as it would be stored if a static member's successor had its place.
+    /// The group metadata that would be stored after replacing static member `old_id` with `new_id`.
     pub(super) fn metadata_with(
         &self,
         old_id: &Arc<str>,
@@ -101,14 +102,14 @@ impl ClassicGroup {
         metadata
     }
 
-    /// Bytes of the group's record, key and value, with this value.
+    /// Size of the group's record (key plus `value`).
     pub(crate) fn record_bytes(&self, value: &Bytes) -> usize {
         4 + self.group_id.len() + value.len()
     }
 
-    pub(super) fn store(&mut self, stored: Bytes, turn: &mut Turn<'_>) {
+    pub(super) fn store(&mut self, stored: Bytes, context: &mut GroupContext<'_>) {
         let key = Key::Group { group_id: self.group_id.clone() }.encode();
-        turn.outcome.records.push(Record::new(key, Some(stored.clone())));
+        context.outcome.records.push(Record::new(key, Some(stored.clone())));
         self.stored = Some(stored);
     }
 }

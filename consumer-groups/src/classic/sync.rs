@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ClassicGroup, Turn};
+use super::{ClassicGroup, GroupContext};
 use crate::{
     GroupError, State,
     deadlines::Deadline,
@@ -12,26 +12,26 @@ use crate::{
 };
 
 impl ClassicGroup {
-    /// SyncGroup.
-    pub(crate) fn sync(&mut self, request: SyncGroup, token: Token, turn: &mut Turn<'_>) {
+    /// Handles SyncGroup.
+    pub(crate) fn sync(&mut self, request: SyncGroup, token: Token, context: &mut GroupContext<'_>) {
         if let Err(error) = self.check_sync(&request) {
-            turn.synced(token, Err(error));
+            context.synced(token, Err(error));
             return;
         }
         self.pending_sync.remove(&request.member_id);
         if self.state == State::Stable {
-            self.sync_expectations_met(turn);
+            self.cancel_sync_timeout_if_done(context);
             let assignment = self.members.get(&request.member_id).map(|member| member.assignment.clone());
-            turn.synced(token, Ok(self.synced(assignment.unwrap_or_default())));
+            context.synced(token, Ok(self.synced(assignment.unwrap_or_default())));
             return;
         }
         if let Some(member) = self.members.get_mut(&request.member_id)
             && let Some(superseded) = member.awaiting_sync.replace(token)
         {
-            turn.synced(superseded, Err(GroupError::RebalanceInProgress));
+            context.synced(superseded, Err(GroupError::RebalanceInProgress));
         }
         if self.leader.as_ref() == Some(&request.member_id) {
-            self.assign(request.assignments, turn);
+            self.assign(request.assignments, context);
         }
     }
 
@@ -52,21 +52,21 @@ impl ClassicGroup {
         }
     }
 
-    /// The leader's assignment makes the group stable.
-    fn assign(&mut self, assignments: Vec<(Arc<str>, Bytes)>, turn: &mut Turn<'_>) {
+    /// Applies the leader's assignment and moves the group to `Stable`.
+    fn assign(&mut self, assignments: Vec<(Arc<str>, Bytes)>, context: &mut GroupContext<'_>) {
         let mut assignments: HashMap<_, _> = assignments.into_iter().collect();
         for member in self.members.values_mut() {
             member.assignment = assignments.remove(&member.member_id).unwrap_or_default();
         }
         let stored = self.metadata().encode();
         let bytes = self.record_bytes(&stored);
-        if bytes > turn.config.max_record_bytes {
-            self.cancel_syncs(&GroupError::GroupTooLarge { bytes }, turn);
-            self.prepare_rebalance(RebalanceCause::AssignmentTooLarge, turn);
+        if bytes > context.config.max_record_bytes {
+            self.cancel_syncs(&GroupError::GroupTooLarge { bytes }, context);
+            self.prepare_rebalance(RebalanceCause::AssignmentTooLarge, context);
             return;
         }
-        self.transition(State::Stable, turn);
-        self.store(stored, turn);
+        self.transition(State::Stable, context);
+        self.store(stored, context);
         let mut synced = Vec::new();
         for member in self.members.values_mut() {
             if let Some(token) = member.awaiting_sync.take() {
@@ -74,43 +74,43 @@ impl ClassicGroup {
             }
         }
         for (token, member_id, assignment) in synced {
-            turn.synced(token, Ok(self.synced(assignment)));
-            // Its session may have ended unnoticed while it waited.
-            self.restart_session(&member_id, turn);
+            context.synced(token, Ok(self.synced(assignment)));
+            // The member's session timer may have fired, and been ignored, while it awaited this response.
+            self.restart_session(&member_id, context);
         }
-        self.sync_expectations_met(turn);
+        self.cancel_sync_timeout_if_done(context);
     }
 
-    fn sync_expectations_met(&self, turn: &mut Turn<'_>) {
+    fn cancel_sync_timeout_if_done(&self, context: &mut GroupContext<'_>) {
         if self.pending_sync.is_empty() {
-            turn.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
+            context.deadlines.cancel(&Deadline::Sync { group_id: self.group_id.clone() });
         }
     }
 
-    /// The time for members to sync is over.
-    pub(crate) fn sync_expired(&mut self, turn: &mut Turn<'_>) {
+    /// Handles expiry of the sync phase: removes the members that sent no SyncGroup, and rebalances.
+    pub(crate) fn sync_expired(&mut self, context: &mut GroupContext<'_>) {
         if !matches!(self.state, State::CompletingRebalance | State::Stable) || self.pending_sync.is_empty() {
             return;
         }
         let member_ids: Vec<_> = self.pending_sync.iter().cloned().collect();
         for member_id in &member_ids {
-            self.remove(member_id, turn);
+            self.remove(member_id, context);
         }
-        self.prepare_rebalance(RebalanceCause::SyncExpired { member_ids }, turn);
+        self.prepare_rebalance(RebalanceCause::SyncExpired { member_ids }, context);
     }
 
-    /// Answers every waiting SyncGroup with `error`: this generation gets no assignment.
-    pub(super) fn cancel_syncs(&mut self, error: &GroupError, turn: &mut Turn<'_>) {
-        let mut answered = Vec::new();
+    /// Fails every pending SyncGroup with `error` and discards this generation's assignment.
+    pub(super) fn cancel_syncs(&mut self, error: &GroupError, context: &mut GroupContext<'_>) {
+        let mut responded = Vec::new();
         for member in self.members.values_mut() {
             member.assignment = Bytes::new();
             if let Some(token) = member.awaiting_sync.take() {
-                turn.synced(token, Err(error.clone()));
-                answered.push(member.member_id.clone());
+                context.synced(token, Err(error.clone()));
+                responded.push(member.member_id.clone());
             }
         }
-        for member_id in answered {
-            self.restart_session(&member_id, turn);
+        for member_id in responded {
+            self.restart_session(&member_id, context);
         }
     }
 

@@ -1,28 +1,28 @@
-//! The coordinator's part in consumer groups and share groups: it finds them, and changes one kind of group into another.
+//! Coordinator methods for consumer groups and share groups: lookup, and conversion between group types.
 
 use std::sync::Arc;
 
 use super::{Coordinator, Group, MAX_STRING_BYTES, Outcome};
 use crate::{
     GroupError, Key, Record, RecordError, Request, Response, State,
-    assigned::{AssignedGroup, Beat, Description, Kind, MemberHeartbeat},
-    classic::{ClassicGroup, Turn},
+    assigned::{AssignedGroup, Description, Kind, MemberHeartbeat, MemberHeartbeatResponse},
+    classic::{ClassicGroup, GroupContext},
     own_record::Part,
     record::GroupMetadata,
     share::ledger::Ledger,
 };
 
 impl Coordinator {
-    /// Handles a heartbeat of KIP-848 or KIP-932.
+    /// Handles ConsumerGroupHeartbeat (KIP-848) or ShareGroupHeartbeat (KIP-932).
     ///
     /// # Errors
-    /// The group is of another kind or full, or does not have this member in this epoch.
+    /// The group has a different type or is full, the member is unknown, or its epoch is wrong.
     pub fn heartbeat(
         &mut self,
         beat: MemberHeartbeat,
         now_ms: i64,
         outcome: &mut Outcome,
-    ) -> Result<Beat, GroupError> {
+    ) -> Result<MemberHeartbeatResponse, GroupError> {
         let id = Arc::clone(&beat.group_id);
         let texts = beat.names.iter().flatten().chain([&beat.pattern, &beat.rack].into_iter().flatten());
         let bytes = texts.map(|text| text.len() + 2).sum();
@@ -36,17 +36,20 @@ impl Coordinator {
             self.make(&id, beat.kind, now_ms, outcome)?;
         }
         match self.assigned(&id, beat.kind) {
-            // The group became a classic one after this member was removed. This error has it join again.
+            // The group was downgraded to classic after this member was removed. UNKNOWN_MEMBER_ID makes the member
+            // rejoin.
             Err(GroupError::OtherKind) if self.groups[&id].assigned.is_none() => {
                 return Err(GroupError::UnknownMember);
             }
             found => found?,
         };
-        let answer = self.assigned_turn(&id, now_ms, outcome, |group, turn| group.heartbeat(beat, turn));
-        answer.unwrap_or(Err(GroupError::GroupNotFound))
+        let response =
+            self.with_assigned_group(&id, now_ms, outcome, |group, context| group.heartbeat(beat, context));
+        response.unwrap_or(Err(GroupError::GroupNotFound))
     }
 
-    /// A member's pattern, if its next heartbeat should bring the topics that match it.
+    /// Returns the member's subscription regex if the caller should evaluate it and pass the matching topics with the
+    /// next heartbeat.
     pub fn pattern_to_match(&self, group: &str, member: &str, now_ms: i64) -> Option<String> {
         self.assigned(group, Kind::Consumer).ok()?.pattern_to_match(member, self.catalog.version(), now_ms)
     }
@@ -54,7 +57,7 @@ impl Coordinator {
     /// Whether a member may read the offsets of its group.
     ///
     /// # Errors
-    /// A consumer group does not have it, or has it in another epoch.
+    /// The group is a consumer group, and the member is unknown or its epoch is stale.
     pub fn check_fetch(&self, group: &str, member: &str, epoch: i32) -> Result<(), GroupError> {
         self.assigned(group, Kind::Consumer).map_or(Ok(()), |group| group.check_fetch(member, epoch))
     }
@@ -62,42 +65,45 @@ impl Coordinator {
     /// Describes a group.
     ///
     /// # Errors
-    /// There is none of this kind.
+    /// No group of this type has this ID.
     pub fn describe(&self, group: &str, kind: Kind) -> Result<Description, GroupError> {
         let described = self.assigned(group, kind)?.describe();
         Ok(Description { state: self.shown_state(group, described.state), ..described })
     }
 
-    /// A share group whose consumers are no members is not empty.
+    /// The state to report. A share group with no members but with active sessionless consumers is `Stable`, not
+    /// `Empty`.
     pub(super) fn shown_state(&self, group: &str, state: State) -> State {
         if state == State::Empty && self.ledger.is_active(group) { State::Stable } else { state }
     }
 
-    /// Forgets the consumers without a session that have been silent for some time.
+    /// Removes sessionless share consumers that have been inactive for too long.
     pub fn expire_consumers(&mut self, now_ms: i64) {
         self.ledger.expire_consumers(now_ms);
     }
 
-    /// The progress of all queues.
+    /// The persisted state of all share partitions.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// The progress of all queues, in order to change that of one share group; with `is_idle`, of one without members.
+    /// Returns the share partition state in order to modify that of `group`. With `require_empty`, the group must have no
+    /// members.
     ///
     /// # Errors
-    /// There is no such group.
-    pub fn ledger_for(&mut self, group: &str, is_idle: bool) -> Result<&mut Ledger, GroupError> {
+    /// The share group does not exist, or has members although it must be empty.
+    pub fn ledger_for(&mut self, group: &str, require_empty: bool) -> Result<&mut Ledger, GroupError> {
         match self.assigned(group, Kind::Share)?.members() {
-            1.. if is_idle => Err(GroupError::NonEmptyGroup),
+            1.. if require_empty => Err(GroupError::NonEmptyGroup),
             _ => Ok(&mut self.ledger),
         }
     }
 
-    /// Makes sure that there is a group of this kind. A classic group becomes a consumer group, with its members and offsets.
+    /// Creates a group of this type unless it exists. A classic group is upgraded to a consumer group, keeping its
+    /// members and offsets.
     ///
     /// # Errors
-    /// The group is of another kind, and cannot change.
+    /// The group has a different type and cannot be converted.
     pub fn make(
         &mut self,
         id: &Arc<str>,
@@ -113,76 +119,82 @@ impl Coordinator {
             if group.assigned.is_some() || kind == Kind::Share {
                 return self.assigned(id, kind).map(drop);
             }
-            self.turn(id, now_ms, outcome, |classic, turn| {
+            self.context(id, now_ms, outcome, |classic, context| {
                 if classic.state() != State::Empty {
-                    made = AssignedGroup::upgraded(Arc::clone(id), classic, turn);
+                    made = AssignedGroup::upgraded(Arc::clone(id), classic, context);
                 }
                 if made.is_some() {
-                    classic.end(turn);
+                    classic.end(context);
                 }
             });
         }
         let made = Box::new(made.ok_or(GroupError::OtherKind)?);
         self.groups.entry(Arc::clone(id)).or_insert_with(|| Group::new(id, now_ms)).assigned = Some(made);
-        self.assigned_turn(id, now_ms, outcome, AssignedGroup::loaded);
+        self.with_assigned_group(id, now_ms, outcome, AssignedGroup::loaded);
         self.schedule_expiry(now_ms);
         Ok(())
     }
 
-    /// Answers SyncGroup, Heartbeat and LeaveGroup of a group that is not classic.
-    pub(super) fn answer_classic_member(
+    /// Handles SyncGroup, Heartbeat and LeaveGroup for a consumer or share group. Returns `None` for other groups and
+    /// requests.
+    pub(super) fn handle_classic_member_request(
         &mut self,
         request: &Request,
         now_ms: i64,
         outcome: &mut Outcome,
     ) -> Option<Response> {
         match request {
-            Request::SyncGroup(sync) => self.assigned_turn(&sync.group_id, now_ms, outcome, |group, turn| {
-                Response::SyncGroup(group.classic_sync(sync, turn))
-            }),
+            Request::SyncGroup(sync) => {
+                self.with_assigned_group(&sync.group_id, now_ms, outcome, |group, context| {
+                    Response::SyncGroup(group.classic_sync(sync, context))
+                })
+            }
             Request::LeaveGroup(leave) => {
-                self.assigned_turn(&leave.group_id, now_ms, outcome, |group, turn| {
+                self.with_assigned_group(&leave.group_id, now_ms, outcome, |group, context| {
                     Response::LeaveGroup(Ok(leave
                         .members
                         .iter()
-                        .map(|it| group.classic_leave(it, turn))
+                        .map(|it| group.classic_leave(it, context))
                         .collect()))
                 })
             }
             Request::Heartbeat(beat) => {
                 let id = &beat.group_id;
-                let (answer, classic) = self.assigned_turn(id, now_ms, outcome, |group, turn| {
-                    (group.classic_heartbeat(beat, turn), group.downgraded(turn))
-                })?;
+                let (response, classic) =
+                    self.with_assigned_group(id, now_ms, outcome, |group, context| {
+                        (group.classic_heartbeat(beat, context), group.downgraded(context))
+                    })?;
                 if let Some(metadata) = classic {
                     self.make_classic(id, metadata, outcome);
-                    self.turn(id, now_ms, outcome, ClassicGroup::take_over);
+                    self.context(id, now_ms, outcome, ClassicGroup::take_over);
                 }
-                Some(Response::Heartbeat(answer))
+                Some(Response::Heartbeat(response))
             }
             _ => None,
         }
     }
 
-    /// Lets a group handle something, and stores what has changed. `None` for a classic group.
-    pub(super) fn assigned_turn<T>(
+    /// Runs `act` on a consumer or share group and persists the changes. Returns `None` for a classic group.
+    pub(super) fn with_assigned_group<T>(
         &mut self,
         id: &str,
         now_ms: i64,
         outcome: &mut Outcome,
-        act: impl FnOnce(&mut AssignedGroup, &mut Turn<'_>) -> T,
+        act: impl FnOnce(&mut AssignedGroup, &mut GroupContext<'_>) -> T,
     ) -> Option<T> {
         let Self { groups, config, catalog, deadlines, .. } = self;
         let group = groups.get_mut(id)?.assigned.as_mut()?;
         let before = group.stored_bytes();
-        let result = act(group, &mut Turn { now_ms, config, catalog: &**catalog, deadlines, outcome });
+        let result =
+            act(group, &mut GroupContext { now_ms, config, catalog: &**catalog, deadlines, outcome });
         group.store(&mut outcome.records);
         self.live_bytes = self.live_bytes - before + group.stored_bytes();
         Some(result)
     }
 
-    /// Makes a consumer group without members a classic one. It stays a group of consumers, whose offsets do not expire by their age.
-    pub(super) fn open_to_classic(&mut self, id: &Arc<str>, now_ms: i64, outcome: &mut Outcome) {
+    /// Converts an empty consumer group to a classic group. The protocol type stays `consumer`, so that its offsets do
+    /// not expire based on commit time.
+    pub(super) fn downgrade_if_empty(&mut self, id: &Arc<str>, now_ms: i64, outcome: &mut Outcome) {
         if self.assigned(id, Kind::Consumer).is_ok_and(|group| group.members() == 0) {
             let empty = GroupMetadata {
                 protocol_type: "consumer".into(),
@@ -205,13 +217,13 @@ impl Coordinator {
         self.replace_group(id, ClassicGroup::load(Arc::clone(id), metadata, value));
     }
 
-    /// Leaves of a group an empty classic one with its offsets.
+    /// Removes a group's consumer or share group state, leaving an empty classic group with the same offsets.
     pub(super) fn end_assigned(&mut self, id: &str, outcome: &mut Outcome) {
         let Self { groups, config, catalog, deadlines, .. } = self;
         let Some(group) = groups.get_mut(id).and_then(|group| group.assigned.take()) else { return };
         self.ledger.forget(id, |_| true, &mut outcome.records);
         self.live_bytes -= group.stored_bytes();
-        group.end(&mut Turn { now_ms: 0, config, catalog: &**catalog, deadlines, outcome });
+        group.end(&mut GroupContext { now_ms: 0, config, catalog: &**catalog, deadlines, outcome });
     }
 
     pub(super) fn replay_own(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordError> {
@@ -230,7 +242,7 @@ impl Coordinator {
         let replayed = assigned.replay(&part, value);
         self.live_bytes += assigned.stored_bytes();
         group.assigned.take_if(|assigned| assigned.stored_bytes() == 0);
-        self.forget_if_unused(&id);
+        self.remove_if_unused(&id);
         replayed
     }
 

@@ -11,7 +11,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// Without members or a record while there is `assigned`.
+    /// Has no members and no stored record while `assigned` is `Some`.
     pub(super) classic: ClassicGroup,
     pub(super) assigned: Option<Box<AssignedGroup>>,
     pub(super) offsets: OffsetsByTopic,
@@ -51,9 +51,9 @@ impl Group {
         }
     }
 
-    /// Whether it may be removed with its last offset. A share group stays until somebody deletes it.
-    pub(super) fn is_forgettable(&self) -> bool {
-        self.classic.is_forgettable()
+    /// Whether the group may be removed once it has no offsets. A share group remains until it is deleted explicitly.
+    pub(super) fn is_removable(&self) -> bool {
+        self.classic.is_removable()
             && self.assigned.as_ref().is_none_or(|it| it.kind() == Kind::Consumer && it.members() == 0)
     }
 
@@ -63,7 +63,7 @@ impl Group {
             .map_or(self.classic.is_subscribed_to(topic), |group| group.is_subscribed_to(topic))
     }
 
-    /// Since when the retention of an offset runs; `None` while it does not.
+    /// When an offset's retention period starts; `None` if the offset cannot currently expire.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match &self.assigned {
             Some(group) => group.empty_since_ms().max(Some(commit_ms)),

@@ -1,4 +1,4 @@
-//! Estimates of the memory that groups take, and that a request adds to it.
+//! Estimates how much memory groups use, and how much a request would add.
 
 use super::{Coordinator, MAX_COMMIT_BYTES};
 use crate::{
@@ -7,15 +7,16 @@ use crate::{
     request::{OffsetCommit, PartitionCommit, Request},
 };
 
-/// Bytes of memory for each byte of state: its structures, its stored record, and a copy while the log is rewritten.
+/// Bytes of memory per byte of state: the in-memory structures, the stored record, and a copy during a log rewrite.
 pub const MEMORY_PER_BYTE: usize = 3;
-/// What a group or a member takes beside its texts. That includes room for requests up to this size, which therefore add nothing.
+/// Fixed overhead of a group or member, excluding strings. It includes an allowance for requests up to this size, so
+/// those count as no growth.
 pub const ENTRY_BYTES: usize = 1024;
-/// What an offset takes beside its key and metadata.
+/// Fixed overhead of an offset, excluding its key and metadata.
 const OFFSET_BYTES: usize = 64;
 
-/// What a member's request of this size may add.
-fn of_member(is_new: bool, bytes: usize) -> usize {
+/// Estimated memory growth from a member's request of `bytes` bytes.
+fn member_growth(is_new: bool, bytes: usize) -> usize {
     if is_new || bytes > ENTRY_BYTES { MEMORY_PER_BYTE * (ENTRY_BYTES + bytes) } else { 0 }
 }
 
@@ -30,12 +31,12 @@ impl MemberHeartbeat {
         let bytes = texts.chain([&self.client_id]).map(String::len).sum::<usize>()
             + self.group_id.len()
             + self.member_id.len();
-        if self.epoch < 0 { 0 } else { of_member(self.epoch == 0, bytes) }
+        if self.epoch < 0 { 0 } else { member_growth(self.epoch == 0, bytes) }
     }
 }
 
 impl Coordinator {
-    /// About how much memory the groups take. It looks at every member.
+    /// Estimated memory use of all groups. Takes time linear in the number of members.
     pub fn memory(&self) -> usize {
         let groups = self
             .groups
@@ -44,7 +45,7 @@ impl Coordinator {
         MEMORY_PER_BYTE * (self.live_bytes() + groups.sum::<usize>())
     }
 
-    /// About how much memory a request may add. That is nothing for the ordinary requests of a group that exists.
+    /// Estimates how much memory a request may add. Zero for routine requests to an existing group.
     pub fn growth(&self, request: &Request) -> usize {
         match request {
             Request::JoinGroup(join) => {
@@ -53,12 +54,12 @@ impl Coordinator {
                     .chain(&join.instance_id);
                 let bytes =
                     texts.map(|it| it.len()).sum::<usize>() + crate::classic::protocol_bytes(&join.protocols);
-                of_member(join.member_id.is_empty(), bytes)
+                member_growth(join.member_id.is_empty(), bytes)
             }
             Request::SyncGroup(sync) => {
-                sync.assignments.iter().map(|(_, it)| of_member(false, it.len())).sum()
+                sync.assignments.iter().map(|(_, it)| member_growth(false, it.len())).sum()
             }
-            // it is rejected for its size
+            // An oversized commit will be rejected, so it adds nothing.
             Request::OffsetCommit(commit) | Request::TransactionalCommit(commit, _)
                 if commit.bytes() > MAX_COMMIT_BYTES =>
             {
@@ -67,7 +68,7 @@ impl Coordinator {
             Request::OffsetCommit(commit) => self.growth_of_offsets(commit),
             Request::TransactionalCommit(commit, _) => {
                 let pending = commit.offsets.iter().map(|it| offset_bytes(commit, it)).sum();
-                self.growth_of_offsets(commit).max(of_member(false, pending))
+                self.growth_of_offsets(commit).max(member_growth(false, pending))
             }
             _ => 0,
         }
@@ -81,7 +82,7 @@ impl Coordinator {
             Some(old) => new.metadata.len().saturating_sub(old.metadata.len()),
             None => offset_bytes(commit, new),
         };
-        of_member(group.is_none(), 0) + MEMORY_PER_BYTE * commit.offsets.iter().map(added).sum::<usize>()
+        member_growth(group.is_none(), 0) + MEMORY_PER_BYTE * commit.offsets.iter().map(added).sum::<usize>()
     }
 }
 

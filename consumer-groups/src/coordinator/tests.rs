@@ -19,21 +19,21 @@ fn a_commit_is_bounded_in_bytes() {
             member_id: "".into(),
             instance_id: None,
             generation: -1,
-            knows_group_not_found: true,
+            supports_group_not_found: true,
             retention_ms: None,
             offsets: vec![offset.clone(); count],
         };
         let outcome = coordinator.handle(Request::OffsetCommit(commit), Token(1), 0, 0);
-        let refused = matches!(
+        let rejected = matches!(
             outcome.replies[..],
             [(_, Response::OffsetCommit(Err(GroupError::CommitTooLarge { .. })))]
         );
-        assert_eq!((refused, outcome.records.len()), (!fits, if fits { count } else { 0 }));
+        assert_eq!((rejected, outcome.records.len()), (!fits, if fits { count } else { 0 }));
     }
 }
 
-/// Offsets of a transaction are stored with its commit, unless something newer was; until then they are unstable. A coordinator that
-/// reads the log, or the rewritten state, knows the same.
+/// Transactional offsets are unstable until the transaction commits, and then apply unless a newer offset was
+/// committed. Replaying the log or a snapshot gives the same state.
 ///
 /// Proves: T8, O8.
 #[test]
@@ -44,7 +44,7 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
         member_id: "".into(),
         instance_id: None,
         generation: -1,
-        knows_group_not_found: true,
+        supports_group_not_found: true,
         retention_ms: None,
         offsets: vec![PartitionCommit {
             topic: topic.into(),
@@ -69,10 +69,10 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     }
     coordinator.handle(Request::OffsetCommit(commit("c", 9)), Token(1), 0, 0);
     assert_eq!(stored(&coordinator), expected(&[("c", 9)]));
-    let fetch = OffsetFetch { group_id: "g".into(), topics: None, names_unstable: true };
+    let fetch = OffsetFetch { group_id: "g".into(), topics: None, report_unstable: true };
     let topics: Vec<_> = coordinator.unstable(&fetch).into_keys().collect();
     assert_eq!(topics, ["a", "b", "c", "d"].map(Arc::from));
-    // the whole state as records, read elsewhere
+    // Replay a snapshot into another coordinator.
     let mut replayed = Coordinator::new(GroupConfig::default());
     for record in coordinator.snapshot_records().collect::<Vec<_>>() {
         match record.transaction {
@@ -92,17 +92,18 @@ fn offsets_of_a_transaction_are_stored_with_its_commit() {
     assert!(coordinator.unstable(&fetch).is_empty());
     assert_eq!(stored(&coordinator).len(), 3);
     coordinator.check_invariants();
-    // a deleted group does not come back with a transaction
+    // Committing a transaction does not resurrect a deleted group.
     coordinator.handle(Request::TransactionalCommit(commit("e", 1), (7, 1)), Token(1), 0, 0);
     coordinator.handle(Request::DeleteGroup("g".into()), Token(1), 0, 0);
     coordinator.end_transaction(7, true, 0);
     assert_eq!((stored(&coordinator), coordinator.live_bytes()), (Vec::new(), 0));
 }
 
-/// The log is rewritten while transactions are open, with offsets that are older and newer than the stored ones. The next coordinator reads
-/// the rewritten log, or the old one and any part of the new one.
+/// The log is rewritten while open transactions hold offsets both older and newer than the committed ones. No offset
+/// may move backwards, whether the next coordinator replays the rewritten log, or the old log followed by any prefix of
+/// the new one.
 #[test]
-fn a_rewrite_of_the_log_takes_no_offset_back() {
+fn a_log_rewrite_never_rewinds_an_offset() {
     let mut coordinator = Coordinator::new(GroupConfig::default());
     let mut log = Vec::new();
     let commits = [
@@ -120,7 +121,7 @@ fn a_rewrite_of_the_log_takes_no_offset_back() {
             member_id: "".into(),
             instance_id: None,
             generation: -1,
-            knows_group_not_found: true,
+            supports_group_not_found: true,
             retention_ms: None,
             offsets: vec![PartitionCommit { topic, topic_id, partition, offset, leader_epoch: -1, metadata }],
         };
@@ -147,9 +148,9 @@ fn a_rewrite_of_the_log_takes_no_offset_back() {
     }
 }
 
-/// A wrong record on the disk must not end the coordinator: it is refused, and the group stays as it was.
+/// An invalid stored record must not crash the coordinator: it is rejected and the group is unchanged.
 #[test]
-fn a_record_that_names_a_member_twice_is_refused() {
+fn a_record_that_names_a_member_twice_is_rejected() {
     let member = |id: &str, instance: Option<&str>| MemberMetadata {
         member_id: id.into(),
         instance_id: instance.map(Arc::from),
@@ -180,8 +181,8 @@ fn a_record_that_names_a_member_twice_is_refused() {
         (vec![member("a", None), member("a", None)], "a"),
         (vec![member("a", Some("i")), member("b", Some("i"))], "i"),
     ] {
-        let refused = coordinator.replay(&key, Some(&value(twice)));
-        assert_eq!(refused, Err(RecordError::Duplicate { what: "a group", id: id.into() }));
+        let rejected = coordinator.replay(&key, Some(&value(twice)));
+        assert_eq!(rejected, Err(RecordError::Duplicate { what: "a group", id: id.into() }));
     }
     assert_eq!(coordinator.members().map(|(_, members)| members).collect::<Vec<_>>(), [4]);
 }

@@ -1,9 +1,11 @@
-//! The stored progress of queues, at their groups' coordinator.
+//! Persisted share partition (queue) state, kept by the group coordinator.
 //!
-//! A leader that loads a queue names a random lease, and numbers its changes. Changes under another lease and late ones are refused.
-//! An administrator who moves or deletes the progress ends the lease.
+//! A partition leader that loads a queue picks a random lease ID and gives its updates sequence numbers. Updates with
+//! another lease ID or an old sequence number are rejected. Resetting or deleting the group's offsets revokes the
+//! lease.
 //!
-//! A queue *begins* in all partitions of its topic at once. A partition that is added afterwards starts at its first record.
+//! A queue *begins* (gets its start offsets) in all partitions of its topic at once. A partition added later starts at
+//! its first record.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,27 +19,27 @@ use crate::{
     own_record::{Part, value_of},
 };
 
-/// Who may change the progress of a queue.
+/// Fencing token of the partition leader that may update a queue's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The epoch of the partition's leader.
     pub leader_epoch: i32,
-    /// Random, and not 0.
+    /// Random and nonzero; 0 means that no leader holds the lease.
     pub id: u64,
-    /// The number of the last change.
+    /// Sequence number of the last update.
     pub sequence: u64,
 }
 
-/// Where a queue stands.
+/// Summary of a share group's progress in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// The first unfinished offset.
+pub struct ShareProgressSummary {
+    /// The share partition start offset: the first unfinished record.
     pub start: i64,
-    /// How many offsets after it are finished.
+    /// Number of offsets above `start` whose delivery is complete.
     pub finished: i64,
-    /// The epoch of the leader that loaded it last.
+    /// The epoch of the leader that last loaded the queue.
     pub leader_epoch: i32,
-    /// How many records have gone to the dead letters.
+    /// Number of records written to the dead-letter topic.
     pub dead_lettered: u64,
 }
 
@@ -48,7 +50,8 @@ struct Head {
     delay_ms: i64,
     #[serde(deserialize_with = "or_default")]
     dead_lettered: u64,
-    /// Set in at least one partition of a queue that has begun, unless a lease shows that.
+    /// Whether the group's start offsets for this topic are initialized. If they are, at least one partition has this
+    /// flag or a lease.
     #[serde(deserialize_with = "or_default")]
     has_begun: bool,
 }
@@ -59,7 +62,7 @@ impl Head {
     }
 }
 
-/// For how long a group counts as active after a consumer without a session was last reported.
+/// How long a group counts as active after a sessionless consumer was last reported.
 const ACTIVE_MS: i64 = 30_000;
 
 #[derive(Debug, Default)]
@@ -68,24 +71,25 @@ struct Entry {
     pages: BTreeMap<i64, Page>,
 }
 
-/// The progress of the queues of one coordinator.
+/// The persisted state of all share partitions of one coordinator.
 #[derive(Debug, Default)]
 pub struct Ledger {
     groups: BTreeMap<Arc<str>, BTreeMap<PartitionId, Entry>>,
     bytes: usize,
-    /// Until when groups have consumers that are no members. It is not stored.
+    /// For each group with sessionless (non-member) consumers, when it stops counting as active. Not persisted.
     active: BTreeMap<Arc<str>, i64>,
 }
 
 impl Ledger {
-    /// Whether a group's queue over a topic has its start position.
+    /// Whether the group's start offsets for this topic are initialized.
     pub fn has_begun(&self, group: &str, topic: Uuid) -> bool {
         let entries =
             self.groups.get(group).into_iter().flat_map(|it| it.range((topic, 0)..=(topic, i32::MAX)));
         entries.filter_map(|(_, entry)| entry.head).any(|head| head.has_begun())
     }
 
-    /// Gives a queue its start position, unless it has one. Partitions that an administrator has positioned stay where they are.
+    /// Initializes the group's start offsets for a topic, unless already done. Offsets set by an administrator are
+    /// kept.
     pub fn begin(
         &mut self,
         group: &str,
@@ -102,22 +106,22 @@ impl Ledger {
         }
     }
 
-    /// Notes that a group has a consumer that is no member, such as one by HTTP.
+    /// Records activity by a sessionless (non-member) consumer, such as an HTTP client.
     pub fn note_consumer(&mut self, group: &str, now_ms: i64) {
         self.active.insert(group.into(), now_ms + ACTIVE_MS);
     }
 
-    /// Whether such a consumer was noted a short time ago.
+    /// Whether the group recently had a sessionless consumer.
     pub fn is_active(&self, group: &str) -> bool {
         self.active.contains_key(group)
     }
 
-    /// Forgets the consumers that were not noted again in time.
+    /// Marks groups as inactive if no sessionless consumer was reported within `ACTIVE_MS`.
     pub fn expire_consumers(&mut self, now_ms: i64) {
         self.active.retain(|_, until_ms| *until_ms > now_ms);
     }
 
-    /// Gives a leader the progress of a queue. A new queue begins at `start`.
+    /// Grants a partition leader the lease on a queue and returns the stored state. A new queue starts at `start`.
     ///
     /// # Errors
     /// [`GroupError::FencedLeader`].
@@ -144,7 +148,8 @@ impl Ledger {
         })
     }
 
-    /// Stores a change. It may be stored in part, so an end that rises comes after its pages, and one that falls before them.
+    /// Persists an update. A crash may keep only a prefix of its records, so a higher end offset is written after the
+    /// pages, and a lower one before them.
     ///
     /// # Errors
     /// [`GroupError::FencedProgress`].
@@ -171,13 +176,15 @@ impl Ledger {
         Ok(())
     }
 
-    /// The epoch of the leader that has made a queue's progress; `None` if no leader has loaded it since it was positioned.
+    /// The leader epoch in which the queue's state was written; `None` if no leader has loaded the queue since its
+    /// offset was set.
     pub fn leader_epoch(&self, group: &str, partition: PartitionId) -> Option<i32> {
         self.head(group, partition).filter(|head| head.lease.id != 0).map(|head| head.lease.leader_epoch)
     }
 
-    /// Forgets the progress from `end` on, because the log has lost those records and reuses their offsets. It has no effect unless
-    /// [`Ledger::leader_epoch`] is still `epoch`. Returns whether there was such progress. The next leader drops the pages beyond the end.
+    /// Discards the state from offset `end` on, because the log lost those records and will reuse their offsets. Does
+    /// nothing unless `leader_epoch` still returns `epoch`. Returns whether anything was discarded. The next leader
+    /// drops the pages beyond `end`.
     pub fn truncate(
         &mut self,
         group: &str,
@@ -195,7 +202,7 @@ impl Ledger {
         true
     }
 
-    /// Has a queue begin anew at an offset.
+    /// Resets a queue to offset `start`, discarding its delivery state.
     pub fn reset(&mut self, group: &str, partition: PartitionId, start: i64, records: &mut Vec<Record>) {
         let before = self.head(group, partition).unwrap_or_default();
         let (lease, has_begun) = (Lease { id: 0, ..before.lease }, before.has_begun());
@@ -207,17 +214,17 @@ impl Ledger {
         );
     }
 
-    /// Removes a group's queues over some topics. Returns whether it had any.
+    /// Removes a group's queues for the topics that match the predicate. Returns whether there were any.
     pub fn forget(
         &mut self,
         group: &str,
-        is_meant: impl Fn(Uuid) -> bool,
+        is_selected: impl Fn(Uuid) -> bool,
         records: &mut Vec<Record>,
     ) -> bool {
         let all = self.groups.get(group).into_iter().flat_map(BTreeMap::keys);
-        let meant: Vec<_> = all.copied().filter(|(topic, _)| is_meant(*topic)).collect();
-        meant.iter().for_each(|partition| self.replace(group, *partition, None, records));
-        !meant.is_empty()
+        let selected: Vec<_> = all.copied().filter(|(topic, _)| is_selected(*topic)).collect();
+        selected.iter().for_each(|partition| self.replace(group, *partition, None, records));
+        !selected.is_empty()
     }
 
     /// The groups that have queues.
@@ -225,8 +232,8 @@ impl Ledger {
         self.groups.keys()
     }
 
-    /// Where the queues of a group stand.
-    pub fn standings(&self, group: &str) -> BTreeMap<PartitionId, Standing> {
+    /// Summarizes the group's progress in each partition.
+    pub fn standings(&self, group: &str) -> BTreeMap<PartitionId, ShareProgressSummary> {
         let standings =
             self.groups.get(group).into_iter().flatten().filter_map(|(partition, Entry { head, pages })| {
                 let Head { lease, end, dead_lettered, .. } = (*head)?;
@@ -238,7 +245,7 @@ impl Ledger {
                 let open: i64 = pages.values().map(|page| page.open.count()).sum();
                 Some((
                     *partition,
-                    Standing {
+                    ShareProgressSummary {
                         start,
                         finished: (end - start - open).max(0),
                         leader_epoch: lease.leader_epoch,
@@ -316,7 +323,7 @@ impl Ledger {
         self.count([before, page].map(|page| Part::Page(partition, base).record(group, page.as_ref())))
     }
 
-    /// Counts the bytes of a record in place of those of the one before, and returns it.
+    /// Updates the live byte count as `record` replaces `before`, and returns `record`.
     fn count(&mut self, [before, record]: [Record; 2]) -> Record {
         let live = |record: &Record| if record.value.is_some() { record.size() } else { 0 };
         self.bytes = self.bytes + live(&record) - live(&before);

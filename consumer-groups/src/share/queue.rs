@@ -1,15 +1,16 @@
-//! The records of one partition for one share group, at the partition's leader.
+//! A share partition: the partition leader's delivery state for one share group.
 //!
 //! ```text
-//!  log ─ [`Queue::wanted`], [`Queue::seen`] ─> waiting ─ due ─> ready ─ acquire ─> locked ─ accept ─> finished
-//!                                                 ^─────── release, lock runs out ───┤                  ^
-//!                                                          reject, last delivery ────┴─> dead ─ buried ─┘
+//!  log ─> waiting ─ due ─> ready ─ acquire ─> locked ─ accept ─────────────────> finished
+//!            ^──────── release, lock expiry ────┤                                   ^
+//!                      reject, delivery limit ──┴─> dead ─ dead-letter record written
 //! ```
-//! The caller reads the log. When a record is due follows from the record itself, so a page remembers only the next few of its waiting
-//! records, and has the log read again when the first of the others is due.
+//! The caller reads the log: `wanted` returns the offsets to read, and `seen` takes the result. A record's
+//! due time can be derived from the record, so each page (a range of offsets) caches only the waiting
+//! records that are due soonest, and is re-read from the log when the first uncached one is due.
 //!
-//! Invariant: each unfinished record below the end is ready, locked, dead, among the next of its page, or due no earlier than its page
-//! is read again.
+//! Invariant: each unfinished record below the end offset is ready, locked, waiting to be dead-lettered, cached by its
+//! page, or not due before its page is next re-read.
 
 mod backlog;
 mod pages;
@@ -25,133 +26,131 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{backlog::Backlog, pages::Pages};
-use super::{Cause, PAGE, Progress, Tried};
+use super::{Cause, FailedDeliveries, PAGE, Progress};
 use crate::GroupError;
 
-/// With so many pages, or so many records that failed and are not finished, no new records are taken from the log.
-const MOST_PAGES: usize = 50_000;
-const MOST_TRIED: usize = 100_000;
-/// How soon unfinished records of an open transaction are looked at again.
+/// The queue stops reading new records from the log once it has this many pages, or this many unfinished records with
+/// failed deliveries.
+const MAX_PAGES: usize = 50_000;
+const MAX_FAILED_RECORDS: usize = 100_000;
+/// Delay before rechecking records that an open transaction blocks.
 const UNSTABLE_MS: i64 = 500;
-/// About how much memory a record takes that a queue knows, and a page.
+/// Approximate memory per tracked record and per page.
 pub const RECORD_BYTES: usize = 64;
 const PAGE_BYTES: usize = 512;
 
 /// The settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// How long a lock lasts.
+    /// Duration of an acquisition lock.
     pub lock_ms: i64,
-    /// Most deliveries of a record.
+    /// Maximum delivery attempts per record.
     pub delivery_limit: i16,
-    /// Most locked records.
+    /// Maximum number of locked (in-flight) records.
     pub max_locks: usize,
-    /// How many ready records are gathered, among which priority counts.
+    /// Number of ready records to read ahead. Priority ordering applies only within this window.
     pub lookahead: usize,
-    /// The pause after a first delivery that failed; it doubles with each further one.
+    /// Redelivery backoff after the first failed attempt; doubles with each further failure.
     pub backoff_ms: i64,
-    /// The longest pause.
     pub max_backoff_ms: i64,
-    /// The delay of records that name none.
+    /// Delivery delay for records that do not specify their own.
     pub delay_ms: i64,
-    /// Whether records that failed for good go to a topic.
+    /// Whether permanently failed records go to a dead-letter topic.
     pub has_dead_letters: bool,
-    /// Whether only records of committed transactions are delivered.
+    /// Whether the isolation level is `read_committed`.
     pub reads_committed: bool,
 }
 
-/// The unfinished records of a queue, by state.
+/// A queue's record counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// Those that are due, or were not looked at yet.
+    /// Records that are due for delivery or have not been read yet.
     pub ready: u64,
-    /// Those that are locked.
+    /// Records locked by a consumer.
     pub in_flight: u64,
-    /// Those that are not due yet.
+    /// Records that are not yet due for delivery.
     pub delayed: u64,
-    /// All that have gone to the dead letters, or are on their way there.
+    /// Records written, or waiting to be written, to the dead-letter topic.
     pub dead_lettered: u64,
 }
 
-/// What the queue has to know of a record.
+/// The record metadata that the queue needs to schedule delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sighting {
-    /// Its offset.
+pub struct RecordMeta {
     pub offset: i64,
-    /// It is not delivered before this time.
+    /// Earliest delivery time.
     pub due_ms: i64,
-    /// Higher ones go first.
+    /// Higher priorities are delivered first.
     pub priority: u8,
-    /// The first offset of its batch.
+    /// Base offset of the record's batch.
     pub batch: i64,
-    /// Bytes of its batch.
+    /// Size of the record's batch.
     pub batch_bytes: u32,
 }
 
-/// What a reader says of a record.
+/// How a consumer acknowledges a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// It is finished.
+pub enum AckType {
+    /// The record was processed successfully.
     Accept,
-    /// Deliver it again.
+    /// Make the record available for redelivery.
     Release,
-    /// Do not deliver it again.
+    /// The record cannot be processed; do not redeliver it.
     Reject,
-    /// Begin its lock anew.
+    /// Extend the record's acquisition lock.
     Renew,
 }
 
-/// What an answer still has room for; [`Queue::acquire`] counts it down.
+/// The remaining capacity of a fetch response, which `Queue::acquire` decrements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Room {
-    /// Records.
+pub struct FetchLimit {
     pub records: usize,
-    /// Bytes of batches. An empty answer takes a larger one, too.
+    /// Remaining bytes, counted in whole batches. The first batch of a response may exceed this.
     pub bytes: usize,
-    /// Whether the rest of a batch is taken beyond `records`.
+    /// Whether to exceed `records` in order to complete a batch.
     pub whole_batches: bool,
-    /// Whether the answer has no record yet.
+    /// Whether the response has no records yet.
     pub is_empty: bool,
 }
 
 #[derive(Debug)]
 struct Lock {
-    record: Sighting,
+    record: RecordMeta,
     owner: Arc<str>,
     until_ms: i64,
     /// Whether the isolation level has changed since the record was read.
     is_stale: bool,
 }
 
-/// See the module.
+/// The in-memory delivery state of one share partition. See the module documentation.
 #[derive(Debug)]
 pub struct Queue {
     policy: Policy,
-    /// The first offset that was never looked at.
+    /// The first offset that the queue has not read from the log.
     end: i64,
     pages: Pages,
     backlog: Backlog,
-    ready: BTreeMap<(Reverse<u8>, i64), Sighting>,
+    ready: BTreeMap<(Reverse<u8>, i64), RecordMeta>,
     locked: BTreeMap<i64, Lock>,
-    /// No lock runs out before this time.
+    /// No lock expires before this time.
     expiry_ms: i64,
-    tried: BTreeMap<i64, Tried>,
+    tried: BTreeMap<i64, FailedDeliveries>,
     dead: BTreeSet<i64>,
     dead_lettered: u64,
-    /// Records that failed for good without a dead-letter topic, since [`Queue::take_dropped`].
+    /// Number of records that failed permanently without being dead-lettered, since the last `take_dropped`.
     dropped: u64,
     /// No record from this offset on has been delivered.
     undelivered: i64,
-    /// What consumers said of records that are on their way to the dead letters.
+    /// Consumer-supplied failure reasons of records waiting to be dead-lettered.
     reasons: BTreeMap<i64, Arc<str>>,
-    /// Who has accepted the last records by their receipts.
+    /// The lock owner of each offset recently accepted by receipt, so that a repeated acknowledgement succeeds.
     accepted: BTreeMap<i64, Arc<str>>,
-    /// Their offsets, in the order in which they were accepted.
+    /// The keys of `accepted`, oldest first.
     accepted_order: VecDeque<i64>,
 }
 
 impl Queue {
-    /// The queue with this progress.
+    /// Restores a queue from its persisted state.
     pub fn new(progress: Progress, policy: Policy) -> Self {
         let Progress { end, delay_ms, pages, dead_lettered } = progress;
         let tried: BTreeMap<_, _> =
@@ -177,7 +176,8 @@ impl Queue {
             accepted: BTreeMap::new(),
             accepted_order: VecDeque::new(),
         };
-        // Of a change that was stored in part, pages may lie beyond the end. Their records are read again as new ones.
+        // A partly persisted update may leave pages beyond the end offset. Drop them; their records will be re-read as
+        // new.
         queue.pages.open_in(end..i64::MAX).for_each(|offset| queue.finish(offset));
         queue.configure(policy);
         queue
@@ -188,19 +188,19 @@ impl Queue {
         let before = std::mem::replace(&mut self.policy, policy);
         let is_other_isolation = before.reads_committed != policy.reads_committed;
         if is_other_isolation {
-            // what was only looked at is read again as new
+            // Records that were read ahead but never delivered are re-read under the new isolation level.
             self.pages.open_in(self.undelivered..i64::MAX).for_each(|offset| self.finish(offset));
             self.end = self.undelivered;
             self.locked.values_mut().for_each(|lock| lock.is_stale = true);
         }
         if is_other_isolation || before.delay_ms != policy.delay_ms {
-            self.pages.forget_times();
+            self.pages.clear_due_times();
             self.ready.clear();
             self.backlog = Backlog::default();
         }
     }
 
-    /// Frees the locks that have run out, and makes records ready that are due.
+    /// Releases expired locks and moves due records to the ready set.
     pub fn tick(&mut self, now_ms: i64) {
         if self.expiry_ms <= now_ms {
             self.fail_all(|lock| lock.until_ms <= now_ms, Cause::Expired, now_ms);
@@ -213,7 +213,7 @@ impl Queue {
         }
     }
 
-    /// When a lock may run out or a record become ready.
+    /// The earliest time at which a lock may expire or a record may become ready.
     pub fn next_deadline(&self) -> i64 {
         let expiry_ms = if self.locked.is_empty() { i64::MAX } else { self.expiry_ms };
         self.pages
@@ -222,40 +222,41 @@ impl Queue {
             .map_or(expiry_ms, |(due_ms, _)| due_ms.min(expiry_ms))
     }
 
-    /// The offsets to read next, after a [`Queue::tick`]. All of [`Queue::unfinished`] among them have to be read.
+    /// The offset range that the caller should read from the log next; call `tick` first. The read must cover every
+    /// offset that `unfinished` returns for the range.
     pub fn wanted(&self, log_end: i64, now_ms: i64) -> Option<Range<i64>> {
         match self.pages.next_due() {
             _ if self.ready.len() >= self.policy.lookahead => None,
             Some((due_ms, base)) if due_ms <= now_ms => Some(base..self.end.min(base + PAGE)),
-            _ if self.pages.len() >= MOST_PAGES || self.tried.len() >= MOST_TRIED => None,
+            _ if self.pages.len() >= MAX_PAGES || self.tried.len() >= MAX_FAILED_RECORDS => None,
             _ => (self.end < log_end).then_some(self.end..log_end),
         }
     }
 
-    /// Whether an offset was never read.
+    /// Whether the queue has yet to read this offset.
     pub fn is_new(&self, offset: i64) -> bool {
         offset >= self.end
     }
 
-    /// An estimate of its bytes in memory.
+    /// Estimated memory use in bytes.
     pub fn memory(&self) -> usize {
         let records = self.ready.len() + self.locked.len() + self.tried.len() + self.accepted.len();
         records * RECORD_BYTES + self.pages.len() * PAGE_BYTES + self.backlog.memory()
     }
 
-    /// The unfinished offsets in a wanted range; `None` if it was never read.
+    /// The unfinished offsets in a range returned by `wanted`; `None` if the range has never been read.
     pub fn unfinished(&self, range: &Range<i64>) -> Option<Vec<i64>> {
         (range.start < self.end).then(|| self.pages.open_in(range.clone()).collect())
     }
 
-    /// Lets other records go first, because the wanted page that begins at `base` could not be read.
+    /// Defers the page at `base` after a failed log read, so that it does not block other records.
     pub fn postpone(&mut self, base: i64, until_ms: i64) {
         self.pages.postpone(base, until_ms);
     }
 
-    /// Takes the records that were read in a wanted range, in order. Its other offsets have nothing to deliver. The range of a page ends
-    /// early at an open transaction.
-    pub fn seen(&mut self, range: Range<i64>, records: &[Sighting], now_ms: i64) {
+    /// Adds the records read for a range returned by `wanted`, in offset order. Offsets missing from `records` have
+    /// nothing to deliver. When a page is re-read, `range` may end early at an open transaction.
+    pub fn seen(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         if range.start >= self.end {
             self.end = range.end;
             self.backlog.forget_below(range.end);
@@ -266,7 +267,7 @@ impl Queue {
             }
             return;
         }
-        for offset in self.pages.begin_anew(range.start) {
+        for offset in self.pages.reset_page(range.start) {
             match records.binary_search_by_key(&offset, |record| record.offset) {
                 _ if self.locked.contains_key(&offset) || self.dead.contains(&offset) => {}
                 _ if offset >= range.end => self.pages.read_again(offset, now_ms + UNSTABLE_MS),
@@ -276,8 +277,8 @@ impl Queue {
         }
     }
 
-    /// Finishes the records in a range that the log no longer has, except for those that a reader has or that need a letter. Returns
-    /// how many offsets of the range are lost to the group.
+    /// Drops the records in a range that was removed from the log, except those that are locked or waiting to be
+    /// dead-lettered. Returns the number of offsets that the group lost.
     pub fn discard(&mut self, range: Range<i64>) -> u64 {
         let mut lost = u64::try_from(range.end - range.start.max(self.end)).unwrap_or(0);
         for offset in self.pages.open_in(range) {
@@ -294,7 +295,8 @@ impl Queue {
         !self.ready.is_empty() && self.locked.len() < self.policy.max_locks
     }
 
-    /// Bytes of the ready records' batches, counted up to `enough`; that, too, if no more would be gathered.
+    /// Total size of the batches with ready records, capped at `enough`. Also returns `enough` if the lookahead is
+    /// full, since waiting would add nothing.
     pub fn ready_bytes(&self, enough: usize) -> usize {
         if !self.has_ready() {
             return 0;
@@ -308,7 +310,7 @@ impl Queue {
         if is_enough { enough } else { bytes }
     }
 
-    /// Counts the records in a log with these offsets.
+    /// Counts the records by state, given the log's offset range.
     pub fn counts(&self, log: Range<i64>, now_ms: i64) -> Counts {
         let (open, delayed) = self.pages.count(now_ms);
         let delayed = delayed + self.delayed_in_unread_pages(now_ms);
@@ -323,30 +325,35 @@ impl Queue {
         }
     }
 
-    /// The first unfinished offset.
+    /// The share partition start offset: the first unfinished record.
     pub fn start(&self) -> i64 {
         self.pages.first_open().unwrap_or(self.end)
     }
 
-    /// Whether a reader has records, or some are on their way to the dead letters.
+    /// Whether any record is locked or waiting to be dead-lettered.
     pub fn is_busy(&self) -> bool {
         !self.locked.is_empty() || !self.dead.is_empty()
     }
 
-    /// Locks records for a reader. Returns them by offset, each with the number of this delivery.
+    /// Locks records for a consumer. Returns them in offset order, each with its delivery count.
     ///
-    /// Records that have failed often come apart from others, in ever smaller numbers, and alone at their last delivery. So a record that
-    /// crashes its consumer takes no other one to the dead letters.
-    pub fn acquire(&mut self, owner: &Arc<str>, room: &mut Room, now_ms: i64) -> Vec<(Sighting, i16)> {
+    /// Records that failed repeatedly are delivered separately from others, in ever smaller sets, and alone on their
+    /// last attempt. So a record that crashes its consumer causes no other record to be dead-lettered.
+    pub fn acquire(
+        &mut self,
+        owner: &Arc<str>,
+        fetch_limit: &mut FetchLimit,
+        now_ms: i64,
+    ) -> Vec<(RecordMeta, i16)> {
         let Policy { max_locks, lock_ms, .. } = self.policy;
-        let mut taken: Vec<(Sighting, i16)> = Vec::new();
-        // how many records the response has at most, if its first one is throttled
+        let mut taken: Vec<(RecordMeta, i16)> = Vec::new();
+        // The response's record limit, if its first record is throttled after repeated failures.
         let mut throttle = None;
         while self.locked.len() < max_locks
-            && let Some((&place, &record)) = self.ready.first_key_value()
+            && let Some((&ready_key, &record)) = self.ready.first_key_value()
         {
             if !self.pages.is_open(record.offset) {
-                self.ready.remove(&place);
+                self.ready.remove(&ready_key);
                 continue;
             }
             let count = self.tried.get(&record.offset).map_or(0, |tried| tried.count);
@@ -357,41 +364,44 @@ impl Queue {
                 record.batch_bytes as usize
             };
             let is_alike = match throttle {
-                Some(most) => taken.len() < most && taken[0].1 == count + 1,
+                Some(max_records) => taken.len() < max_records && taken[0].1 == count + 1,
                 None => count < self.throttled_from(),
             };
-            // Clients hand out an answer by offset, so it has one priority.
-            let fits =
-                is_alike && bytes <= room.bytes && last.is_none_or(|last| last.priority == record.priority);
-            if room.records == 0 && (bytes > 0 || !room.whole_batches) || !fits && !room.is_empty {
+            // Clients process a response in offset order, so all its records must have the same priority.
+            let fits = is_alike
+                && bytes <= fetch_limit.bytes
+                && last.is_none_or(|last| last.priority == record.priority);
+            if fetch_limit.records == 0 && (bytes > 0 || !fetch_limit.whole_batches)
+                || !fits && !fetch_limit.is_empty
+            {
                 break;
             }
-            if room.is_empty {
+            if fetch_limit.is_empty {
                 throttle = self.throttle(record.offset, count);
             }
-            self.ready.remove(&place);
+            self.ready.remove(&ready_key);
             let lock = Lock { record, owner: Arc::clone(owner), until_ms: now_ms + lock_ms, is_stale: false };
             self.locked.insert(record.offset, lock);
             self.undelivered = self.undelivered.max(record.offset + 1);
             self.expiry_ms = self.expiry_ms.min(now_ms + lock_ms);
             taken.push((record, count + 1));
-            (room.records, room.bytes, room.is_empty) =
-                (room.records.saturating_sub(1), room.bytes.saturating_sub(bytes), false);
+            (fetch_limit.records, fetch_limit.bytes, fetch_limit.is_empty) =
+                (fetch_limit.records.saturating_sub(1), fetch_limit.bytes.saturating_sub(bytes), false);
         }
         if throttle.is_some() {
-            room.records = 0;
+            fetch_limit.records = 0;
         }
         taken
     }
 
-    /// After so many failed deliveries a record is throttled.
+    /// The number of failed deliveries after which a record is throttled (delivered in smaller responses).
     fn throttled_from(&self) -> i16 {
         let limit = self.policy.delivery_limit;
         ((limit + 1) / 2).max(2).min(limit - 1).max(1)
     }
 
-    /// How many records a response has at most that begins with this one. As in Kafka, each further failure halves the run of failed records
-    /// around it.
+    /// The record limit for a response that starts with this record; `None` if it is not throttled. As in Kafka, the
+    /// limit is the length of the surrounding run of failed records, halved with each further failure.
     fn throttle(&self, offset: i64, count: i16) -> Option<usize> {
         let halvings = u32::try_from(count - self.throttled_from()).ok()? + 1;
         if count + 1 >= self.policy.delivery_limit {
@@ -413,23 +423,24 @@ impl Queue {
         }
     }
 
-    /// Applies all verdicts of a reader, or none. The ranges do not overlap. Offsets before the first unfinished one are passed over.
+    /// Applies a consumer's acknowledgements atomically. The ranges must not overlap. Offsets below the start offset
+    /// are ignored.
     ///
     /// # Errors
     /// [`GroupError::NotLocked`], [`GroupError::NotDelivered`].
     pub fn acknowledge(
         &mut self,
         owner: &str,
-        verdicts: &[(RangeInclusive<i64>, Verdict)],
+        acks: &[(RangeInclusive<i64>, AckType)],
         now_ms: i64,
     ) -> Result<(), GroupError> {
         let start = self.start();
         let each = || {
-            verdicts.iter().flat_map(|(range, verdict)| {
+            acks.iter().flat_map(|(range, verdict)| {
                 (start.max(*range.start())..=*range.end()).map(|offset| (offset, *verdict))
             })
         };
-        if verdicts.iter().any(|(range, _)| *range.end() >= self.end) {
+        if acks.iter().any(|(range, _)| *range.end() >= self.end) {
             return Err(GroupError::NotDelivered);
         }
         if !each().all(|(offset, _)| self.locked.get(&offset).is_some_and(|lock| *lock.owner == *owner)) {
@@ -441,14 +452,14 @@ impl Queue {
         Ok(())
     }
 
-    /// Applies a verdict to a locked record. `pause_ms` takes the place of the backoff.
-    fn apply(&mut self, offset: i64, verdict: Verdict, pause_ms: Option<i64>, now_ms: i64) {
+    /// Applies an acknowledgement to a locked record. `pause_ms` overrides the redelivery backoff.
+    fn apply(&mut self, offset: i64, verdict: AckType, pause_ms: Option<i64>, now_ms: i64) {
         let Some(lock) = self.locked.remove(&offset) else { return };
         match verdict {
-            Verdict::Accept => self.finish(offset),
-            Verdict::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
-            Verdict::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),
-            Verdict::Renew => {
+            AckType::Accept => self.finish(offset),
+            AckType::Release => self.fail(&lock, Cause::Released, pause_ms, now_ms),
+            AckType::Reject => self.fail(&lock, Cause::Rejected, None, now_ms),
+            AckType::Renew => {
                 let until_ms = now_ms + self.policy.lock_ms;
                 self.expiry_ms = self.expiry_ms.min(until_ms);
                 self.locked.insert(offset, Lock { until_ms, ..lock });
@@ -456,25 +467,25 @@ impl Queue {
         }
     }
 
-    /// Frees the records of a reader whose session has ended.
+    /// Releases the records of a consumer whose session has ended.
     pub fn abandon(&mut self, owner: &str, now_ms: i64) {
         self.fail_all(|lock| *lock.owner == *owner, Cause::Abandoned, now_ms);
     }
 
-    /// The system's clock was set: locks keep their length.
-    pub fn clock_was_set(&mut self, by_ms: i64) {
+    /// Shifts lock expiry times after a wall-clock jump, so that locks keep their duration.
+    pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.locked.values_mut().for_each(|lock| lock.until_ms += by_ms);
         self.expiry_ms = self.expiry_ms.saturating_add(by_ms);
     }
 
-    /// The records that have to go to the dead letters, each with its deliveries and why the last one failed.
+    /// The records waiting to be dead-lettered, as (offset, delivery count, cause of the last failure).
     pub fn dead(&self) -> impl Iterator<Item = (i64, i16, Cause)> {
         self.dead.iter().filter_map(|offset| {
             self.tried.get(offset).and_then(|tried| Some((*offset, tried.count, tried.cause?)))
         })
     }
 
-    /// Finishes a record that is not locked.
+    /// Marks an unlocked record as finished, so that it is never delivered again.
     pub fn finish(&mut self, offset: i64) {
         self.pages.close(offset);
         if self.tried.remove(&offset).is_some() {
@@ -483,25 +494,26 @@ impl Queue {
         }
     }
 
-    /// Finishes a dead record. Without a letter it counts as dropped.
-    pub fn bury(&mut self, offset: i64, has_letter: bool) {
+    /// Finishes a record that was waiting to be dead-lettered. It counts as dropped if no dead-letter record was
+    /// written.
+    pub fn bury(&mut self, offset: i64, was_dead_lettered: bool) {
         if self.dead.contains(&offset) {
-            *if has_letter { &mut self.dead_lettered } else { &mut self.dropped } += 1;
+            *if was_dead_lettered { &mut self.dead_lettered } else { &mut self.dropped } += 1;
             self.finish(offset);
         }
     }
 
-    /// How many records have failed for good without a dead letter since the last call.
+    /// Returns and resets the number of records that failed permanently without being dead-lettered.
     pub fn take_dropped(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Whether there is something to store.
+    /// Whether there are changes to persist.
     pub fn is_changed(&self) -> bool {
         self.pages.is_changed()
     }
 
-    /// What has changed since the last call.
+    /// Returns the changes since the last call, for persisting.
     pub fn take_change(&mut self) -> Progress {
         Progress {
             end: self.end,
@@ -511,19 +523,19 @@ impl Queue {
         }
     }
 
-    /// Has the next change include one that may not have been stored.
+    /// Marks the pages of an update as dirty again, because it may not have been persisted.
     pub fn keep_change(&mut self, change: &Progress) {
         change.pages.keys().for_each(|base| self.pages.touch(*base));
     }
 
-    /// Makes an unfinished record ready, or lets it wait.
-    fn offer(&mut self, mut record: Sighting, now_ms: i64) {
+    /// Makes an unfinished record ready if it is due, or schedules it for later.
+    fn offer(&mut self, mut record: RecordMeta, now_ms: i64) {
         record.due_ms = self.tried.get(&record.offset).map_or(record.due_ms, |tried| tried.due_ms);
-        let place = (Reverse(record.priority), record.offset);
+        let ready_key = (Reverse(record.priority), record.offset);
         if record.due_ms <= now_ms {
-            self.ready.insert(place, record);
+            self.ready.insert(ready_key, record);
         } else {
-            self.ready.remove(&place);
+            self.ready.remove(&ready_key);
             self.pages.wait(record);
         }
     }
@@ -535,8 +547,8 @@ impl Queue {
         }
     }
 
-    fn fail_all(&mut self, is_meant: impl Fn(&Lock) -> bool, cause: Cause, now_ms: i64) {
-        for (_, lock) in self.locked.extract_if(.., |_, lock| is_meant(lock)).collect::<Vec<_>>() {
+    fn fail_all(&mut self, is_selected: impl Fn(&Lock) -> bool, cause: Cause, now_ms: i64) {
+        for (_, lock) in self.locked.extract_if(.., |_, lock| is_selected(lock)).collect::<Vec<_>>() {
             self.fail(&lock, cause, None, now_ms);
         }
     }
@@ -549,7 +561,7 @@ impl Queue {
         let pause_ms =
             pause_ms.unwrap_or(backoff_ms.saturating_mul(1 << (count - 1).min(40)).min(max_backoff_ms));
         let due_ms = if pause_ms > 0 { now_ms.saturating_add(pause_ms) } else { 0 };
-        self.tried.insert(record.offset, Tried { count, due_ms, cause: is_last.then_some(cause) });
+        self.tried.insert(record.offset, FailedDeliveries { count, due_ms, cause: is_last.then_some(cause) });
         self.pages.touch(record.offset);
         match (is_last, has_dead_letters) {
             (false, _) => self.offer_again(lock, now_ms),

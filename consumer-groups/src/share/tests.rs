@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{
     ledger::{Lease, Ledger},
-    queue::{Policy, Queue, Room, Sighting, Verdict},
+    queue::{AckType, FetchLimit, Policy, Queue, RecordMeta},
 };
 use crate::{Coordinator, GroupConfig, GroupError, Record, assigned::PartitionId, own_record::Part};
 
@@ -25,9 +25,9 @@ const POLICY: Policy = Policy {
     reads_committed: false,
 };
 
-/// A log, a leader and a coordinator.
+/// A simulated log, partition leader and coordinator.
 struct World {
-    log: Vec<Sighting>,
+    log: Vec<RecordMeta>,
     policy: Policy,
     queue: Queue,
     ledger: Ledger,
@@ -39,9 +39,9 @@ struct World {
 }
 
 impl World {
-    /// `of`: when the record at an offset is due, and its priority.
+    /// `of` maps an offset to the record's due time and priority.
     fn new(policy: Policy, records: i64, of: impl Fn(i64) -> (i64, u8)) -> Self {
-        let record = |offset| Sighting {
+        let record = |offset| RecordMeta {
             offset,
             due_ms: of(offset).0,
             priority: of(offset).1,
@@ -95,11 +95,21 @@ impl World {
                 self.now_ms,
             );
         }
-        let room = &mut Room { records, bytes: usize::MAX, whole_batches: false, is_empty: true };
-        self.queue.acquire(&Arc::from(owner), room, self.now_ms).iter().map(|(it, _)| it.offset).collect()
+        let fetch_limit =
+            &mut FetchLimit { records, bytes: usize::MAX, whole_batches: false, is_empty: true };
+        self.queue
+            .acquire(&Arc::from(owner), fetch_limit, self.now_ms)
+            .iter()
+            .map(|(it, _)| it.offset)
+            .collect()
     }
 
-    fn say(&mut self, owner: &str, offsets: &[i64], verdict: Verdict) -> Result<(), GroupError> {
+    fn acknowledge_offsets(
+        &mut self,
+        owner: &str,
+        offsets: &[i64],
+        verdict: AckType,
+    ) -> Result<(), GroupError> {
         self.queue.tick(self.now_ms);
         self.queue.acknowledge(
             owner,
@@ -110,8 +120,8 @@ impl World {
 }
 
 proptest! {
-    /// Through failovers and changes that are stored in part: no record comes early, has two owners, comes again after its end was
-    /// stored, or is lost.
+    /// Despite failovers and partly persisted updates, no record is delivered early, locked by two consumers,
+    /// redelivered after its completion was persisted, or lost.
     ///
     /// Proves: S16, S31.
     #[test]
@@ -131,8 +141,8 @@ proptest! {
                 },
                 4..7 => {
                     let own: Vec<_> = locks.extract_if(.., |_, lock| lock.0 == reader).take(amount).map(|it| it.0).collect();
-                    prop_assert_eq!(world.say("other", &own, Verdict::Accept).is_ok(), own.is_empty());
-                    world.say(&name, &own, [Verdict::Accept, Verdict::Reject, Verdict::Release][step as usize - 4]).unwrap();
+                    prop_assert_eq!(world.acknowledge_offsets("other", &own, AckType::Accept).is_ok(), own.is_empty());
+                    world.acknowledge_offsets(&name, &own, [AckType::Accept, AckType::Reject, AckType::Release][step as usize - 4]).unwrap();
                     ever.extend(own.iter().copied().filter(|_| step == 4));
                     unstored.extend(own.into_iter().filter(|_| step < 6));
                 }
@@ -157,7 +167,7 @@ proptest! {
         for _ in 0..2 {
             world.now_ms += 1000;
             while let taken = world.take("last", 500) && !taken.is_empty() {
-                world.say("last", &taken, Verdict::Accept).unwrap();
+                world.acknowledge_offsets("last", &taken, AckType::Accept).unwrap();
                 ever.extend(taken);
             }
         }
@@ -192,7 +202,7 @@ fn a_poison_record_harms_no_neighbour() {
         {
             match taken.contains(&7) {
                 true => world.queue.abandon("a", 0),
-                false => world.say("a", &taken, Verdict::Accept).unwrap(),
+                false => world.acknowledge_offsets("a", &taken, AckType::Accept).unwrap(),
             }
         }
         assert_eq!(world.queue.dead().collect::<Vec<_>>(), [(7, delivery_limit, super::Cause::Abandoned)]);
@@ -200,12 +210,12 @@ fn a_poison_record_harms_no_neighbour() {
 }
 
 #[test]
-fn pauses_grow_and_survive_failovers() {
+fn backoff_grows_and_survives_failovers() {
     let mut world = World::new(Policy { backoff_ms: 10, ..POLICY }, 1, |_| (0, 0));
     let delivered = (0..200).filter(|now_ms| {
         world.now_ms = *now_ms;
         let taken = world.take("a", 1);
-        world.say("a", &taken, Verdict::Release).unwrap();
+        world.acknowledge_offsets("a", &taken, AckType::Release).unwrap();
         world.store();
         world.fail_over();
         !taken.is_empty()
@@ -213,14 +223,14 @@ fn pauses_grow_and_survive_failovers() {
     assert_eq!(delivered.collect::<Vec<_>>(), [0, 10, 30, 65, 100]);
 }
 
-/// Waiting records are read once, not again by the next leader, and hold up no other record.
+/// Delayed records are read from the log once, are not re-read after a failover, and do not block other records.
 #[test]
-fn waiting_costs_no_reads() {
+fn delayed_records_are_read_once() {
     let mut world = World::new(POLICY, 100_000, |offset| {
         (if offset == 99_999 { 0 } else { 1000 + offset * 7919 % 100_000 }, 0)
     });
     assert_eq!(world.take("a", 10), [99_999]);
-    world.say("a", &[99_999], Verdict::Accept).unwrap();
+    world.acknowledge_offsets("a", &[99_999], AckType::Accept).unwrap();
     world.store();
     world.fail_over();
     assert_eq!((world.take("a", 10), world.read, world.queue.next_deadline()), (vec![], 100_000, 1000));
@@ -229,20 +239,20 @@ fn waiting_costs_no_reads() {
 
 /// Proves: S12, S15, S18.
 #[test]
-fn locks_are_limited_renewed_and_run_out() {
+fn locks_are_limited_renewed_and_expire() {
     let mut world = World::new(Policy { max_locks: 3, ..POLICY }, 9, |offset| (0, u8::from(offset == 8)));
     assert_eq!([world.take("a", 9), world.take("a", 9), world.take("b", 9)], [vec![8], vec![0, 1], vec![]]);
     world.now_ms = 99;
-    world.say("a", &[8], Verdict::Renew).unwrap();
+    world.acknowledge_offsets("a", &[8], AckType::Renew).unwrap();
     world.now_ms = 100;
-    assert_eq!(world.say("a", &[0], Verdict::Accept), Err(GroupError::NotLocked));
+    assert_eq!(world.acknowledge_offsets("a", &[0], AckType::Accept), Err(GroupError::NotLocked));
     assert_eq!(world.take("b", 9), [0, 1]);
-    world.say("a", &[8], Verdict::Accept).unwrap();
+    world.acknowledge_offsets("a", &[8], AckType::Accept).unwrap();
 }
 
 /// Proves: S25 (former leaders and leases).
 #[test]
-fn late_changes_are_refused() {
+fn late_changes_are_rejected() {
     let mut world = World::new(POLICY, 9, |_| (0, 0));
     let former = Lease { sequence: 9, ..world.lease };
     world.fail_over();
@@ -263,16 +273,16 @@ fn late_changes_are_refused() {
 }
 
 #[test]
-fn a_dead_record_that_the_log_drops_still_gets_its_letter() {
+fn a_failed_record_removed_from_the_log_is_still_dead_lettered() {
     let mut world = World::new(POLICY, 3, |_| (0, 0));
     let taken = world.take("a", 1);
-    world.say("a", &taken, Verdict::Reject).unwrap();
+    world.acknowledge_offsets("a", &taken, AckType::Reject).unwrap();
     world.queue.discard(0..2);
     assert_eq!((world.queue.dead().count(), world.take("a", 9)), (1, vec![2]));
 }
 
 #[test]
-fn a_page_that_cannot_be_read_holds_up_no_other() {
+fn an_unreadable_page_does_not_block_others() {
     let mut world = World::new(POLICY, 1025, |_| (0, 0));
     world.take("a", 1);
     world.store();

@@ -4,7 +4,7 @@
 //! key     int16 version 0   transactional id string
 //! value   int16 version 0   producer id int64, epoch int16, timeout ms int32, state int8,
 //!                           partitions [topic string, [int32]], last change int64, start int64
-//!                       1   as 0, flexible; tag 0: the producer id before, 1: the one after, both int64;
+//!                       1   as 0, flexible; tag 0: previous producer id, 1: next producer id, both int64;
 //!                           2: int16, 2 if the end of a transaction gives the producer a new epoch
 //! ```
 //! This crate writes version 1, and reads both.
@@ -19,33 +19,30 @@ use crate::{
     record::{Reader, put_string, put_varint},
 };
 
-/// From this version on the end of a transaction gives its producer a new epoch (`transaction.version`, KIP-890).
-const BUMPS: i16 = 2;
+/// The first `transaction.version` that bumps the producer epoch at the end of each transaction (KIP-890).
+const EPOCH_BUMP_VERSION: i16 = 2;
 
-/// What is known of a transactional id.
+/// The coordinator's metadata for one transactional ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The producer id.
     pub producer_id: i64,
-    /// The producer id before this one, or -1.
+    /// The previous producer ID, or -1.
     pub(super) previous_id: i64,
-    /// The producer id after this transaction, or -1.
+    /// The producer ID to switch to when this transaction completes, or -1.
     pub(super) next_id: i64,
-    /// The producer's epoch. While a transaction is being ended, that of its markers.
+    /// The producer epoch. During a commit or abort, the epoch to write in the markers.
     pub epoch: i16,
-    /// The epoch before, if its producer may not have heard of the new one, or -1. Not stored.
+    /// The previous epoch if the producer may not have received the new one, otherwise -1. Not persisted.
     pub(super) last_epoch: i16,
-    /// How long a transaction may take.
+    /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
-    /// How far it is.
     pub state: TransactionState,
-    /// Where it writes.
+    /// The partitions added to the current transaction.
     pub partitions: Partitions,
-    /// When it changed last.
     pub updated_ms: i64,
-    /// When it began, or -1.
+    /// When the transaction started, or -1.
     pub started_ms: i64,
-    /// Whether its end gives the producer a new epoch.
+    /// Whether ending the transaction bumps the producer epoch (KIP-890).
     pub(super) bumps: bool,
 }
 
@@ -92,7 +89,7 @@ impl Transaction {
         }
         if self.bumps {
             out.put_slice(&[2, 2]);
-            out.put_i16(BUMPS);
+            out.put_i16(EPOCH_BUMP_VERSION);
         }
         out.freeze()
     }
@@ -110,8 +107,8 @@ impl Transaction {
         let [number] = reader.array_of()?;
         let state = TransactionState::ALL.into_iter().find(|state| *state as u8 == number);
         let mut read = Self::new(producer, timeout_ms, 0);
-        read.state =
-            state.ok_or(RecordError::UnknownVersion { what: "its state", version: number.into() })?;
+        read.state = state
+            .ok_or(RecordError::UnknownVersion { what: "the transaction state", version: number.into() })?;
         for _ in 0..reader.array()? {
             let topic = reader.string()?;
             let indexes: Result<BTreeSet<i32>, _> = (0..reader.array()?).map(|_| reader.int32()).collect();
@@ -125,7 +122,7 @@ impl Transaction {
             reader.tagged_fields(|tag, field| match (tag, field.try_into(), field.try_into()) {
                 (0, Ok(id), _) => read.previous_id = i64::from_be_bytes(id),
                 (1, Ok(id), _) => read.next_id = i64::from_be_bytes(id),
-                (2, _, Ok(version)) => read.bumps = i16::from_be_bytes(version) >= BUMPS,
+                (2, _, Ok(version)) => read.bumps = i16::from_be_bytes(version) >= EPOCH_BUMP_VERSION,
                 _ => {}
             })?;
         }
@@ -140,7 +137,7 @@ pub(super) fn encode_key(id: &str) -> Bytes {
     out.freeze()
 }
 
-/// The transactional id of a key; `None` for a key of a later version, which is passed over.
+/// Decodes the transactional ID from a record key. Returns `None` for a newer key version, which the caller skips.
 pub(super) fn decode_key(bytes: &[u8]) -> Result<Option<Arc<str>>, RecordError> {
     let mut reader = Reader::new("a key", bytes);
     if reader.int16()? != 0 {

@@ -71,7 +71,7 @@ impl Run {
         decided.into_iter().map(|it| (it.producer, it.commits)).collect()
     }
 
-    /// A coordinator elsewhere, which reads the records.
+    /// Replaces the coordinator with a new one that replays the log.
     fn fail_over(&mut self) {
         let mut replayed = Self::new().transactions;
         self.log.iter().for_each(|record| replayed.replay(&record.key, record.value.as_deref()).unwrap());
@@ -86,7 +86,7 @@ impl Run {
 
 /// Proves: T1, T5, T15, T17.
 #[test]
-fn a_producer_of_before_kafka_4_keeps_its_epoch() {
+fn a_pre_kafka_4_producer_keeps_its_epoch() {
     let mut run = Run::new();
     let producer = run.begin(None).unwrap();
     assert_eq!(producer, (101, 0));
@@ -109,13 +109,13 @@ fn a_producer_of_before_kafka_4_keeps_its_epoch() {
         assert_eq!(run.end(producer, commits, false), Ok((producer, None)));
         assert_eq!(run.end(producer, !commits, false), Err(TransactionError::InvalidState));
     }
-    // another one takes the id in the middle of a transaction
+    // Another producer takes over the transactional ID in the middle of a transaction.
     run.add(producer, "a", false).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((101, 1), false)]);
     assert_eq!(run.begin(None), Ok((101, 2)));
     assert_eq!(run.end(producer, true, false), Err(TransactionError::Fenced));
-    // one that goes on after an error, and one that did not hear the answer
+    // A producer recovers from an error, then retries because the response was lost.
     assert_eq!(run.begin(Some((101, 2))), Ok((101, 3)));
     assert_eq!(run.begin(Some((101, 2))), Ok((101, 3)));
     assert_eq!(run.begin(Some((101, 1))), Err(TransactionError::Fenced));
@@ -124,7 +124,7 @@ fn a_producer_of_before_kafka_4_keeps_its_epoch() {
 
 /// Proves: U6, U8, U12.
 #[test]
-fn a_producer_of_kafka_4_gets_an_epoch_with_each_transaction() {
+fn a_kafka_4_producer_gets_an_epoch_bump_per_transaction() {
     let mut run = Run::new();
     let (id, _) = run.begin(None).unwrap();
     assert_eq!(run.end((id, 0), true, true), Err(TransactionError::InvalidState));
@@ -146,14 +146,14 @@ fn a_producer_of_kafka_4_gets_an_epoch_with_each_transaction() {
     assert_eq!(run.end((id, 1), false, true), Err(TransactionError::InvalidState));
     assert_eq!(run.end((id, 0), true, true), Err(TransactionError::Fenced));
     assert_eq!(run.end((id, 2), true, true), Err(TransactionError::InvalidState));
-    // another one takes the id: open under epoch 2, marker 3, then 4
+    // Another producer takes over: the open transaction has epoch 2, its abort marker 3, and the new producer 4.
     run.add((id, 2), "a", true).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, 3), false)]);
     assert_eq!(run.begin(None), Ok((id, 4)));
 }
 
-/// No producer gets the highest epoch: it is kept for the one that shuts it out.
+/// No producer gets the highest epoch, which is reserved for fencing.
 ///
 /// Proves: T17, U6, fault T08.
 #[test]
@@ -168,14 +168,14 @@ fn a_new_producer_id_follows_the_last_epoch() {
     assert_eq!((epoch, decision.unwrap().producer), (0, (id, i16::MAX)));
     assert_ne!(new, id);
     run.fail_over();
-    // the producer goes on under its new id before the markers are written
+    // The producer uses its new ID before the markers are written.
     assert_eq!(run.add((new, 0), "a", true), Err(TransactionError::Ending));
     assert_eq!(run.end((new, 0), false, true), Err(TransactionError::Ending));
     assert_eq!(run.begin(Some((new, 0))), Err(TransactionError::Ending));
     assert_eq!(run.complete(), [((id, i16::MAX), true)]);
     assert_eq!(run.end((id, LAST_EPOCH), true, true), Ok(((new, 0), None)), "the answer was lost");
     run.add((new, 0), "a", true).unwrap();
-    // and with the epochs of one who takes the id again and again
+    // Repeated InitProducerId requests also exhaust the epoch.
     let mut run = Run::new();
     let (id, _) = run.begin(None).unwrap();
     for epoch in 1..=LAST_EPOCH {
@@ -205,21 +205,21 @@ fn a_time_out_in_the_last_epoch_leads_to_a_new_producer_id() {
 
 /// Proves: U11.
 #[test]
-fn only_another_producer_shuts_a_producer_out() {
+fn only_another_producer_fences_a_producer() {
     let mut run = Run::new();
     let (id, _) = run.begin(None).unwrap();
-    // it asks for a new epoch in the middle of a transaction
+    // The producer requests an epoch bump in the middle of a transaction.
     run.add((id, 0), "a", false).unwrap();
     assert_eq!(run.begin(Some((id, 0))), Err(TransactionError::Ending));
     run.complete();
     assert_eq!(run.begin(Some((id, 0))), Ok((id, 1)));
-    // its transaction takes too long
+    // The transaction times out.
     run.add((id, 1), "a", false).unwrap();
     let outcome = run.transactions.tick(run.now_ms + 60_000);
     run.log.extend(outcome.records);
     run.complete();
     assert_eq!(run.begin(Some((id, 1))), Ok((id, 2)));
-    // another producer begins to take the id
+    // Another producer starts to take over the transactional ID.
     run.add((id, 2), "a", false).unwrap();
     assert_eq!(run.begin(None), Err(TransactionError::Ending));
     run.complete();
@@ -228,7 +228,7 @@ fn only_another_producer_shuts_a_producer_out() {
 
 /// Proves: T9, T10, fault T09.
 #[test]
-fn transactions_and_ids_do_not_last_for_ever() {
+fn transactions_time_out_and_ids_expire() {
     let mut run = Run::new();
     let producer = run.begin(None).unwrap();
     run.now_ms += 100_000;
@@ -249,11 +249,11 @@ fn transactions_and_ids_do_not_last_for_ever() {
     assert_eq!(run.begin(Some(producer)).unwrap().1, 0);
 }
 
-/// The bytes are those of Kafka's schema, field by field.
+/// The encoding matches Kafka's schema, field by field.
 ///
 /// Proves: U16.
 #[test]
-fn records_have_the_bytes_of_kafka() {
+fn records_match_kafkas_encoding() {
     let mut transaction = Transaction::new((1000, 3), 60_000, 9);
     transaction.state = TransactionState::Ongoing;
     transaction.partitions = Partitions::from([("to".into(), BTreeSet::from([7]))]);
@@ -269,7 +269,8 @@ fn records_have_the_bytes_of_kafka() {
 }
 
 proptest! {
-    /// Whatever producers ask, a coordinator that reads the records knows the same, and each decision is carried out once.
+    /// For any sequence of requests, replaying the log restores the same state, and each commit or abort completes
+    /// exactly once.
     #[test]
     fn a_failover_forgets_nothing(steps in proptest::collection::vec((0..6_u8, 0..3_i16, any::<bool>()), 1..60)) {
         let mut run = Run::new();

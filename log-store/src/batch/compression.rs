@@ -1,14 +1,14 @@
 //! The five codecs of record batches: none, gzip, snappy, LZ4 (frame format), zstd.
 //!
-//! Clients may send anything. So no memory is allocated from a size that the compressed bytes claim, and the output grows
-//! only as it is produced. An [`Inflater`] inflates a whole batch into memory, up to the caller's limit; it is kept and
-//! reused, so that a batch needs no new buffer. `reader` inflates piece by piece, for batches of any size.
+//! Input is untrusted, so size fields in compressed data never drive allocation; the output grows only as it is
+//! produced. `RecordDecompressor` decompresses a whole batch into a reusable buffer, up to the caller's limit. `reader`
+//! decompresses incrementally, for batches of any size.
 //!
 //! | id | codec | framing written | framing read |
 //! | --- | --- | --- | --- |
 //! | 1 | gzip | one member | any number of members |
 //! | 2 | snappy | snappy-java's: 16-byte header, then chunks of int32 length and a raw block | that, or one raw block |
-//! | 3 | LZ4 | one frame, independent blocks | the same: Java's reader knows neither linked blocks nor a second frame |
+//! | 3 | LZ4 | one frame, independent blocks | the same: Java's reader supports neither linked blocks nor a second frame |
 //! | 4 | zstd | one frame | any number of frames |
 
 use std::{
@@ -18,10 +18,10 @@ use std::{
     str::FromStr,
 };
 
-/// A codec, by its id in the attributes of a batch.
+/// A compression codec. The discriminant is its ID in the batch attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Codec {
-    /// Records as they are.
+    /// Uncompressed.
     #[default]
     None = 0,
     /// RFC 1952.
@@ -78,9 +78,8 @@ impl FromStr for Codec {
 
 /// No codec has that name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown compression '{name}': none, gzip, snappy, lz4 or zstd")]
+#[error("unknown compression '{name}': expected none, gzip, snappy, lz4 or zstd")]
 pub struct UnknownCodecName {
-    /// What was given.
     pub name: String,
 }
 
@@ -89,82 +88,75 @@ pub struct UnknownCodecName {
 pub enum CompressionError {
     /// The attributes name a codec that does not exist.
     #[error("compression codec {id} does not exist")]
-    UnknownCodec {
-        /// The id found.
-        id: u8,
-    },
-    /// The bytes are not what the codec wrote.
-    #[error("the {codec} data is damaged")]
-    Corrupt {
-        /// The codec.
-        codec: Codec,
-    },
-    /// They inflate to more than is allowed.
-    #[error("the {codec} data inflates to more than {limit} bytes")]
+    UnknownCodec { id: u8 },
+    /// The data is not valid for the codec.
+    #[error("the {codec} data is corrupt")]
+    Corrupt { codec: Codec },
+    /// The decompressed size exceeds the limit.
+    #[error("the {codec} data decompresses to more than {limit} bytes")]
     TooLarge {
-        /// The codec.
         codec: Codec,
-        /// The bound, bytes.
+        /// In bytes.
         limit: usize,
     },
-    /// The caller did not allow any more time.
-    #[error("the {codec} data takes too long to inflate")]
-    TooSlow {
-        /// The codec.
-        codec: Codec,
-    },
+    /// The caller's time budget ran out.
+    #[error("the {codec} data takes too long to decompress")]
+    TooSlow { codec: Codec },
 }
 
-/// How far the records of one batch may inflate. Kafka's own producer fills batches by their compressed size: a megabyte of
-/// records that are all equal inflates to hundreds.
-pub const MAX_INFLATED: usize = 2 << 30;
+/// Maximum decompressed size of one batch. Kafka's producer fills batches by compressed size, so one megabyte of
+/// identical records can decompress to hundreds.
+pub const MAX_DECOMPRESSED: usize = 2 << 30;
 
-/// How far one block may inflate that has to be in memory as a whole: 16 times, or 64 MiB if that is more.
+/// Maximum decompressed size of a block that must fit in memory: 16 times its compressed size, but at least 64 MiB.
 fn block_limit(compressed: usize) -> usize {
     compressed.saturating_mul(16).max(64 << 20)
 }
 
-/// Buffers and contexts for inflating, used again and again.
-pub struct Inflater {
+/// Reusable decompression buffers and contexts.
+pub struct RecordDecompressor {
     buffer: Vec<u8>,
     snappy: snap::raw::Decoder,
     zstd: Option<zstd::zstd_safe::DCtx<'static>>,
 }
 
-impl Default for Inflater {
+impl Default for RecordDecompressor {
     fn default() -> Self {
         Self { buffer: Vec::new(), snappy: snap::raw::Decoder::new(), zstd: None }
     }
 }
 
-impl fmt::Debug for Inflater {
+impl fmt::Debug for RecordDecompressor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Inflater").field("capacity", &self.buffer.capacity()).finish_non_exhaustive()
+        formatter
+            .debug_struct("RecordDecompressor")
+            .field("capacity", &self.buffer.capacity())
+            .finish_non_exhaustive()
     }
 }
 
 thread_local! {
-    static INFLATER: RefCell<Inflater> = RefCell::default();
+    static DECOMPRESSOR: RefCell<RecordDecompressor> = RefCell::default();
 }
 
-/// Runs `work` with this thread's inflater. It must not be called from inside `work`.
-pub fn with_inflater<R>(work: impl FnOnce(&mut Inflater) -> R) -> R {
-    INFLATER.with_borrow_mut(|inflater| {
-        let result = work(inflater);
-        inflater.release();
+/// Runs `work` with the thread-local decompressor. Not reentrant.
+pub fn with_decompressor<R>(work: impl FnOnce(&mut RecordDecompressor) -> R) -> R {
+    DECOMPRESSOR.with_borrow_mut(|decompressor| {
+        let result = work(decompressor);
+        decompressor.release();
         result
     })
 }
 
-impl Inflater {
+impl RecordDecompressor {
     /// Buffer size that is kept between batches; a larger buffer is freed.
     const KEEP_BYTES: usize = 2 << 20;
 
-    /// Inflates `input`; [`Codec::None`] gives it back as it is.
+    /// Decompresses `input`. `Codec::None` returns it unchanged.
     ///
     /// # Errors
     /// [`CompressionError::Corrupt`]; [`CompressionError::TooLarge`] above `limit`.
-    pub fn inflate<'a>(
+    pub fn decompress<'a>(
         &'a mut self,
         codec: Codec,
         input: &'a [u8],
@@ -173,10 +165,10 @@ impl Inflater {
         self.buffer.clear();
         match codec {
             Codec::None => return Ok(input),
-            Codec::Gzip => inflate_gzip(input, limit, &mut self.buffer),
-            Codec::Snappy => inflate_snappy(&mut self.snappy, input, limit, &mut self.buffer),
-            Codec::Lz4 => inflate_lz4(input, limit, &mut self.buffer),
-            Codec::Zstd => inflate_zstd(
+            Codec::Gzip => decompress_gzip(input, limit, &mut self.buffer),
+            Codec::Snappy => decompress_snappy(&mut self.snappy, input, limit, &mut self.buffer),
+            Codec::Lz4 => decompress_lz4(input, limit, &mut self.buffer),
+            Codec::Zstd => decompress_zstd(
                 self.zstd.get_or_insert_with(zstd::zstd_safe::DCtx::create),
                 input,
                 limit,
@@ -208,18 +200,18 @@ fn read_bounded(
     Ok(())
 }
 
-fn inflate_gzip(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), CompressionError> {
+fn decompress_gzip(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), CompressionError> {
     read_bounded(&mut flate2::bufread::MultiGzDecoder::new(input), Codec::Gzip, limit, into)
 }
 
-/// A reader of the records that `input` inflates to. It keeps no more than one block of the codec in memory (zstd: its
-/// window), whatever the total size. Damaged or too large data is an error of the reader.
+/// Returns a streaming decompressor for `input`. It holds at most one block in memory (one window for zstd), regardless
+/// of the total size. Corrupt or oversized data causes a read error.
 ///
 /// # Errors
-/// [`CompressionError::Corrupt`] if the beginning is already damaged.
+/// [`CompressionError::Corrupt`] if the start of the input is invalid.
 pub(crate) fn reader<'a>(codec: Codec, input: &'a [u8]) -> Result<Box<dyn Read + 'a>, CompressionError> {
-    /// Windows up to 64 MiB, which zstd's levels up to 21 use. Level 22 needs more, and is only read where a batch inflates
-    /// into memory.
+    /// Allows windows up to 64 MiB, enough for zstd level 21. Level 22 needs more and is supported only when the batch
+    /// is decompressed in memory.
     const WINDOW_LOG_MAX: u32 = 26;
     let corrupt = |_| CompressionError::Corrupt { codec };
     Ok(match codec {
@@ -240,7 +232,7 @@ pub(crate) fn reader<'a>(codec: Codec, input: &'a [u8]) -> Result<Box<dyn Read +
     })
 }
 
-fn inflate_lz4(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), CompressionError> {
+fn decompress_lz4(input: &[u8], limit: usize, into: &mut Vec<u8>) -> Result<(), CompressionError> {
     let mut decoder = lz4_flex::frame::FrameDecoder::new(whole_lz4_frame(input)?);
     read_bounded(&mut decoder, Codec::Lz4, limit, into)
 }
@@ -259,16 +251,16 @@ fn whole_lz4_frame(input: &[u8]) -> Result<&[u8], CompressionError> {
         }
         let bit = |bit: usize| flags >> bit & 1;
         let (block_checksum, content_size, content_checksum, dictionary) = (bit(4), bit(3), bit(2), bit(0));
-        // Flags, block size, then what the flags announce, and a checksum of the header.
+        // Skip the flags, the block size, the optional fields and the header checksum.
         let mut rest = head.get(3 + 8 * content_size + 4 * dictionary..)?;
         loop {
-            let ([a, b, c, d], behind) = rest.split_first_chunk()?;
+            let ([a, b, c, d], tail) = rest.split_first_chunk()?;
             let size = u32::from_be_bytes([*d, *c, *b, *a]);
             if size == 0 {
-                return (behind.len() == 4 * content_checksum).then_some(());
+                return (tail.len() == 4 * content_checksum).then_some(());
             }
             let size = usize::try_from(size & !UNCOMPRESSED_BIT).ok()?;
-            rest = behind.get(size.checked_add(4 * block_checksum)?..)?;
+            rest = tail.get(size.checked_add(4 * block_checksum)?..)?;
         }
     };
     walk().map(|()| input).ok_or(CompressionError::Corrupt { codec: Codec::Lz4 })
@@ -277,13 +269,13 @@ fn whole_lz4_frame(input: &[u8]) -> Result<&[u8], CompressionError> {
 const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 const XERIAL_CHUNK: usize = 32 << 10;
 
-fn inflate_snappy(
+fn decompress_snappy(
     decoder: &mut snap::raw::Decoder,
     input: &[u8],
     limit: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
-    SnappyBlocks::new(input)?.try_for_each(|block| inflate_snappy_block(decoder, block?, limit, into))
+    SnappyBlocks::new(input)?.try_for_each(|block| decompress_snappy_block(decoder, block?, limit, into))
 }
 
 /// The blocks of snappy-java's framing; without framing, the single block.
@@ -305,10 +297,10 @@ impl<'a> SnappyBlocks<'a> {
         if !self.framed {
             return Some(std::mem::take(&mut self.rest));
         }
-        let (length, behind) = self.rest.split_first_chunk()?;
+        let (length, tail) = self.rest.split_first_chunk()?;
         let length = usize::try_from(i32::from_be_bytes(*length)).ok()?;
-        let (block, behind) = behind.split_at_checked(length)?;
-        self.rest = behind;
+        let (block, tail) = tail.split_at_checked(length)?;
+        self.rest = tail;
         Some(block)
     }
 }
@@ -317,19 +309,19 @@ impl<'a> Iterator for SnappyBlocks<'a> {
     type Item = Result<&'a [u8], CompressionError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        // After an append to the stream, its header appears again.
+        // Concatenated streams repeat the header.
         while self.framed
             && self.rest.starts_with(&XERIAL_HEADER[..8])
-            && let Some(behind) = self.rest.get(XERIAL_HEADER.len()..)
+            && let Some(tail) = self.rest.get(XERIAL_HEADER.len()..)
         {
-            self.rest = behind;
+            self.rest = tail;
         }
         // An incomplete header is read as the length of a block, which is negative and thus an error.
         (!self.rest.is_empty()).then(|| self.read().ok_or(CompressionError::Corrupt { codec: Codec::Snappy }))
     }
 }
 
-/// Inflates Snappy block by block.
+/// Decompresses Snappy block by block.
 struct SnappyReader<'a> {
     decoder: snap::raw::Decoder,
     blocks: SnappyBlocks<'a>,
@@ -346,7 +338,7 @@ impl Read for SnappyReader<'_> {
             self.at = 0;
             self.block.clear();
             let limit = block_limit(block.len());
-            inflate_snappy_block(&mut self.decoder, block, limit, &mut self.block)
+            decompress_snappy_block(&mut self.decoder, block, limit, &mut self.block)
                 .map_err(io::Error::other)?;
         }
         let read = (&self.block[self.at..]).read(into)?;
@@ -355,17 +347,17 @@ impl Read for SnappyReader<'_> {
     }
 }
 
-fn inflate_snappy_block(
+fn decompress_snappy_block(
     decoder: &mut snap::raw::Decoder,
     block: &[u8],
     limit: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), CompressionError> {
     const CORRUPT: CompressionError = CompressionError::Corrupt { codec: Codec::Snappy };
-    // The densest element makes 64 bytes from 3: a block that claims more than 22 times its size is damaged.
-    const DENSEST: usize = 22;
+    // Snappy expands 3 bytes to at most 64, so a block that claims more than 22 times its size is corrupt.
+    const MAX_EXPANSION: usize = 22;
     let claimed = snap::raw::decompress_len(block).map_err(|_| CORRUPT)?;
-    if claimed > block.len().saturating_mul(DENSEST) {
+    if claimed > block.len().saturating_mul(MAX_EXPANSION) {
         return Err(CORRUPT);
     }
     let start = into.len();
@@ -377,7 +369,7 @@ fn inflate_snappy_block(
     if made == claimed { Ok(()) } else { Err(CORRUPT) }
 }
 
-fn inflate_zstd(
+fn decompress_zstd(
     context: &mut zstd::zstd_safe::DCtx<'static>,
     input: &[u8],
     limit: usize,
@@ -385,8 +377,8 @@ fn inflate_zstd(
 ) -> Result<(), CompressionError> {
     /// `ZSTD_error_dstSize_tooSmall`, as the library returns error codes.
     const OUTPUT_FULL: usize = 70usize.wrapping_neg();
-    // Inflate in one call: the output itself is then the window, and a header that asks for a window of 128 MiB allocates
-    // nothing. The price is to start again with a larger output if the guess was too small.
+    // Decompress in one call, so the output buffer serves as the window and a header that requests a 128 MiB window
+    // allocates nothing. The cost is a retry with a larger buffer if the guess was too small.
     let mut room = input.len().saturating_mul(6).max(into.capacity()).max(16 << 10);
     loop {
         room = room.min(limit);
@@ -402,22 +394,22 @@ fn inflate_zstd(
     }
 }
 
-/// Compresses `input`. `level` is the codec's own (gzip 0 to 9, zstd 1 to 22 and below 0); where it is `None`, or for the
-/// codecs without levels, Kafka's default.
-pub fn deflate(codec: Codec, level: Option<i32>, input: &[u8]) -> Vec<u8> {
-    // Writing to a Vec does not fail, and the codecs refuse no input.
+/// Compresses `input`. `level` is codec-specific (gzip: 0 to 9; zstd: 1 to 22, or negative). Kafka's default applies if
+/// it is `None` or the codec has no levels.
+pub fn compress(codec: Codec, level: Option<i32>, input: &[u8]) -> Vec<u8> {
+    // Writing to a Vec does not fail, and the codecs accept any input.
     let compressed = match codec {
         Codec::Zstd => zstd::bulk::compress(input, zstd_level(level)),
-        codec => deflate_from(codec, level, &mut &*input, usize::MAX),
+        codec => compress_from(codec, level, &mut &*input, usize::MAX),
     };
     compressed.expect("compressing into memory")
 }
 
-/// Compresses all bytes of `input`, as [`deflate`], to no more than `limit` bytes.
+/// Like `compress`, but reads from a stream and limits the output to `limit` bytes.
 ///
 /// # Errors
-/// Those of `input`; [`io::ErrorKind::FileTooLarge`] above the limit.
-pub(crate) fn deflate_from(
+/// Read errors from `input`; [`io::ErrorKind::FileTooLarge`] above the limit.
+pub(crate) fn compress_from(
     codec: Codec,
     level: Option<i32>,
     input: &mut dyn Read,
@@ -462,7 +454,7 @@ fn zstd_level(level: Option<i32>) -> i32 {
     level.unwrap_or(3)
 }
 
-/// Accepts up to `limit` bytes.
+/// An in-memory writer that fails beyond `limit` bytes.
 struct Limited {
     bytes: Vec<u8>,
     limit: usize,
@@ -488,8 +480,8 @@ mod tests {
 
     const COMPRESSING: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
 
-    fn inflated(codec: Codec, input: &[u8], limit: usize) -> Result<Vec<u8>, CompressionError> {
-        Inflater::default().inflate(codec, input, limit).map(<[u8]>::to_vec)
+    fn decompressed(codec: Codec, input: &[u8], limit: usize) -> Result<Vec<u8>, CompressionError> {
+        RecordDecompressor::default().decompress(codec, input, limit).map(<[u8]>::to_vec)
     }
 
     fn text(bytes: usize) -> Vec<u8> {
@@ -497,15 +489,15 @@ mod tests {
     }
 
     #[test]
-    fn every_codec_round_trips_also_with_one_inflater_for_all() {
-        let mut inflater = Inflater::default();
+    fn every_codec_round_trips_with_a_shared_decompressor() {
+        let mut decompressor = RecordDecompressor::default();
         for size in [0, 1, 100, 32 << 10, (32 << 10) + 1, 300_000] {
             let input = text(size);
             for codec in Codec::ALL {
                 for level in [None, Some(1), Some(9)] {
-                    let compressed = deflate(codec, level, &input);
+                    let compressed = compress(codec, level, &input);
                     assert_eq!(
-                        inflater.inflate(codec, &compressed, 1 << 20),
+                        decompressor.decompress(codec, &compressed, 1 << 20),
                         Ok(&input[..]),
                         "{codec} {size}"
                     );
@@ -518,13 +510,13 @@ mod tests {
     fn raw_snappy_is_read_as_well_as_framed() {
         let input = text(5000);
         let raw = snap::raw::Encoder::new().compress_vec(&input).unwrap();
-        assert_eq!(inflated(Codec::Snappy, &raw, 1 << 20), Ok(input.clone()));
-        let mut twice = deflate(Codec::Snappy, None, &input[..2500]);
-        twice.extend(deflate(Codec::Snappy, None, &input[2500..]));
-        assert_eq!(inflated(Codec::Snappy, &twice, 1 << 20), Ok(input));
+        assert_eq!(decompressed(Codec::Snappy, &raw, 1 << 20), Ok(input.clone()));
+        let mut twice = compress(Codec::Snappy, None, &input[..2500]);
+        twice.extend(compress(Codec::Snappy, None, &input[2500..]));
+        assert_eq!(decompressed(Codec::Snappy, &twice, 1 << 20), Ok(input));
     }
 
-    /// What [`reader`] gives, read in pieces that fit no block.
+    /// Decompresses with `reader`, in chunks that do not align with block boundaries.
     fn streamed(codec: Codec, input: &[u8]) -> io::Result<Vec<u8>> {
         let mut reader = reader(codec, input).map_err(io::Error::other)?;
         let (mut all, mut piece) = (Vec::new(), [0; 777]);
@@ -537,15 +529,15 @@ mod tests {
     }
 
     #[test]
-    fn streams_inflate_to_the_same_and_deflate_within_their_limit() {
+    fn streams_round_trip_and_respect_the_output_limit() {
         for size in [0, 1, 100, 32 << 10, (32 << 10) + 1, 300_000] {
             let input = text(size);
             for codec in Codec::ALL {
-                let compressed = deflate(codec, None, &input);
+                let compressed = compress(codec, None, &input);
                 assert_eq!(streamed(codec, &compressed).unwrap(), input, "{codec} {size}");
-                let again = |limit| deflate_from(codec, None, &mut &input[..], limit);
+                let again = |limit| compress_from(codec, None, &mut &input[..], limit);
                 let whole = again(usize::MAX).unwrap();
-                assert_eq!(inflated(codec, &whole, 1 << 20), Ok(input.clone()), "{codec} {size}");
+                assert_eq!(decompressed(codec, &whole, 1 << 20), Ok(input.clone()), "{codec} {size}");
                 assert_eq!(again(whole.len()).unwrap(), whole);
                 if let Some(less) = whole.len().checked_sub(1) {
                     assert_eq!(
@@ -560,24 +552,27 @@ mod tests {
         assert_eq!(streamed(Codec::Snappy, &raw).unwrap(), text(5000));
     }
 
-    /// Proves: fault I03 (each codec stops at the limit, whatever the input would become).
+    /// Proves: fault I03 (each codec stops at the limit, however large the full output would be).
     #[test]
     fn bombs_stop_at_the_limit() {
         let zeros = vec![0; 8 << 20];
         for codec in COMPRESSING {
-            let bomb = deflate(codec, None, &zeros);
+            let bomb = compress(codec, None, &zeros);
             assert!(bomb.len() < zeros.len() / 15, "{codec}");
             for limit in [1, 1000, 1 << 20, zeros.len() - 1] {
-                assert_eq!(inflated(codec, &bomb, limit), Err(CompressionError::TooLarge { codec, limit }));
+                assert_eq!(
+                    decompressed(codec, &bomb, limit),
+                    Err(CompressionError::TooLarge { codec, limit })
+                );
             }
-            assert_eq!(inflated(codec, &bomb, zeros.len()).map(|bytes| bytes.len()), Ok(zeros.len()));
+            assert_eq!(decompressed(codec, &bomb, zeros.len()).map(|bytes| bytes.len()), Ok(zeros.len()));
         }
     }
 
     /// Proves: fault I03 (a size that the header claims is never allocated).
     #[test]
-    fn claimed_sizes_are_not_believed() {
-        // Raw snappy that claims 4 GiB - 1, and a framed one whose chunk does.
+    fn claimed_sizes_are_not_trusted() {
+        // A raw Snappy block that claims 4 GiB - 1 bytes, and the same block inside a frame.
         let claim = [0xff, 0xff, 0xff, 0xff, 0x0f, 0x00];
         let mut framed = XERIAL_HEADER.to_vec();
         framed.extend([0, 0, 0, 6]);
@@ -587,33 +582,34 @@ mod tests {
         let mut negative_chunk = XERIAL_HEADER.to_vec();
         negative_chunk.extend([0xff, 0xff, 0xff, 0xff, 0, 0]);
         for input in [&claim[..], &framed, &long_chunk, &negative_chunk, &XERIAL_HEADER[..9]] {
-            let mut inflater = Inflater::default();
-            let error = inflater.inflate(Codec::Snappy, input, usize::MAX).map(<[u8]>::len).unwrap_err();
+            let mut decompressor = RecordDecompressor::default();
+            let error =
+                decompressor.decompress(Codec::Snappy, input, usize::MAX).map(<[u8]>::len).unwrap_err();
             assert_eq!(error, CompressionError::Corrupt { codec: Codec::Snappy });
-            assert_eq!(inflater.buffer.capacity(), 0);
+            assert_eq!(decompressor.buffer.capacity(), 0);
         }
         // A zstd frame that claims 2^62 bytes of content (and hence such a window), then one raw block of 1 byte.
         let mut frame = vec![0x28, 0xb5, 0x2f, 0xfd, 0b1110_0000];
         frame.extend([0, 0, 0, 0, 0, 0, 0, 0x40]);
         frame.extend([0b0000_1001, 0, 0, 7]);
-        let mut inflater = Inflater::default();
-        assert!(inflater.inflate(Codec::Zstd, &frame, 64 << 20).is_err());
-        assert!(inflater.buffer.capacity() <= 1 << 20);
+        let mut decompressor = RecordDecompressor::default();
+        assert!(decompressor.decompress(Codec::Zstd, &frame, 64 << 20).is_err());
+        assert!(decompressor.buffer.capacity() <= 1 << 20);
     }
 
     #[test]
-    fn lz4_that_java_cannot_read_is_refused() {
+    fn lz4_that_java_cannot_read_is_rejected() {
         let corrupt = Err(CompressionError::Corrupt { codec: Codec::Lz4 });
-        let frame = deflate(Codec::Lz4, None, &text(1000));
+        let frame = compress(Codec::Lz4, None, &text(1000));
         let twice = [&frame[..], &frame].concat();
-        assert_eq!(inflated(Codec::Lz4, &twice, 1 << 20), corrupt);
+        assert_eq!(decompressed(Codec::Lz4, &twice, 1 << 20), corrupt);
         let linked = lz4_flex::frame::FrameInfo::new().block_mode(lz4_flex::frame::BlockMode::Linked);
         let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(linked, Vec::new());
         encoder.write_all(&text(1000)).unwrap();
-        assert_eq!(inflated(Codec::Lz4, &encoder.finish().unwrap(), 1 << 20), corrupt);
-        // The four bytes that say that no block follows.
+        assert_eq!(decompressed(Codec::Lz4, &encoder.finish().unwrap(), 1 << 20), corrupt);
+        // Truncate within the four-byte end mark.
         for end in frame.len() - 4..frame.len() {
-            assert_eq!(inflated(Codec::Lz4, &frame[..end], 1 << 20), corrupt, "cut to {end}");
+            assert_eq!(decompressed(Codec::Lz4, &frame[..end], 1 << 20), corrupt, "cut to {end}");
             assert!(reader(Codec::Lz4, &frame[..end]).is_err());
         }
     }
@@ -630,8 +626,8 @@ mod tests {
             let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
             encoder.write_all(&input).unwrap();
             let frame = encoder.finish().unwrap();
-            assert_eq!(inflated(Codec::Lz4, &frame, 1 << 20).as_ref(), Ok(&input), "{bits:03b}");
-            assert!(inflated(Codec::Lz4, &frame[..frame.len() - 1], 1 << 20).is_err(), "{bits:03b}");
+            assert_eq!(decompressed(Codec::Lz4, &frame, 1 << 20).as_ref(), Ok(&input), "{bits:03b}");
+            assert!(decompressed(Codec::Lz4, &frame[..frame.len() - 1], 1 << 20).is_err(), "{bits:03b}");
         }
     }
 
@@ -639,28 +635,32 @@ mod tests {
     fn damage_is_an_error_or_other_bytes_but_never_a_panic() {
         let input = text(3000);
         for codec in COMPRESSING {
-            let whole = deflate(codec, None, &input);
-            let mut inflater = Inflater::default();
+            let whole = compress(codec, None, &input);
+            let mut decompressor = RecordDecompressor::default();
             for position in 0..whole.len() {
                 for flip in [0x01, 0x80, 0xff] {
                     let mut damaged = whole.clone();
                     damaged[position] ^= flip;
-                    if let Ok(bytes) = inflater.inflate(codec, &damaged, 1 << 20) {
+                    if let Ok(bytes) = decompressor.decompress(codec, &damaged, 1 << 20) {
                         assert!(bytes.len() <= 1 << 20);
                     }
                 }
-                if let Ok(bytes) = inflater.inflate(codec, &whole[..position], 1 << 20) {
+                if let Ok(bytes) = decompressor.decompress(codec, &whole[..position], 1 << 20) {
                     assert!(bytes.len() <= input.len(), "{codec} cut to {position}");
                 }
             }
-            assert!(inflater.inflate(codec, b"not compressed at all", 1 << 20).is_err(), "{codec}");
+            assert!(decompressor.decompress(codec, b"not compressed at all", 1 << 20).is_err(), "{codec}");
         }
     }
 
     #[test]
     fn one_huge_batch_does_not_pin_its_buffer() {
-        let bomb = deflate(Codec::Zstd, None, &vec![0; 16 << 20]);
-        with_inflater(|inflater| assert!(inflater.inflate(Codec::Zstd, &bomb, 64 << 20).is_ok()));
-        with_inflater(|inflater| assert!(inflater.buffer.capacity() <= Inflater::KEEP_BYTES));
+        let bomb = compress(Codec::Zstd, None, &vec![0; 16 << 20]);
+        with_decompressor(|decompressor| {
+            assert!(decompressor.decompress(Codec::Zstd, &bomb, 64 << 20).is_ok())
+        });
+        with_decompressor(|decompressor| {
+            assert!(decompressor.buffer.capacity() <= RecordDecompressor::KEEP_BYTES)
+        });
     }
 }

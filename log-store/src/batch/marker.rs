@@ -6,19 +6,19 @@
 //! ```
 //! Source: KIP-98.
 
-use super::{BatchBuilder, CONTROL_BIT, TRANSACTIONAL_BIT, compression::Inflater};
+use super::{BatchBuilder, CONTROL_BIT, TRANSACTIONAL_BIT, compression::RecordDecompressor};
 use crate::RecordBatch;
 
-/// What a marker says.
+/// The contents of a transaction marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// Whether the transaction was committed, and not aborted.
+    /// `true` for commit, `false` for abort.
     pub commits: bool,
-    /// The epoch of the coordinator that decided it.
+    /// The epoch of the transaction coordinator that wrote the marker.
     pub coordinator_epoch: i32,
 }
 
-/// The bytes of a control batch are no marker.
+/// The control batch does not contain a valid transaction marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a control batch without a transaction marker")]
 pub struct NoMarker;
@@ -38,12 +38,9 @@ impl Marker {
     }
 
     /// Reads the marker in a control batch.
-    ///
-    /// # Errors
-    /// [`NoMarker`].
     pub fn read(batch: &RecordBatch) -> Result<Self, NoMarker> {
-        let mut inflater = Inflater::default();
-        let mut records = batch.records_in(&mut inflater).map_err(|_| NoMarker)?;
+        let mut decompressor = RecordDecompressor::default();
+        let mut records = batch.records_in(&mut decompressor).map_err(|_| NoMarker)?;
         let record = records.next().and_then(Result::ok).ok_or(NoMarker)?;
         let kind = record.key.and_then(|key| key.get(2..4)).ok_or(NoMarker)?;
         let epoch = record.value.and_then(|value| value.get(2..6)).ok_or(NoMarker)?;
@@ -68,7 +65,7 @@ mod tests {
             let marker = Marker { commits, coordinator_epoch: 7 };
             let batch = marker.into_batch(1000, 3, 5);
             let header = batch.header();
-            assert!(batch.crc_holds() && header.is_control() && header.is_transactional());
+            assert!(batch.is_crc_valid() && header.is_control() && header.is_transactional());
             assert_eq!((header.producer_id, header.producer_epoch, header.base_sequence), (1000, 3, -1));
             assert_eq!((header.record_count, header.last_offset_delta), (1, 0));
             assert_eq!(Marker::read(&batch), Ok(marker));

@@ -1,4 +1,4 @@
-//! Records inside a batch: the varint encoding, walked and read without copying, and written for builders.
+//! The record format inside a batch: varint encoding, zero-copy validation and parsing, and serialization.
 //!
 //! ```text
 //! length          varint   bytes of the record after this field
@@ -17,7 +17,7 @@
 
 use std::fmt;
 
-/// The least a record can take: one byte for each of its seven fields.
+/// Minimum encoded size of a record: one byte for each of its seven fields.
 pub const MIN_RECORD_BYTES: usize = 7;
 
 /// A field of a record, for error messages.
@@ -25,11 +25,10 @@ pub const MIN_RECORD_BYTES: usize = 7;
 pub enum RecordField {
     /// The record's own length.
     Length,
-    /// Its attributes byte.
     Attributes,
-    /// The timestamp, from the batch's.
+    /// Relative to the batch's base timestamp.
     TimestampDelta,
-    /// The offset, from the batch's.
+    /// Relative to the batch's base offset.
     OffsetDelta,
     /// The key or its length.
     Key,
@@ -41,7 +40,7 @@ pub enum RecordField {
     HeaderKey,
     /// A header's value or its length.
     HeaderValue,
-    /// The fields end before the record does.
+    /// The record has trailing bytes after its last field.
     End,
 }
 
@@ -62,11 +61,11 @@ impl fmt::Display for RecordField {
     }
 }
 
-/// A record that cannot be read: a varint that is too long, or a length that leads out of the record or the batch.
+/// A record that cannot be read: a varint that is too long, or a length that extends past the record or the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record {index} is malformed at its {field}")]
 pub struct MalformedRecord {
-    /// The record's place in the batch, from 0.
+    /// Zero-based index in the batch.
     pub index: i32,
     /// The first field that is wrong.
     pub field: RecordField,
@@ -75,19 +74,18 @@ pub struct MalformedRecord {
 /// The result of one pass over the records of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Walk {
-    /// Records.
     pub count: i32,
     /// Whether the offset deltas are 0, 1, 2 and so on.
     pub continuous: bool,
-    /// The smallest timestamp delta; 0 where there is no record.
+    /// The smallest timestamp delta; 0 if there are no records.
     pub min_timestamp_delta: i64,
-    /// The largest timestamp delta; 0 where there is no record.
+    /// The largest timestamp delta; 0 if there are no records.
     pub max_timestamp_delta: i64,
-    /// Whether a key is null.
+    /// Whether any key is null.
     pub null_key: bool,
 }
 
-/// Checks every length in `records` (the uncompressed bytes after a batch's header), to their very end.
+/// Validates every length field in `records`, the uncompressed payload of a batch.
 ///
 /// # Errors
 /// The first record that is malformed.
@@ -109,7 +107,6 @@ pub fn walk(records: &[u8]) -> Result<Walk, MalformedRecord> {
 }
 
 impl Default for Walk {
-    /// Over no record so far.
     fn default() -> Self {
         Self { count: 0, continuous: true, min_timestamp_delta: 0, max_timestamp_delta: 0, null_key: false }
     }
@@ -130,13 +127,12 @@ impl Walk {
     }
 }
 
-/// The fields of a record that the checks of a batch need.
+/// The record fields that batch validation needs.
 pub(crate) struct BodyFields {
-    /// From the batch's base timestamp.
+    /// Relative to the batch's base timestamp.
     pub(crate) timestamp_delta: i64,
-    /// From the batch's base offset.
+    /// Relative to the batch's base offset.
     pub(crate) offset_delta: i32,
-    /// Whether there is no key.
     pub(crate) null_key: bool,
 }
 
@@ -151,8 +147,8 @@ pub(crate) fn check_body(body: &[u8]) -> Result<BodyFields, RecordField> {
     check_long(body)
 }
 
-/// Checks a usual record: no headers, and no varint before the value's that is longer than two bytes. `None` for any other
-/// record, including malformed ones: [`check_long`] then handles it.
+/// Fast path for a record with no headers whose varints before the value length take at most two bytes each. Returns
+/// `None` for any other record, including malformed ones, which `check_long` then handles.
 #[inline(always)]
 fn check_short(body: &[u8], window: &[u8; 16]) -> Option<BodyFields> {
     let (timestamp_delta, at) = short_varint(window, 1)?;
@@ -169,7 +165,8 @@ fn check_short(body: &[u8], window: &[u8; 16]) -> Option<BodyFields> {
     })
 }
 
-/// A varint of one or two bytes in the first bytes of a record. (The masks spare the checks of an index that is below 8.)
+/// Decodes a one- or two-byte varint near the start of a record. `at` is always below 8; the masks only eliminate
+/// bounds checks.
 #[inline(always)]
 fn short_varint(window: &[u8; 16], at: usize) -> Option<(i32, usize)> {
     let first = window[at & 15];
@@ -198,40 +195,40 @@ fn check_long(body: &[u8]) -> Result<BodyFields, RecordField> {
 
 fn skip_headers(body: &[u8], mut at: usize, headers: i32) -> Result<usize, RecordField> {
     let headers = usize::try_from(headers).map_err(|_| RecordField::HeaderCount)?;
-    // Each header takes two bytes at least: a count beyond that is refused before anything is looped over.
+    // Each header takes at least two bytes, so reject an impossible count before looping.
     if headers > (body.len() - at) / 2 {
         return Err(RecordField::HeaderCount);
     }
     for _ in 0..headers {
-        let (key, behind) = skip_nullable(body, at).ok_or(RecordField::HeaderKey)?;
+        let (key, after) = skip_nullable(body, at).ok_or(RecordField::HeaderKey)?;
         if key < 0 {
             return Err(RecordField::HeaderKey);
         }
-        at = skip_nullable(body, behind).ok_or(RecordField::HeaderValue)?.1;
+        at = skip_nullable(body, after).ok_or(RecordField::HeaderValue)?.1;
     }
     Ok(at)
 }
 
-/// Reads a length of -1 or more and steps over that many bytes: (length, position after it).
+/// Skips a nullable length-prefixed field. Returns (length, position after the field).
 #[inline(always)]
 fn skip_nullable(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     let (length, at) = varint(bytes, at)?;
-    let behind = if length > 0 { at.checked_add(usize::try_from(length).ok()?)? } else { at };
-    (length >= -1 && behind <= bytes.len()).then_some((length, behind))
+    let after = if length > 0 { at.checked_add(usize::try_from(length).ok()?)? } else { at };
+    (length >= -1 && after <= bytes.len()).then_some((length, after))
 }
 
 fn read_nullable(bytes: &[u8], at: usize) -> Option<(Option<&[u8]>, usize)> {
     let (length, at) = varint(bytes, at)?;
     match usize::try_from(length) {
         Ok(length) => {
-            let behind = at.checked_add(length)?;
-            Some((Some(bytes.get(at..behind)?), behind))
+            let after = at.checked_add(length)?;
+            Some((Some(bytes.get(at..after)?), after))
         }
         Err(_) => (length == -1).then_some((None, at)),
     }
 }
 
-/// Reads a zig-zag varint at `at`: (value, position after it). `None` where it is longer than 5 bytes or cut off.
+/// Reads a zig-zag varint at `at`: (value, position after it). `None` if it is longer than 5 bytes or truncated.
 #[inline(always)]
 pub(crate) fn varint(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     let first = *bytes.get(at)?;
@@ -257,7 +254,7 @@ fn long_varint(bytes: &[u8], at: usize) -> Option<(i32, usize)> {
     None
 }
 
-/// Reads a zig-zag varlong at `at`: (value, position after it). `None` where it is longer than 10 bytes or cut off.
+/// Reads a zig-zag varlong at `at`: (value, position after it). `None` if it is longer than 10 bytes or truncated.
 #[inline(always)]
 pub(crate) fn varlong(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     let first = *bytes.get(at)?;
@@ -284,7 +281,7 @@ pub(crate) fn put_varint(into: &mut Vec<u8>, value: i32) {
     put_varlong(into, i64::from(value));
 }
 
-/// Appends a zig-zag varlong. (A varint is the same bytes.)
+/// Appends a zig-zag varlong. Varints use the same encoding.
 pub(crate) fn put_varlong(into: &mut Vec<u8>, value: i64) {
     let mut rest = ((value << 1) ^ (value >> 63)) as u64;
     while rest >= 0x80 {
@@ -302,11 +299,9 @@ fn varlong_size(value: i64) -> usize {
 /// A record, borrowed from the uncompressed bytes of its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its offset in the log.
     pub offset: i64,
     /// Milliseconds since the epoch; -1 = none.
     pub timestamp: i64,
-    /// The key.
     pub key: Option<&'a [u8]>,
     /// The value; null is a tombstone on compacted topics.
     pub value: Option<&'a [u8]>,
@@ -322,12 +317,10 @@ pub struct Headers<'a> {
 }
 
 impl<'a> Headers<'a> {
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -364,7 +357,7 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Records over the uncompressed bytes after a batch's header. With `log_append_time` every record carries that
+    /// Iterates over the uncompressed bytes after a batch's header. With `log_append_time` every record carries that
     /// timestamp, whatever its delta says.
     pub fn new(bytes: &'a [u8], base_offset: i64, base_timestamp: i64, log_append_time: Option<i64>) -> Self {
         Self { bytes, at: 0, index: 0, base_offset, base_timestamp, log_append_time }
@@ -415,7 +408,7 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// A header as it is written: key and value.
+/// A record header as (key, value).
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Appends one record to `into`, the uncompressed bytes of a batch.
@@ -518,7 +511,7 @@ mod tests {
         assert_eq!((walk.min_timestamp_delta, walk.max_timestamp_delta), (-5, i64::MAX / 2));
     }
 
-    /// The walk and the iterator are two readers of one format: they must agree on every damaged input.
+    /// `walk` and `Records` parse the same format, so they must agree on every corrupt input.
     #[test]
     fn walk_and_iterator_agree_on_every_byte_changed_to_every_value() {
         let mut bytes = Vec::new();
@@ -553,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn forged_counts_are_refused_without_looping_over_them() {
+    fn forged_counts_are_rejected_without_looping_over_them() {
         // length, attributes, timestamp, offset, null key, null value, then 2^31-1 headers
         let mut body = vec![0, 0, 0, 1, 1];
         put_varint(&mut body, i32::MAX);

@@ -1,9 +1,9 @@
-//! Reads the records of a batch while they are inflated, for batches that are too large for memory.
+//! Streaming record reader for batches that are too large to decompress into memory.
 //!
 //! ```text
-//! compressed bytes -> codec's reader -> buffer: [ read | record | the next ones, as far as they came ]
+//! compressed bytes -> codec's reader -> buffer: [ read | record | read-ahead ]
 //! ```
-//! The buffer holds a piece of the records. [`RecordStream::next_place`] does not return key, value and headers, and skips
+//! The buffer holds one chunk of the records. [`RecordStream::next_offset_and_timestamp`] does not return key, value and headers, and skips
 //! those of a large record, so its memory is bounded whatever a client sent. [`RecordStream::next_record`] returns the
 //! record itself, and therefore needs all of it in memory.
 
@@ -11,14 +11,14 @@ use std::io::Read;
 
 use super::{
     BatchError, RecordBatch,
-    compression::{self, Codec, CompressionError, MAX_INFLATED},
+    compression::{self, Codec, CompressionError, MAX_DECOMPRESSED},
     record::{self, BodyFields, MalformedRecord, Record, RecordField, Records, varint, varlong},
 };
 
-/// Size of the buffer; a larger record that is requested makes it grow.
-const PIECE: usize = 256 << 10;
+/// Initial buffer size. The buffer grows if the caller requests a larger record.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Reads the records of one batch in order; nothing comes after an error.
+/// Reads the records of one batch in order. The stream ends after the first error.
 pub struct RecordStream<'a> {
     source: Box<dyn Read + 'a>,
     codec: Codec,
@@ -29,16 +29,15 @@ pub struct RecordStream<'a> {
     /// The part of the buffer that was read from the source, but not consumed yet: `start..end`.
     start: usize,
     end: usize,
-    inflated: usize,
+    decompressed: usize,
     index: i32,
     failed: bool,
-    may_go_on: Option<&'a mut dyn FnMut() -> bool>,
+    should_continue: Option<&'a mut dyn FnMut() -> bool>,
 }
 
-/// A record without its content.
+/// A record's offset and timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordPlace {
-    /// Its offset in the log.
+pub struct OffsetAndTimestamp {
     pub offset: i64,
     /// Milliseconds since the epoch; -1 = none.
     pub timestamp: i64,
@@ -54,24 +53,24 @@ impl<'a> RecordStream<'a> {
             base_offset: header.base_offset,
             base_timestamp: header.base_timestamp,
             log_append_time: header.is_log_append_time().then_some(header.max_timestamp),
-            buffer: vec![0; PIECE],
+            buffer: vec![0; CHUNK_BYTES],
             start: 0,
             end: 0,
-            inflated: 0,
+            decompressed: 0,
             index: 0,
             failed: false,
-            may_go_on: None,
+            should_continue: None,
         })
     }
 
-    /// Calls `may_go_on` for each piece. If it returns `false`, the stream ends with [`CompressionError::TooSlow`].
-    pub(super) fn while_allowed(self, may_go_on: &'a mut dyn FnMut() -> bool) -> Self {
-        Self { may_go_on: Some(may_go_on), ..self }
+    /// Calls `should_continue` before each chunk. If it returns `false`, the stream ends with `CompressionError::TooSlow`.
+    pub(super) fn while_allowed(self, should_continue: &'a mut dyn FnMut() -> bool) -> Self {
+        Self { should_continue: Some(should_continue), ..self }
     }
 
-    /// Makes the stream read pieces of this many bytes.
+    /// Sets the chunk size in bytes.
     #[cfg(test)]
-    pub(super) fn in_pieces_of(mut self, bytes: usize) -> Self {
+    pub(super) fn with_chunk_size(mut self, bytes: usize) -> Self {
         self.buffer.truncate(bytes);
         self
     }
@@ -98,7 +97,7 @@ impl<'a> RecordStream<'a> {
         }
     }
 
-    /// Bytes of the next record, if there is one.
+    /// Size in bytes of the next record, if there is one.
     ///
     /// # Errors
     /// The length cannot be read.
@@ -107,18 +106,18 @@ impl<'a> RecordStream<'a> {
     }
 
     /// Offset and timestamp of the next record.
-    pub fn next_place(&mut self) -> Option<Result<RecordPlace, BatchError>> {
+    pub fn next_offset_and_timestamp(&mut self) -> Option<Result<OffsetAndTimestamp, BatchError>> {
         let (base_offset, base_timestamp, append_time) =
             (self.base_offset, self.base_timestamp, self.log_append_time);
         self.next_fields().map(|fields| {
-            fields.map(|fields| RecordPlace {
+            fields.map(|fields| OffsetAndTimestamp {
                 offset: base_offset.wrapping_add(i64::from(fields.offset_delta)),
                 timestamp: append_time.unwrap_or(base_timestamp.wrapping_add(fields.timestamp_delta)),
             })
         })
     }
 
-    /// The fields of the next record that the checks of a produced batch need.
+    /// The fields of the next record that produce validation needs.
     pub(super) fn next_fields(&mut self) -> Option<Result<BodyFields, BatchError>> {
         let fields = self.read_fields().transpose()?;
         self.failed = fields.is_err();
@@ -188,8 +187,8 @@ impl<'a> RecordStream<'a> {
             .ok_or_else(|| self.malformed(RecordField::Length))
     }
 
-    /// Reads until `bytes` are in the buffer; `false` if the records end before. The buffer grows as bytes arrive, not to
-    /// the size that a length claims.
+    /// Reads until at least `bytes` bytes are buffered; returns `false` if the input ends first. The buffer grows only
+    /// as data arrives, because length fields are untrusted.
     fn fill(&mut self, bytes: usize) -> Result<bool, BatchError> {
         while self.end - self.start < bytes {
             if self.start > 0 && self.start + bytes > self.buffer.len() {
@@ -200,7 +199,7 @@ impl<'a> RecordStream<'a> {
                 self.buffer.resize(bytes.min(2 * self.end), 0);
             }
             let codec = self.codec;
-            if self.may_go_on.as_mut().is_some_and(|may_go_on| !may_go_on()) {
+            if self.should_continue.as_mut().is_some_and(|should_continue| !should_continue()) {
                 return Err(CompressionError::TooSlow { codec }.into());
             }
             let read = self
@@ -211,9 +210,9 @@ impl<'a> RecordStream<'a> {
                 return Ok(false);
             }
             self.end += read;
-            self.inflated += read;
-            if self.inflated > MAX_INFLATED {
-                return Err(CompressionError::TooLarge { codec, limit: MAX_INFLATED }.into());
+            self.decompressed += read;
+            if self.decompressed > MAX_DECOMPRESSED {
+                return Err(CompressionError::TooLarge { codec, limit: MAX_DECOMPRESSED }.into());
             }
         }
         Ok(true)
@@ -257,7 +256,7 @@ impl LargeBody<'_, '_> {
         Ok(value)
     }
 
-    /// Skips a length and as many bytes; returns `true` if the length was that of null.
+    /// Skips a length-prefixed field. Returns `true` if it was null.
     fn skip_nullable(&mut self, field: RecordField) -> Result<bool, BatchError> {
         match self.number(varint, field)? {
             -1 => Ok(true),

@@ -1,6 +1,6 @@
 use super::{
     record::{RecordField, Walk},
-    validate::MAX_REFUSED,
+    validate::MAX_REJECTED,
     *,
 };
 use crate::config::{LogConfig, TimestampType};
@@ -28,7 +28,7 @@ fn check(batch: &RecordBatch, rules: &ProduceRules) -> Result<RecordBatch, Batch
     validate(batch.to_bytes(), rules, NOW)
 }
 
-/// `batch` with its header changed and the CRC made right again.
+/// Returns `batch` with a modified header and a recomputed CRC.
 fn changed(mut batch: RecordBatch, change: impl FnOnce(&mut BatchHeader)) -> RecordBatch {
     let mut header = batch.header();
     change(&mut header);
@@ -37,7 +37,7 @@ fn changed(mut batch: RecordBatch, change: impl FnOnce(&mut BatchHeader)) -> Rec
     batch
 }
 
-/// `batch` with other (uncompressed) records, the CRC and length right.
+/// Returns `batch` with different (uncompressed) records and a matching CRC and length.
 fn with_records(batch: &RecordBatch, records: Vec<u8>) -> RecordBatch {
     let length = (HEADER_BYTES - LENGTH_OVERHEAD + records.len()) as i32;
     let batch = RecordBatch { head: batch.head, records: Bytes::from(records) };
@@ -49,7 +49,7 @@ type Values = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
 fn values(batch: &RecordBatch) -> Vec<Values> {
     batch
-        .records_in(&mut Inflater::default())
+        .records_in(&mut RecordDecompressor::default())
         .unwrap()
         .map(|record| record.unwrap())
         .map(|record| {
@@ -64,7 +64,7 @@ fn values(batch: &RecordBatch) -> Vec<Values> {
 }
 
 #[test]
-fn header_fields_round_trip_and_lie_where_kafka_has_them() {
+fn header_fields_round_trip_in_kafka_layout() {
     let header = BatchHeader {
         base_offset: 0x0102_0304_0506_0708,
         batch_length: 0x1112_1314,
@@ -91,7 +91,7 @@ fn the_crc_is_castagnoli() {
     assert_eq!(crc32c(b"123456789"), 0xe306_9283);
     let batch = sent(Codec::None);
     assert_eq!(crc32c(&batch.to_bytes()[ATTRIBUTES_AT..]), batch.header().crc);
-    assert!(batch.crc_holds());
+    assert!(batch.is_crc_valid());
 }
 
 /// Proves: P6 (offset and epoch lie outside the CRC, no other byte changes).
@@ -102,7 +102,7 @@ fn offset_and_epoch_are_written_in_place_outside_of_the_crc() {
     assert_eq!(batch, before);
     batch.set_base_offset(1 << 40);
     batch.set_leader_epoch(77);
-    assert!(batch.crc_holds());
+    assert!(batch.is_crc_valid());
     assert_eq!(
         (batch.base_offset(), batch.last_offset(), batch.next_offset()),
         (1 << 40, (1 << 40) + 2, (1 << 40) + 3)
@@ -112,13 +112,13 @@ fn offset_and_epoch_are_written_in_place_outside_of_the_crc() {
 }
 
 #[test]
-fn batches_are_taken_off_the_front_until_a_cut_one() {
+fn take_first_stops_at_a_partial_batch() {
     let one = sent(Codec::None).to_bytes();
     let all = [&one[..], &one, &one[..one.len() - 1]].concat();
     let mut bytes = Bytes::from(all);
     let mut batches = 0;
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
-        assert!(batch.crc_holds());
+        assert!(batch.is_crc_valid());
         batches += 1;
     }
     assert_eq!((batches, bytes.len()), (2, one.len() - 1));
@@ -126,7 +126,7 @@ fn batches_are_taken_off_the_front_until_a_cut_one() {
 
 /// Proves: P11 (`producer` stores the bytes as sent, each codec), P19.
 #[test]
-fn batches_of_every_codec_are_taken_as_they_are() {
+fn batches_of_every_codec_are_accepted_unchanged() {
     for codec in Codec::ALL {
         let batch = sent(codec);
         assert_eq!(check(&batch, &rules()).unwrap(), batch, "{codec}");
@@ -135,7 +135,7 @@ fn batches_of_every_codec_are_taken_as_they_are() {
     }
 }
 
-/// Proves: P11, D25 (any other `compression.type` recompresses; records, producer and times stay).
+/// Proves: P11, D25 (any other `compression.type` recompresses; records, producer and timestamps are preserved).
 #[test]
 fn a_topic_with_a_codec_recompresses() {
     for from in Codec::ALL {
@@ -143,7 +143,7 @@ fn a_topic_with_a_codec_recompresses() {
             let rules = ProduceRules { compression: Some((to, None)), ..rules() };
             let before = sent(from);
             let after = check(&before, &rules).unwrap();
-            assert!(after.crc_holds());
+            assert!(after.is_crc_valid());
             assert_eq!(after.header().codec(), Ok(to));
             assert_eq!(values(&after), values(&before), "{from} to {to}");
             assert_eq!(RecordBatch::from_bytes(after.to_bytes()).unwrap(), after);
@@ -159,7 +159,7 @@ fn a_topic_with_a_codec_recompresses() {
     }
 }
 
-/// Proves: P5 (the limit counts what is stored: a batch that grows by recompression is measured again).
+/// Proves: P5 (the size limit applies to the stored batch, so it is checked again after recompression).
 #[test]
 fn sizes_are_limited_before_and_after_recompression() {
     let mut builder = BatchBuilder::new(Codec::Zstd);
@@ -178,11 +178,11 @@ fn sizes_are_limited_before_and_after_recompression() {
     assert_eq!(segment, Err(BatchError::LargerThanSegment { size, limit: size - 1 }));
 }
 
-/// Proves: P11, F18 (the gate for old clients).
+/// Proves: P11, F18 (zstd is rejected for old request versions).
 #[test]
-fn zstd_is_refused_where_the_request_is_too_old() {
+fn zstd_is_rejected_where_the_request_is_too_old() {
     let old = ProduceRules { zstd: false, ..rules() };
-    assert_eq!(check(&sent(Codec::Zstd), &old), Err(BatchError::ZstdTooEarly));
+    assert_eq!(check(&sent(Codec::Zstd), &old), Err(BatchError::ZstdUnsupported));
     assert!(check(&sent(Codec::Lz4), &old).is_ok());
 }
 
@@ -192,11 +192,11 @@ fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
     let rules = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..rules() };
     for codec in Codec::ALL {
         let mut builder = builder(codec);
-        // Outside of what a CreateTime topic would take (P9: such topics skip the check).
+        // A CreateTime topic would reject this timestamp; LogAppendTime topics skip the check (P9).
         builder.append(NOW + (1 << 40), None, None, &[]);
         let before = builder.build();
         let after = check(&before, &rules).unwrap();
-        assert!(after.crc_holds());
+        assert!(after.is_crc_valid());
         assert!(after.header().is_log_append_time());
         assert_eq!(after.max_timestamp(), NOW);
         assert_eq!(after.records, before.records);
@@ -204,8 +204,8 @@ fn log_append_time_sets_bit_and_maximum_and_leaves_the_rest() {
         assert!(values(&after).iter().all(|record| record.1 == NOW));
     }
     let set_by_producer = changed(sent(Codec::None), |header| header.attributes |= LOG_APPEND_TIME_BIT);
-    let refused = |index| RefusedRecord { index, reason: RefusalReason::LogAppendTime };
-    assert_eq!(check(&set_by_producer, &rules), Err(BatchError::Refused((0..3).map(refused).collect())));
+    let rejected = |index| RejectedRecord { index, reason: RejectionReason::LogAppendTime };
+    assert_eq!(check(&set_by_producer, &rules), Err(BatchError::Rejected((0..3).map(rejected).collect())));
 }
 
 /// Proves: P8.
@@ -215,7 +215,7 @@ fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone
         for lie in [-1, NOW, NOW + 4, NOW + 6, i64::MAX] {
             let batch = changed(sent(codec), |header| header.max_timestamp = lie);
             let taken = check(&batch, &rules()).unwrap();
-            assert!(taken.crc_holds());
+            assert!(taken.is_crc_valid());
             assert_eq!(taken, sent(codec), "{codec} {lie}");
         }
     }
@@ -223,13 +223,13 @@ fn a_wrong_largest_timestamp_is_corrected_and_a_right_one_leaves_the_bytes_alone
     assert_eq!(check(&bit, &rules()).unwrap(), sent(Codec::None));
 }
 
-/// Proves: P9 (which records are named, and that each is).
+/// Proves: P9 (every rejected record is reported).
 #[test]
-fn timestamps_too_far_from_the_clock_are_refused_record_by_record() {
+fn timestamps_too_far_from_the_clock_are_rejected_record_by_record() {
     let narrow = ProduceRules { timestamp_before_max_ms: 10, timestamp_after_max_ms: 4, ..rules() };
-    let refused = |index, timestamp| RefusedRecord {
+    let rejected = |index, timestamp| RejectedRecord {
         index,
-        reason: RefusalReason::Timestamp { timestamp, earliest: NOW - 10, latest: NOW + 4 },
+        reason: RejectionReason::Timestamp { timestamp, earliest: NOW - 10, latest: NOW + 4 },
     };
     for codec in Codec::ALL {
         let batch = |timestamps: &[i64]| {
@@ -242,10 +242,10 @@ fn timestamps_too_far_from_the_clock_are_refused_record_by_record() {
         assert!(check(&batch(&[NOW - 10, NOW + 4, -1]), &narrow).is_ok());
         assert_eq!(
             check(&batch(&[NOW - 11, NOW, NOW + 5, -1]), &narrow),
-            Err(BatchError::Refused(vec![refused(0, NOW - 11), refused(2, NOW + 5)]))
+            Err(BatchError::Rejected(vec![rejected(0, NOW - 11), rejected(2, NOW + 5)]))
         );
     }
-    // Kafka's defaults: any past, one hour of future.
+    // Kafka's defaults allow any past timestamp and up to one hour in the future.
     let hour = 3_600_000;
     let mut builder = BatchBuilder::new(Codec::None);
     builder.append(i64::MIN / 2, None, None, &[]);
@@ -253,17 +253,17 @@ fn timestamps_too_far_from_the_clock_are_refused_record_by_record() {
     assert!(check(&builder.clone().build(), &rules()).is_ok());
     builder.append(NOW + hour + 1, None, None, &[]);
     assert!(
-        matches!(check(&builder.build(), &rules()), Err(BatchError::Refused(records)) if records[0].index == 2)
+        matches!(check(&builder.build(), &rules()), Err(BatchError::Rejected(records)) if records[0].index == 2)
     );
 }
 
-/// Proves: P10 (which records are named).
+/// Proves: P10 (the error lists the records without a key).
 #[test]
 fn a_compacted_topic_names_the_records_without_key() {
     let compacted = ProduceRules { compacted: true, ..rules() };
     for codec in Codec::ALL {
-        let refused = RefusedRecord { index: 1, reason: RefusalReason::NullKey };
-        assert_eq!(check(&sent(codec), &compacted), Err(BatchError::Refused(vec![refused])));
+        let rejected = RejectedRecord { index: 1, reason: RejectionReason::NullKey };
+        assert_eq!(check(&sent(codec), &compacted), Err(BatchError::Rejected(vec![rejected])));
     }
     let mut keyed = BatchBuilder::new(Codec::None);
     keyed.append(NOW, Some(b""), None, &[]);
@@ -271,19 +271,19 @@ fn a_compacted_topic_names_the_records_without_key() {
 }
 
 #[test]
-fn a_million_refused_records_are_not_all_named() {
+fn reported_record_errors_are_capped() {
     let mut builder = BatchBuilder::new(Codec::Zstd);
     for _ in 0..1_000_000 {
         builder.append(NOW, None, None, &[]);
     }
     let compacted = ProduceRules { compacted: true, ..rules() };
-    let Err(BatchError::Refused(records)) = check(&builder.build(), &compacted) else { panic!() };
-    assert_eq!(records.len(), MAX_REFUSED);
+    let Err(BatchError::Rejected(records)) = check(&builder.build(), &compacted) else { panic!() };
+    assert_eq!(records.len(), MAX_REJECTED);
 }
 
-/// Proves: fault I04, P3, P4, W17 (on the level of the log: each kind of lie is refused, and by its own reason).
+/// Proves: fault I04, P3, P4, W17 (at the log layer, each kind of malformed batch is rejected with its own error).
 #[test]
-fn lying_batches_are_refused() {
+fn malformed_batches_are_rejected() {
     type Lie = (&'static str, RecordBatch, fn(&BatchError) -> bool);
     let plain = || sent(Codec::None);
     let head = |change: fn(&mut BatchHeader)| changed(sent(Codec::None), change);
@@ -308,7 +308,7 @@ fn lying_batches_are_refused() {
         })
     };
     let compressed = |codec: Codec, records: &[u8]| {
-        let batch = with_records(&plain(), compression::deflate(codec, None, records));
+        let batch = with_records(&plain(), compression::compress(codec, None, records));
         changed(batch, |header| header.attributes = codec as i16)
     };
     let as_codec = |codec: i16, records: &[u8]| {
@@ -614,7 +614,8 @@ fn lying_batches_are_refused() {
     assert_eq!(validate(Bytes::new(), &rules(), NOW), Err(BatchError::Empty));
 }
 
-/// Kafka reads the low byte of the attributes alone, and bit 7 of it means nothing: such batches pass, as they are.
+/// Kafka reads only the low byte of the attributes and ignores bit 7, so batches with unknown bits are accepted
+/// unchanged.
 #[test]
 fn unknown_attribute_bits_pass() {
     for bits in [1 << 7, 1 << 8, 1 << 14, i16::MIN, DELETE_HORIZON_BIT] {
@@ -623,9 +624,9 @@ fn unknown_attribute_bits_pass() {
     }
 }
 
-/// Proves: fault I04, fault I05 (a batch cut anywhere, or with any bit turned, is refused).
+/// Proves: fault I04, fault I05 (a batch truncated at any byte, or with any bit flipped, is rejected).
 #[test]
-fn every_cut_and_every_flipped_bit_is_noticed() {
+fn every_truncation_and_bit_flip_is_detected() {
     for codec in [Codec::None, Codec::Zstd] {
         let whole = sent(codec).to_bytes();
         for length in 0..whole.len() {
@@ -635,7 +636,7 @@ fn every_cut_and_every_flipped_bit_is_noticed() {
             let mut damaged = whole.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let taken = validate(Bytes::from(damaged), &rules(), NOW);
-            // The leader epoch is the broker's to write: what a client put there means nothing.
+            // The broker overwrites the leader epoch, so the client's value is ignored.
             assert_eq!(taken.is_ok(), (EPOCH_AT..MAGIC_AT).contains(&(bit / 8)), "bit {bit}");
         }
     }
@@ -648,12 +649,13 @@ fn zeros(size: usize) -> RecordBatch {
     one.append(NOW, None, None, &[]);
     let mut value_and_headers = Vec::new();
     record::put_varint(&mut value_and_headers, size as i32);
-    // Attributes, timestamp, offset, null key; behind the value stands the number of headers.
+    // Attributes, timestamp delta, offset delta, null key. The header count follows the value.
     let body = [&[0, 0, 0, 1][..], &value_and_headers].concat();
     let mut head = Vec::new();
     record::put_varint(&mut head, (body.len() + size + 1) as i32);
     head.extend_from_slice(&body);
-    // Magic; no content size, a window of 128 KiB; then blocks: size, kind (0 = as it is, 1 = one byte repeated), whether it is the last.
+    // zstd frame: magic, no content size, 128 KiB window. Each block header has a size, a type (0 = raw, 1 = RLE) and a
+    // last-block flag.
     let block = |size: usize, kind: usize, last: bool| {
         let header = (size << 3 | kind << 1 | usize::from(last)) as u32;
         let [_, high, middle, low] = header.to_be_bytes();
@@ -672,11 +674,12 @@ fn zeros(size: usize) -> RecordBatch {
     changed(with_records(&one.build(), frame), |header| header.attributes = Codec::Zstd as i16)
 }
 
-/// Kafka's producer fills batches by their compressed size: records that are alike become hundreds of megabytes, and more.
+/// Kafka's producer fills batches by compressed size, so a batch of similar records can decompress to hundreds of
+/// megabytes or more.
 ///
-/// Proves: fault I03 (through the whole of what Produce checks).
+/// Proves: fault I03 (through the full produce validation).
 #[test]
-fn records_that_inflate_far_are_taken_up_to_a_bound() {
+fn highly_compressed_records_are_accepted_up_to_a_limit() {
     for codec in Codec::ALL {
         let rules = ProduceRules { max_message_bytes: 16 << 20, ..rules() };
         let mut batch = BatchBuilder::new(codec).producer(7, 1, 40);
@@ -695,30 +698,30 @@ fn records_that_inflate_far_are_taken_up_to_a_bound() {
     let batch = zeros(200 << 20);
     assert!(batch.size() < 10_000);
     assert_eq!(check(&batch, &rules()).as_ref(), Ok(&batch));
-    let error = check(&zeros(MAX_INFLATED - 20), &rules()).map(|batch| batch.size());
-    assert_eq!(error, Ok(zeros(MAX_INFLATED - 20).size()));
-    let too_large = CompressionError::TooLarge { codec: Codec::Zstd, limit: MAX_INFLATED };
-    // One record cannot be longer than 2^31 - 1 bytes: a second one follows.
-    let mut beyond = zeros(MAX_INFLATED - 20);
+    let error = check(&zeros(MAX_DECOMPRESSED - 20), &rules()).map(|batch| batch.size());
+    assert_eq!(error, Ok(zeros(MAX_DECOMPRESSED - 20).size()));
+    let too_large = CompressionError::TooLarge { codec: Codec::Zstd, limit: MAX_DECOMPRESSED };
+    // A record is limited to 2^31 - 1 bytes, so exceeding the limit takes a second record.
+    let mut beyond = zeros(MAX_DECOMPRESSED - 20);
     beyond = with_records(&beyond, [&beyond.records[..], &zeros(100).records].concat());
     assert_eq!(check(&beyond, &rules()), Err(BatchError::Compression(too_large)));
 }
 
 #[test]
-fn a_long_batch_is_checked_no_longer_than_allowed() {
+fn long_batch_validation_can_be_interrupted() {
     let Ok(Validated::Long(batch)) = validate_short(zeros(100 << 20).to_bytes(), &rules(), NOW) else {
         panic!("it is long")
     };
     let mut pieces = 0;
-    let refused = batch.validate(&mut || {
+    let rejected = batch.validate(&mut || {
         pieces += 1;
         pieces <= 10
     });
     let too_slow = CompressionError::TooSlow { codec: Codec::Zstd };
-    assert_eq!((refused, pieces), (Err(BatchError::Compression(too_slow)), 11));
+    assert_eq!((rejected, pieces), (Err(BatchError::Compression(too_slow)), 11));
 }
 
-/// What is done with records while they are in memory, and while they inflate, is the same.
+/// In-memory and streaming validation give the same results.
 #[test]
 fn long_batches_are_treated_as_short_ones() {
     let hour = 3_600_000;
@@ -735,19 +738,19 @@ fn long_batches_are_treated_as_short_ones() {
     for codec in Codec::ALL {
         let lie = changed(batch(codec, 0), |header| header.max_timestamp = 5);
         assert_eq!(check(&lie, &long), Ok(batch(codec, 0)), "{codec}");
-        let Err(BatchError::Refused(refused)) = check(&batch(codec, 2 * hour), &long) else {
+        let Err(BatchError::Rejected(rejected)) = check(&batch(codec, 2 * hour), &long) else {
             panic!("{codec}")
         };
-        assert_eq!(refused.iter().map(|record| record.index).collect::<Vec<_>>(), [8_000]);
+        assert_eq!(rejected.iter().map(|record| record.index).collect::<Vec<_>>(), [8_000]);
         let compacted = ProduceRules { compacted: true, ..long };
-        let Err(BatchError::Refused(refused)) = check(&batch(codec, 0), &compacted) else {
+        let Err(BatchError::Rejected(rejected)) = check(&batch(codec, 0), &compacted) else {
             panic!("{codec}")
         };
-        assert_eq!(refused.iter().map(|record| record.index).collect::<Vec<_>>(), [3_999, 7_999]);
+        assert_eq!(rejected.iter().map(|record| record.index).collect::<Vec<_>>(), [3_999, 7_999]);
         for target in Codec::ALL {
             let rules = ProduceRules { compression: Some((target, None)), ..long };
             let taken = check(&batch(codec, 0), &rules).unwrap();
-            assert!(taken.crc_holds());
+            assert!(taken.is_crc_valid());
             assert_eq!(taken.header().codec(), Ok(target));
             assert_eq!(RecordBatch::from_bytes(taken.to_bytes()).as_ref(), Ok(&taken));
             assert!(values(&taken) == values(&batch(codec, 0)), "{codec} to {target}");
@@ -760,7 +763,7 @@ fn long_batches_are_treated_as_short_ones() {
     }
 }
 
-/// Three readers of one format: a damaged byte is met by all of them, in the same record.
+/// All three record parsers detect a corrupt byte, and in the same record.
 #[test]
 fn streams_and_the_walk_agree_on_every_byte_changed_to_every_value() {
     let mut builder = BatchBuilder::new(Codec::None);
@@ -784,12 +787,12 @@ fn streams_and_the_walk_agree_on_every_byte_changed_to_every_value() {
                 other => panic!("{other}"),
             };
             for piece in [12, 30, 1_000] {
-                let mut stream = batch.stream().unwrap().in_pieces_of(piece);
+                let mut stream = batch.stream().unwrap().with_chunk_size(piece);
                 let mut seen = Walk::default();
                 let mut places = std::iter::from_fn(|| stream.next_fields());
                 let ended = places.try_for_each(|fields| fields.map(|fields| seen.add(&fields)));
                 assert_eq!(ended.map(|()| seen).map_err(index), walked, "byte {position} = {value}, {piece}");
-                let mut stream = batch.stream().unwrap().in_pieces_of(piece);
+                let mut stream = batch.stream().unwrap().with_chunk_size(piece);
                 let mut read = Vec::new();
                 let failed = loop {
                     match stream.next_record() {

@@ -1,4 +1,4 @@
-//! Checks produced batches, and changes them where the topic's settings require it.
+//! Validates produced batches and rewrites them if the topic configuration requires it.
 
 use std::io::{self, Read};
 
@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use super::{
     ATTRIBUTES_AT, BatchError, BatchHeader, HEADER_BYTES, LENGTH_AT, LENGTH_OVERHEAD, LOG_APPEND_TIME_BIT,
-    MAX_TIMESTAMP_AT, RecordBatch, RefusalReason, RefusedRecord,
+    MAX_TIMESTAMP_AT, RecordBatch, RejectedRecord, RejectionReason,
     compression::{self, Codec, CompressionError},
     crc32c,
     record::{self, Records, Walk},
 };
 use crate::config::{LogConfig, TimestampType};
 
-/// What a topic and the version of the request require of a produced batch.
+/// Constraints on a produced batch, from the topic configuration and the request version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProduceRules {
     /// `max.message.bytes`: the largest batch.
@@ -58,26 +58,25 @@ impl ProduceRules {
     }
 }
 
-/// Largest number of refused records that are named; a batch can have millions.
-pub(super) const MAX_REFUSED: usize = 1000;
+/// Maximum number of rejected records to report; a batch can have millions.
+pub(super) const MAX_REJECTED: usize = 1000;
 
-/// A batch counts as long above so many compressed bytes, inflated bytes, or inflated bytes that have to be compressed
-/// again. Each limit takes about ten milliseconds of processor time.
+/// Thresholds above which validation is deferred as a `LongBatch`: compressed size, decompressed size, and decompressed
+/// size when recompressing. Each corresponds to about 10 ms of CPU time.
 const SHORT_COMPRESSED: usize = 2 << 20;
-const SHORT_INFLATED: usize = 8 << 20;
+const SHORT_DECOMPRESSED: usize = 8 << 20;
 const SHORT_RECOMPRESSED: usize = 1 << 20;
 
-/// The result of the checks that take little time.
+/// The result of `validate_short`.
 #[derive(Debug)]
 pub enum Validated {
-    /// The batch to append.
+    /// Fully validated and ready to append.
     Whole(RecordBatch),
-    /// The batch has many records, which still have to be checked.
+    /// A large batch whose records still need validation.
     Long(LongBatch),
 }
 
 impl Validated {
-    /// The batch's header.
     pub fn header(&self) -> BatchHeader {
         match self {
             Self::Whole(batch) | Self::Long(LongBatch { batch, .. }) => batch.header(),
@@ -95,11 +94,11 @@ pub struct LongBatch {
 
 /// Checks the records that a client sent for one partition, and returns the batch to append.
 ///
-/// The checks and their order are those of Kafka's `ProduceRequest.validateRecords`, `UnifiedLog` and `LogValidator`, with
-/// these differences. Stricter: bytes after the batch, offset deltas with gaps (Kafka renumbers them in compressed batches
-/// and stores them in others), key and value lengths below -1, a producer id without an epoch, and a timestamp beyond 64
-/// bits are refused. More lenient: if a producer sets the LogAppendTime bit on a CreateTime topic, the bit is cleared and
-/// the records' own timestamps are used.
+/// The checks and their order are those of Kafka's `ProduceRequest.validateRecords`, `UnifiedLog` and `LogValidator`,
+/// with these differences. Stricter: bytes after the batch, offset deltas with gaps (Kafka renumbers them in compressed
+/// batches and stores them in others), key and value lengths below -1, a producer id without an epoch, and a timestamp
+/// beyond 64 bits are rejected. More lenient: if a producer sets the LogAppendTime bit on a CreateTime topic, the bit
+/// is cleared and the records' own timestamps are used.
 ///
 /// # Errors
 /// The first check that failed.
@@ -110,11 +109,11 @@ pub fn validate(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result<Recor
     }
 }
 
-/// [`validate`] for a thread that also serves other clients: a batch that would take long is returned as
-/// [`Validated::Long`].
+/// Like `validate`, for threads that also serve other clients: a batch that would be slow to validate is returned as
+/// `Validated::Long`.
 ///
-/// Uncompressed records are checked in place without any allocation. Compressed ones are inflated, within bounds, into a
-/// buffer of this thread.
+/// Uncompressed records are checked in place without allocating. Compressed records are decompressed into a bounded
+/// thread-local buffer.
 ///
 /// # Errors
 /// The first check that failed.
@@ -125,7 +124,7 @@ pub fn validate_short(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result
     let header = BatchHeader::parse(&bytes)?;
     let codec = header.codec()?;
     if codec == Codec::Zstd && !rules.zstd {
-        return Err(BatchError::ZstdTooEarly);
+        return Err(BatchError::ZstdUnsupported);
     }
     check_frame(&bytes, &header, rules)?;
     check_header(&header, rules)?;
@@ -133,58 +132,59 @@ pub fn validate_short(bytes: Bytes, rules: &ProduceRules, now_ms: i64) -> Result
     let target = rules.recompress_from(codec);
     if codec == Codec::None && target.is_none() {
         let walk = check_records(&batch.records, &header, rules, now_ms)?;
-        settle_timestamps(&mut batch, &header, &walk, rules, now_ms);
+        finalize_timestamps(&mut batch, &header, &walk, rules, now_ms);
         return Ok(Validated::Whole(batch));
     }
-    let limit = if target.is_some() { SHORT_RECOMPRESSED } else { SHORT_INFLATED };
-    compression::with_inflater(|inflater| {
-        let inflated = match inflater.inflate(codec, &batch.records, limit) {
-            Ok(inflated) if inflated.len() <= limit && batch.records.len() <= SHORT_COMPRESSED => inflated,
+    let limit = if target.is_some() { SHORT_RECOMPRESSED } else { SHORT_DECOMPRESSED };
+    compression::with_decompressor(|decompressor| {
+        let decompressed = match decompressor.decompress(codec, &batch.records, limit) {
+            Ok(decompressed) if decompressed.len() <= limit && batch.records.len() <= SHORT_COMPRESSED => {
+                decompressed
+            }
             Ok(_) | Err(CompressionError::TooLarge { .. }) => {
                 return Ok(Validated::Long(LongBatch { batch, rules: *rules, now_ms }));
             }
             Err(error) => return Err(error.into()),
         };
-        let walk = check_records(inflated, &header, rules, now_ms)?;
+        let walk = check_records(decompressed, &header, rules, now_ms)?;
         if let Some((target, level)) = target {
-            let records = compression::deflate(target, level, inflated);
+            let records = compression::compress(target, level, decompressed);
             replace_records(&mut batch, target, records, rules)?;
         }
         let header = batch.header();
-        settle_timestamps(&mut batch, &header, &walk, rules, now_ms);
+        finalize_timestamps(&mut batch, &header, &walk, rules, now_ms);
         Ok(Validated::Whole(batch))
     })
 }
 
 impl LongBatch {
-    /// Does the rest of [`validate`] in bounded memory, while the records are inflated. Calls `may_go_on` every few
-    /// milliseconds.
+    /// Completes validation in bounded memory by streaming the records. Calls `should_continue` every few milliseconds.
     ///
     /// # Errors
-    /// The first check that failed; [`CompressionError::TooSlow`] if `may_go_on` returned `false`.
-    pub fn validate(self, may_go_on: &mut dyn FnMut() -> bool) -> Result<RecordBatch, BatchError> {
+    /// The first check that failed; [`CompressionError::TooSlow`] if `should_continue` returned `false`.
+    pub fn validate(self, should_continue: &mut dyn FnMut() -> bool) -> Result<RecordBatch, BatchError> {
         let Self { mut batch, rules, now_ms } = self;
         let header = batch.header();
         let codec = header.codec()?;
         let mut walk = Walk::default();
-        let mut records = batch.stream()?.while_allowed(may_go_on);
+        let mut records = batch.stream()?.while_allowed(should_continue);
         while let Some(fields) = records.next_fields() {
             walk.add(&fields?);
         }
         drop(records);
         if check_walk(&walk, &header, &rules, now_ms)? {
-            let mut records = batch.stream()?.while_allowed(may_go_on);
+            let mut records = batch.stream()?.while_allowed(should_continue);
             let fields = std::iter::from_fn(|| records.next_fields()?.ok());
             let places = fields
                 .map(|fields| (header.base_timestamp.wrapping_add(fields.timestamp_delta), fields.null_key));
-            refuse_records(places, &header, &rules, now_ms)?;
+            reject_records(places, &header, &rules, now_ms)?;
         }
         if let Some((target, level)) = rules.recompress_from(codec) {
-            let records = recompress(&batch, codec, target, level, &rules, may_go_on)?;
+            let records = recompress(&batch, codec, target, level, &rules, should_continue)?;
             replace_records(&mut batch, target, records, &rules)?;
         }
         let header = batch.header();
-        settle_timestamps(&mut batch, &header, &walk, &rules, now_ms);
+        finalize_timestamps(&mut batch, &header, &walk, &rules, now_ms);
         Ok(batch)
     }
 }
@@ -196,28 +196,28 @@ fn recompress(
     target: Codec,
     level: Option<i32>,
     rules: &ProduceRules,
-    may_go_on: &mut dyn FnMut() -> bool,
+    should_continue: &mut dyn FnMut() -> bool,
 ) -> Result<Vec<u8>, BatchError> {
-    struct Patient<'a>(Box<dyn Read + 'a>, &'a mut dyn FnMut() -> bool);
-    impl Read for Patient<'_> {
+    struct Interruptible<'a>(Box<dyn Read + 'a>, &'a mut dyn FnMut() -> bool);
+    impl Read for Interruptible<'_> {
         fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
             if (self.1)() { self.0.read(into) } else { Err(io::ErrorKind::TimedOut.into()) }
         }
     }
     let limit = rules.max_message_bytes.min(rules.segment_bytes);
     let room = usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
-    let mut source = Patient(compression::reader(codec, &batch.records)?, may_go_on);
-    compression::deflate_from(target, level, &mut source, room).map_err(|error| match error.kind() {
+    let mut source = Interruptible(compression::reader(codec, &batch.records)?, should_continue);
+    compression::compress_from(target, level, &mut source, room).map_err(|error| match error.kind() {
         io::ErrorKind::FileTooLarge => {
             // How large the batch would become is unknown: compressing stopped at the first byte above the limit.
-            check_size(limit + 1, rules).expect_err("it is above the limit")
+            check_size(limit + 1, rules).expect_err("limit + 1 exceeds the limit")
         }
         io::ErrorKind::TimedOut => CompressionError::TooSlow { codec: target }.into(),
         _ => CompressionError::Corrupt { codec }.into(),
     })
 }
 
-/// Replaces the records by those that were compressed with the topic's codec.
+/// Replaces the payload with `records`, already compressed with `codec`, and updates the header.
 fn replace_records(
     batch: &mut RecordBatch,
     codec: Codec,
@@ -298,13 +298,13 @@ fn check_records(
     if check_walk(&walk, header, rules, now_ms)? {
         let records = Records::new(records, 0, header.base_timestamp, None).map_while(Result::ok);
         let places = records.map(|record| (record.timestamp, record.key.is_none()));
-        refuse_records(places, header, rules, now_ms)?;
+        reject_records(places, header, rules, now_ms)?;
     }
     Ok(walk)
 }
 
-/// Checks the result of one pass over the records. `true`: the topic may not accept some of the records, and they have to
-/// be checked one by one.
+/// Validates the summary of one pass over the records. Returns `true` if some records may be unacceptable and each must
+/// be checked individually.
 fn check_walk(
     walk: &Walk,
     header: &BatchHeader,
@@ -341,44 +341,45 @@ fn latest_allowed(rules: &ProduceRules, now_ms: i64) -> i64 {
 
 /// Finds the records that the topic does not accept. Each record is given as its timestamp and whether its key is null.
 #[cold]
-fn refuse_records(
+fn reject_records(
     records: impl Iterator<Item = (i64, bool)>,
     header: &BatchHeader,
     rules: &ProduceRules,
     now_ms: i64,
 ) -> Result<(), BatchError> {
     let (earliest, latest) = (earliest_allowed(rules, now_ms), latest_allowed(rules, now_ms));
-    let refused: Vec<RefusedRecord> = records
+    let rejected: Vec<RejectedRecord> = records
         .zip(0..)
         .filter_map(|((timestamp, null_key), index)| {
             let reason = if rules.compacted && null_key {
-                RefusalReason::NullKey
+                RejectionReason::NullKey
             } else if rules.timestamp_type == TimestampType::CreateTime && timestamp != -1 {
                 if (earliest..=latest).contains(&timestamp) {
                     return None;
                 }
-                RefusalReason::Timestamp { timestamp, earliest, latest }
+                RejectionReason::Timestamp { timestamp, earliest, latest }
             } else if header.is_log_append_time() {
-                RefusalReason::LogAppendTime
+                RejectionReason::LogAppendTime
             } else {
                 return None;
             };
-            Some(RefusedRecord { index, reason })
+            Some(RejectedRecord { index, reason })
         })
-        .take(MAX_REFUSED)
+        .take(MAX_REJECTED)
         .collect();
-    if refused.is_empty() { Ok(()) } else { Err(BatchError::Refused(refused)) }
+    if rejected.is_empty() { Ok(()) } else { Err(BatchError::Rejected(rejected)) }
 }
 
-/// Corrects the largest timestamp, or sets the broker's. Computes the CRC again only if something changed.
-fn settle_timestamps(
+/// Corrects the max timestamp, or sets it to the broker's time for LogAppendTime. Recomputes the CRC only if something
+/// changed.
+fn finalize_timestamps(
     batch: &mut RecordBatch,
     header: &BatchHeader,
     walk: &Walk,
     rules: &ProduceRules,
     now_ms: i64,
 ) {
-    // Like Kafka, rewriting the attributes drops the bits that mean nothing.
+    // As in Kafka, rewriting the attributes clears unknown bits.
     const KNOWN_BITS: i16 = 0x7f;
     let (type_bit, max_timestamp) = match rules.timestamp_type {
         TimestampType::LogAppendTime => (LOG_APPEND_TIME_BIT, now_ms),

@@ -2,55 +2,43 @@
 
 use super::suggestions::did_you_mean;
 
-/// What is wrong with a setting of a topic.
+/// An invalid topic setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// There is no such setting.
     #[error("unknown topic setting '{name}'{}", .suggestion.map(|meant| format!("; {}", did_you_mean(name, meant))).unwrap_or_default())]
     Unknown {
-        /// What was given.
         name: String,
-        /// What may have been meant.
+        /// The closest known name.
         suggestion: Option<&'static str>,
     },
-    /// A setting of the broker, given for a topic. The topic has a setting of the same meaning under another name.
+    /// A broker setting was given for a topic. The equivalent topic setting has a different name.
     #[error(
-        "'{name}' is a setting of brokers; did you mean the topic's own, '{topic}'{}?",
+        "'{name}' is a broker setting; did you mean the topic setting '{topic}'{}?",
         if *.factor == 1 { "" } else { ", which is in milliseconds" }
     )]
-    OfBroker {
-        /// What was given.
+    BrokerSetting {
         name: String,
-        /// The topic's setting of the same meaning.
+        /// The equivalent topic setting.
         topic: &'static str,
-        /// How many units of the topic's setting are one of the broker's.
+        /// Multiplier from the broker setting's unit to the topic setting's unit.
         factor: i64,
     },
-    /// Kafka had it before 4.0.
+    /// The setting was removed in Kafka 4.0.
     #[error("topic setting '{name}' was removed in Kafka 4.0; leave it out")]
-    Removed {
-        /// What was given.
-        name: String,
-    },
-    /// The value does not fit.
-    #[error("'{value}' is no value for '{name}': expected {expected}")]
+    Removed { name: String },
+    /// The value has the wrong type or is out of range.
+    #[error("'{value}' is not a valid value for '{name}': expected {expected}")]
     Invalid {
-        /// The setting.
         name: String,
-        /// What was given.
         value: String,
-        /// What it takes.
+        /// A description of the valid values.
         expected: String,
     },
-    /// The shortest compaction lag is above the longest.
+    /// The minimum compaction lag exceeds the maximum.
     #[error("min.compaction.lag.ms = {min_ms} is above max.compaction.lag.ms = {max_ms}")]
-    CompactionLags {
-        /// The shortest, milliseconds.
-        min_ms: i64,
-        /// The longest, milliseconds.
-        max_ms: i64,
-    },
-    /// More than one thing is wrong.
+    CompactionLags { min_ms: i64, max_ms: i64 },
+    /// Multiple errors.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Several(Vec<SettingError>),
 }

@@ -6,28 +6,15 @@ use super::{
     table::{QUEUE_SETTINGS, REMOVED, TOPIC_SETTINGS},
 };
 
-/// What values a topic setting takes. Bounds are inclusive.
+/// The type and valid range of a setting. Bounds are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SettingKind {
     /// Kafka's INT.
-    Int {
-        /// Smallest.
-        min: i32,
-        /// Largest.
-        max: i32,
-    },
+    Int { min: i32, max: i32 },
     /// Kafka's LONG.
-    Long {
-        /// Smallest.
-        min: i64,
-    },
+    Long { min: i64 },
     /// Kafka's DOUBLE.
-    Double {
-        /// Smallest.
-        min: f64,
-        /// Largest.
-        max: f64,
-    },
+    Double { min: f64, max: f64 },
     /// `true` or `false`.
     Boolean,
     /// One of these words.
@@ -40,26 +27,26 @@ pub enum SettingKind {
     Text,
 }
 
-/// A topic setting of Kafka.
+/// The definition of a Kafka topic setting.
 #[derive(Clone, Copy, Debug)]
 pub struct TopicSetting {
-    /// Kafka's name.
+    /// The setting's name in Kafka.
     pub name: &'static str,
-    /// What it takes.
+    /// Type and valid range.
     pub kind: SettingKind,
     /// The default, written as a user would write it.
     pub default: &'static str,
-    /// The broker's settings that apply to topics which do not set it, strongest first. Each has the factor that converts
-    /// its unit to this one's.
+    /// Broker settings that supply the default, highest precedence first, each with the factor that converts it to this
+    /// setting's unit.
     pub synonyms: &'static [(&'static str, i64)],
-    /// Whether it has an effect here. If not, it is only checked and shown.
+    /// If false, the setting is only validated and reported.
     pub has_effect: bool,
-    /// What it does, one line.
+    /// One-line description.
     pub meaning: &'static str,
 }
 
 impl TopicSetting {
-    /// A setting that has an effect and no other names.
+    /// Defines a setting that has an effect and no synonyms.
     #[must_use]
     pub const fn new(
         name: &'static str,
@@ -70,7 +57,7 @@ impl TopicSetting {
         Self { name, kind, default, synonyms: &[], has_effect: true, meaning }
     }
 
-    /// The setting of that name.
+    /// Looks up a setting by name.
     ///
     /// # Errors
     /// [`SettingError::Removed`] or [`SettingError::Unknown`].
@@ -86,7 +73,7 @@ impl TopicSetting {
         }
         let of_broker = TOPIC_SETTINGS.iter().find_map(|setting| {
             let synonym = setting.synonyms.iter().find(|(synonym, _)| *synonym == name)?;
-            Some(SettingError::OfBroker { name: name.clone(), topic: setting.name, factor: synonym.1 })
+            Some(SettingError::BrokerSetting { name: name.clone(), topic: setting.name, factor: synonym.1 })
         });
         Err(of_broker.unwrap_or_else(|| {
             let suggestion = closest(
@@ -97,10 +84,11 @@ impl TopicSetting {
         }))
     }
 
-    /// The value as Kafka shows it: without blanks, `true` for `True`, `5` for `+05`, each word of a list once.
+    /// Normalizes a value as Kafka does: trims whitespace, turns `True` into `true` and `+05` into `5`, and removes
+    /// duplicate list items.
     ///
     /// # Errors
-    /// [`SettingError::Invalid`], which says what the setting takes.
+    /// [`SettingError::Invalid`], which describes the valid values.
     pub fn normalize(&self, value: &str) -> Result<String, SettingError> {
         let text = value.trim();
         let whole = |holds: &dyn Fn(i64) -> bool| {
@@ -142,7 +130,7 @@ impl TopicSetting {
         })
     }
 
-    /// Whether the setting takes `value`.
+    /// Validates `value`.
     ///
     /// # Errors
     /// As [`TopicSetting::normalize`].
@@ -150,7 +138,7 @@ impl TopicSetting {
         self.normalize(value).map(drop)
     }
 
-    /// What it takes, in words.
+    /// Describes the valid values, for error messages.
     pub fn expected(&self) -> String {
         if self.name == "compression.gzip.level" {
             return "a whole number from 1 to 9, or -1".to_owned();
@@ -172,7 +160,7 @@ impl TopicSetting {
         }
     }
 
-    /// What the broker's settings say for topics that do not set this one: (the broker's setting, the value in this unit).
+    /// The broker-level default, as (broker setting name, value converted to this setting's unit).
     pub fn broker_value(&self, lookup: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
         self.synonyms.iter().find_map(|(synonym, factor)| {
             let value = lookup(synonym).filter(|value| !value.is_empty() || self.is_list())?;
@@ -191,7 +179,7 @@ impl TopicSetting {
     }
 }
 
-/// The one of `words` that equals `text`, ignoring case.
+/// The element of `words` that equals `text`, ignoring case.
 fn word(text: &str, words: &[&str]) -> Option<String> {
     words.iter().find(|word| text.eq_ignore_ascii_case(word)).map(|word| (*word).to_owned())
 }
@@ -208,7 +196,7 @@ fn double(number: f64) -> String {
     }
 }
 
-/// The words of a list; none where it is empty.
+/// Splits a comma-separated list, skipping empty items.
 pub(super) fn list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|word| !word.is_empty())
 }

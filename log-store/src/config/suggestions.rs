@@ -1,7 +1,7 @@
-//! Suggests the name that was meant, for one that is misspelt.
+//! "Did you mean" suggestions for misspelled names.
 
-/// The candidate most similar to `name`; `None` if none is similar enough: at most a third of the longer one may be
-/// mistyped. A setting that ends in a unit of time is answered with one of time, and one of size with one of size, in whatever unit.
+/// The candidate most similar to `name`, if the edit distance is at most a third of the longer name. Unit suffixes
+/// match by dimension: any time unit matches another time unit but never a size unit, and vice versa.
 pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (lower, dotted) = (name.to_ascii_lowercase(), dotted(name));
     let (stem, quantity) = without_unit(&dotted);
@@ -24,7 +24,7 @@ pub fn closest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         .map(|(_, candidate)| candidate)
 }
 
-/// Suggests a setting for a name that does not exist, with its unit if the name has another one.
+/// Formats a suggestion. Mentions the suggested setting's unit if `name` has a different one.
 pub fn did_you_mean(name: &str, meant: &str) -> String {
     let unit = match meant.rsplit('.').next() {
         Some(unit) if without_unit(&dotted(name)).1.is_none() || name.ends_with(unit) => "",
@@ -38,7 +38,7 @@ pub fn did_you_mean(name: &str, meant: &str) -> String {
     format!("did you mean '{meant}'{unit}?")
 }
 
-/// A name in kebab, snake or camel case, written as a setting's.
+/// Converts a kebab-case, snake-case or camel-case name to dotted form.
 fn dotted(name: &str) -> String {
     let (mut out, mut follows_lower) = (String::new(), false);
     for letter in name.chars() {
@@ -50,7 +50,7 @@ fn dotted(name: &str) -> String {
     out
 }
 
-/// A setting's name before its unit, and what the unit measures.
+/// Splits a setting name into its stem and the dimension of its unit suffix (time or size).
 fn without_unit(name: &str) -> (&str, Option<&'static str>) {
     const TIME: [&str; 22] = [
         "ms",
@@ -92,7 +92,7 @@ fn without_unit(name: &str) -> (&str, Option<&'static str>) {
     }
 }
 
-/// Levenshtein's distance.
+/// Levenshtein distance.
 fn distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_near_is_suggested() {
+    fn only_similar_names_are_suggested() {
         for (given, candidates, suggested) in [
             ("retention.sm", &["retention.ms", "segment.ms"][..], Some("retention.ms")),
             ("retention.days", &["retention.bytes", "retention.ms"], Some("retention.ms")),

@@ -34,71 +34,71 @@ const HOURS: i64 = 60 * MINUTES;
 
 const MINUTES: i64 = 60_000;
 
-/// Every topic setting of Kafka 4.3, by name.
+/// Every topic setting of Kafka 4.3, sorted by name.
 pub const TOPIC_SETTINGS: &[TopicSetting] = &[
     setting(
         "cleanup.policy",
         SettingKind::ListOf(&["compact", "delete"]),
         "delete",
         &[("log.cleanup.policy", 1)],
-        "What happens to old records: delete (by time and size), compact (the newest one of each key stays, and records without key are \
-         refused), or both.",
+        "Retention policy: delete (by time and size), compact (keep the latest record of each key and reject records \
+         without a key), or both.",
     ),
     setting(
         "compression.gzip.level",
         int(-1, 9),
         "-1",
         &[("compression.gzip.level", 1)],
-        "Level at which the broker compresses where compression.type is gzip, 1 to 9; -1 is the codec's default, 0 is refused.",
+        "Compression level used when compression.type is gzip: 1 to 9, or -1 for the codec's default. 0 is not allowed.",
     ),
     shown(
         "compression.lz4.level",
         int(1, 17),
         "9",
         &[("compression.lz4.level", 1)],
-        "Level of LZ4 in Kafka; the encoder here has one level.",
+        "LZ4 compression level in Kafka. Ignored: Alluvium's encoder has only one level.",
     ),
     setting(
         "compression.type",
         SettingKind::OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
         "producer",
         &[("compression.type", 1)],
-        "Codec in which batches are stored; producer keeps them as they were sent.",
+        "Compression codec for stored batches; 'producer' keeps the producer's codec.",
     ),
     setting(
         "compression.zstd.level",
         int(-131_072, 22),
         "3",
         &[("compression.zstd.level", 1)],
-        "Level at which the broker compresses where compression.type is zstd.",
+        "Compression level used when compression.type is zstd.",
     ),
     setting(
         "delete.retention.ms",
         long(0),
         "86400000",
         &[("log.cleaner.delete.retention.ms", 1)],
-        "How long compaction keeps tombstones, milliseconds.",
+        "How long compaction keeps tombstones, in milliseconds.",
     ),
     shown(
         "file.delete.delay.ms",
         long(0),
         "60000",
         &[("log.segment.delete.delay.ms", 1)],
-        "How long Kafka waits before it unlinks a file, milliseconds; readers are safe without a delay here.",
+        "Milliseconds that Kafka waits before deleting a file. Ignored: Alluvium needs no delay to protect reads.",
     ),
     shown(
         "flush.messages",
         long(1),
         "9223372036854775807",
         &[("log.flush.interval.messages", 1)],
-        "Messages between two forced syncs in Kafka; here every acknowledged record is on disk.",
+        "Messages between forced syncs in Kafka. Ignored: every acknowledged record is already on disk.",
     ),
     shown(
         "flush.ms",
         long(0),
         "9223372036854775807",
         &[("log.flush.interval.ms", 1), ("log.flush.scheduler.interval.ms", 1)],
-        "Milliseconds between two forced syncs in Kafka; here every acknowledged record is on disk.",
+        "Milliseconds between forced syncs in Kafka. Ignored: every acknowledged record is already on disk.",
     ),
     shown(
         "follower.replication.throttled.replicas",
@@ -112,14 +112,14 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         int(0, i32::MAX),
         "4096",
         &[("log.index.interval.bytes", 1)],
-        "Bytes of batches between two entries of a segment's indexes; less than 32768 counts as 32768.",
+        "Bytes of log data between index entries; values below 32768 are treated as 32768.",
     ),
     setting(
         "internal.segment.bytes",
         int(1024, i32::MAX),
         "",
         &[],
-        "For tests: a segment size below the least that segment.bytes takes.",
+        "For tests: a segment size that may be below the minimum of segment.bytes.",
     ),
     shown(
         "leader.replication.throttled.replicas",
@@ -133,42 +133,42 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         long(-2),
         "-2",
         &[("log.local.retention.bytes", 1)],
-        "Bytes kept locally under tiered storage; -2: as retention.bytes.",
+        "Bytes kept locally under tiered storage; -2 uses retention.bytes.",
     ),
     shown(
         "local.retention.ms",
         long(-2),
         "-2",
         &[("log.local.retention.ms", 1)],
-        "Milliseconds kept locally under tiered storage; -2: as retention.ms.",
+        "Milliseconds kept locally under tiered storage; -2 uses retention.ms.",
     ),
     setting(
         "max.compaction.lag.ms",
         long(1),
         "9223372036854775807",
         &[("log.cleaner.max.compaction.lag.ms", 1)],
-        "Longest time for which a record may stay uncompacted, milliseconds.",
+        "Maximum time a record may remain uncompacted, in milliseconds.",
     ),
     setting(
         "max.message.bytes",
         int(0, i32::MAX),
         "1048588",
         &[("message.max.bytes", 1)],
-        "Largest record batch, compressed, bytes.",
+        "Maximum size of a record batch after compression, in bytes.",
     ),
     setting(
         "message.timestamp.after.max.ms",
         long(0),
         "3600000",
         &[("log.message.timestamp.after.max.ms", 1)],
-        "How far a record's timestamp may lie after the broker's clock, milliseconds.",
+        "How far a record's timestamp may be ahead of the broker's clock, in milliseconds.",
     ),
     setting(
         "message.timestamp.before.max.ms",
         long(0),
         "9223372036854775807",
         &[("log.message.timestamp.before.max.ms", 1)],
-        "How far a record's timestamp may lie before the broker's clock, milliseconds.",
+        "How far a record's timestamp may be behind the broker's clock, in milliseconds.",
     ),
     setting(
         "message.timestamp.type",
@@ -182,28 +182,28 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         SettingKind::Double { min: 0.0, max: 1.0 },
         "0.5",
         &[("log.cleaner.min.cleanable.ratio", 1)],
-        "Share of uncompacted bytes from which a log is compacted.",
+        "Fraction of uncompacted bytes above which a log is compacted.",
     ),
     setting(
         "min.compaction.lag.ms",
         long(0),
         "0",
         &[("log.cleaner.min.compaction.lag.ms", 1)],
-        "Shortest time for which a record stays uncompacted, milliseconds.",
+        "Minimum time a record remains uncompacted, in milliseconds.",
     ),
     setting(
         "min.insync.replicas",
         int(1, i32::MAX),
         "1",
         &[("min.insync.replicas", 1)],
-        "In-sync replicas without which acks=all is refused; where there are fewer replicas, all of them. A majority is needed in any case.",
+        "Minimum number of in-sync replicas for acks=all writes, capped at the replication factor. A majority is always required.",
     ),
     shown(
         "preallocate",
         SettingKind::Boolean,
         "false",
         &[("log.preallocate", 1)],
-        "Whether Kafka preallocates segment files; here they grow.",
+        "Whether Kafka preallocates segment files. Ignored: segments grow as needed.",
     ),
     shown(
         "remote.log.copy.disable",
@@ -224,49 +224,49 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
         SettingKind::OneOf(&["false"]),
         "false",
         &[],
-        "Whether the topic is tiered; there is no tiered storage.",
+        "Whether the topic uses tiered storage, which is not supported.",
     ),
     setting(
         "retention.bytes",
         long(i64::MIN),
         "-1",
         &[("log.retention.bytes", 1)],
-        "Bytes of a partition above which its oldest segments go; -1: never.",
+        "Partition size in bytes above which the oldest segments are deleted; -1 means no limit.",
     ),
     setting(
         "retention.ms",
         long(-1),
         "604800000",
         &[("log.retention.ms", 1), ("log.retention.minutes", MINUTES), ("log.retention.hours", HOURS)],
-        "Age above which a segment goes, milliseconds since its latest timestamp or append; -1: never.",
+        "Age at which a segment is deleted, in milliseconds since its latest timestamp or append; -1 means no limit.",
     ),
     setting(
         "segment.bytes",
         int(1 << 20, i32::MAX),
         "1073741824",
         &[("log.segment.bytes", 1)],
-        "Size beyond which a segment does not grow, bytes.",
+        "Maximum size of a segment, in bytes.",
     ),
     setting(
         "segment.index.bytes",
         int(4, i32::MAX),
         "10485760",
         &[("log.index.size.max.bytes", 1)],
-        "Size of an index at which its segment is closed, bytes.",
+        "Index size at which a segment rolls, in bytes.",
     ),
     setting(
         "segment.jitter.ms",
         long(0),
         "0",
         &[("log.roll.jitter.ms", 1), ("log.roll.jitter.hours", HOURS)],
-        "Largest amount taken off segment.ms at random, milliseconds.",
+        "Maximum random jitter subtracted from segment.ms, in milliseconds.",
     ),
     setting(
         "segment.ms",
         long(1),
         "604800000",
         &[("log.roll.ms", 1), ("log.roll.hours", HOURS)],
-        "Time between a segment's first timestamp and a record's after which it is closed, milliseconds.",
+        "A segment rolls when a record's timestamp is more than this many milliseconds after the segment's first timestamp.",
     ),
     shown(
         "unclean.leader.election.enable",
@@ -281,20 +281,20 @@ pub const TOPIC_SETTINGS: &[TopicSetting] = &[
 pub(super) const REMOVED: [&str; 3] =
     ["message.format.version", "message.downconversion.enable", "message.timestamp.difference.max.ms"];
 
-/// Settings of a topic that only share groups heed, and that Kafka 4.3 does not have.
+/// Topic settings that affect only share groups and do not exist in Kafka 4.3.
 pub const QUEUE_SETTINGS: &[TopicSetting] = &[
     shown(
         "delivery.delay.ms",
         SettingKind::Long { min: 0 },
         "0",
         &[],
-        "Share groups get a record so many milliseconds after its timestamp, unless its headers say otherwise.",
+        "Share groups receive a record this many milliseconds after its timestamp, unless its headers override the delay.",
     ),
     shown(
         "errors.deadletterqueue.group.enable",
         SettingKind::Boolean,
         "false",
         &[],
-        "Whether share groups may write their dead letters to this topic.",
+        "Whether share groups may write dead-letter records to this topic.",
     ),
 ];

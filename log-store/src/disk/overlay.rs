@@ -1,16 +1,12 @@
-//! A disk that behaves as if the power were cut whenever the process is killed: unsynced bytes and names stay in memory,
-//! and only a sync brings them to the real files. Crash runs of the real broker use it, and so does the preview of `alluvium recover`.
+//! A disk that turns a process kill into a simulated power failure: unsynced data and directory entries stay in memory,
+//! and only a sync writes them to the real files. Used by the broker's crash tests and by the preview of
+//! `alluvium recover`.
 //!
 //! ```text
-//!   write, set_len ---> pages and length of the file, in memory --sync------> real file
-//!   make, rename, remove -> names of the directory, in memory ---sync_dir--> real names
+//!   write, set_len ---------> in-memory pages and length ----sync------> real file
+//!   create, rename, remove -> in-memory directory entries ---sync_dir--> real directory
 //! ```
-//! A real disk may write back at any time and in any order. So with a seed, some pages, sectors of pages, lengths and names
-//! reach the real files early, and a kill leaves a random part of what was not synced. Names arrive in the order in which
-//! they were changed, as from a file system's journal; the tests that enumerate crash states also cover names that arrive
-//! alone. A file whose name is not durable yet keeps its synced bytes in memory: on a real disk, too, nobody could find
-//! them without the name. The real files are never synced: a killed process does not lose the page cache, so that would
-//! only cost time.
+//! A real disk may write back at any time and in any order. With a seed, random pages, sectors, lengths and directory entries therefore reach the real files early, so a kill preserves a random subset of the unsynced changes. Directory changes are applied in order, as on a journaling file system; the crash-state tests also cover out-of-order ones. Synced data of a file without a durable directory entry stays in memory, since it would be unreachable on a real disk too. The real files are never synced, because the page cache survives a process kill.
 
 use std::{
     collections::BTreeMap,
@@ -38,11 +34,12 @@ const SECTOR: usize = 512;
 pub struct OverlayFaults {
     /// With this seed, some unsynced writes reach the disk early; with 0, none do.
     pub write_back_seed: u64,
-    /// This sync, counted from 1 since the process started, fails once and loses what it should have written.
+    /// The Nth sync since process start (1-based) fails and loses its data.
     pub fail_sync: Option<u64>,
-    /// This sync, counted in the same way, succeeds but takes [`SLOW_SYNC`].
+    /// The Nth sync since process start (1-based) succeeds but takes `SLOW_SYNC`.
     pub slow_sync: Option<u64>,
-    /// A file through which a test switches a lasting fault on and off. It holds `hung`, `slow` (every sync), `full` or nothing.
+    /// A control file with which a test toggles a persistent fault. It contains `hung`, `slow` (every sync), `full` or
+    /// nothing.
     pub switch: Option<PathBuf>,
 }
 
@@ -52,24 +49,29 @@ pub const SLOW_SYNC: Duration = Duration::from_secs(2);
 const NEARLY_FULL: u64 = 2 << 20;
 
 impl OverlayFaults {
-    /// Reads `seed=7,fail-sync=40,slow-sync=20,switch=FILE`; each may be left out.
+    /// Parses `seed=7,fail-sync=40,slow-sync=20,switch=FILE`. All parts are optional.
     ///
     /// # Errors
-    /// The part that is not understood.
+    /// Names the part that could not be parsed.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut faults = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
-            let (name, value) = part.split_once('=').ok_or_else(|| format!("'{part}' is no name=number"))?;
+            let (name, value) =
+                part.split_once('=').ok_or_else(|| format!("'{part}' is not of the form name=number"))?;
             if name == "switch" {
                 faults.switch = Some(value.into());
                 continue;
             }
-            let number = value.parse().map_err(|_| format!("'{value}' is no number"))?;
+            let number = value.parse().map_err(|_| format!("'{value}' is not a number"))?;
             match name {
                 "seed" => faults.write_back_seed = number,
                 "fail-sync" => faults.fail_sync = Some(number),
                 "slow-sync" => faults.slow_sync = Some(number),
-                _ => return Err(format!("'{name}' is none of seed, fail-sync, slow-sync and switch")),
+                _ => {
+                    return Err(format!(
+                        "unknown fault '{name}': expected seed, fail-sync, slow-sync or switch"
+                    ));
+                }
             }
         }
         Ok(faults)
@@ -82,7 +84,7 @@ type Names = BTreeMap<OsString, NodeId>;
 #[derive(Debug)]
 enum Node {
     File(FileNode),
-    /// The names as the process sees them.
+    /// The directory entries visible to the process, including unsynced ones.
     Dir(Names),
 }
 
@@ -91,10 +93,11 @@ struct FileNode {
     /// Kept open only while there are handles, so that the process needs no more descriptors than on a real disk.
     real: Option<Arc<File>>,
     handles: usize,
-    /// The synced bytes of a file that has no durable name.
+    /// The synced bytes of a file that has no durable directory entry.
     unnamed: Vec<u8>,
     len: u64,
-    /// Up to this length the durable bytes are valid. The file was cut there since, and shows zeros after it.
+    /// Length of the durable prefix that is still valid. Durable bytes beyond it were truncated since the last sync and
+    /// read as zeros.
     valid: u64,
     pages: BTreeMap<u64, Box<[u8]>>,
 }
@@ -103,7 +106,7 @@ struct FileNode {
 enum NameChange {
     Link(NodeId, OsString, NodeId),
     Unlink(NodeId, OsString, NodeId),
-    /// Directory before, directory and name after, the node that was moved.
+    /// (source directory, target directory, new name, moved node)
     Rename(NodeId, NodeId, OsString, NodeId),
 }
 
@@ -113,7 +116,7 @@ struct State {
     /// Directory and name of each node on the real disk, once durable.
     places: Vec<Option<(NodeId, OsString)>>,
     changes: Vec<NameChange>,
-    /// Synced names in directories whose own names are not durable yet.
+    /// Synced changes in directories that are not yet durable themselves.
     unreachable: Vec<NameChange>,
     random: u64,
     syncs: u64,
@@ -122,14 +125,14 @@ struct State {
     is_scratch: bool,
 }
 
-/// The disk. What it has not synced is lost when the process ends.
+/// A disk that loses unsynced changes when the process exits.
 #[derive(Clone, Debug)]
 pub struct OverlayDisk {
     state: Arc<Mutex<State>>,
 }
 
 impl OverlayDisk {
-    /// Starts with the system's files as they are now.
+    /// Creates an overlay on top of the real file system.
     pub fn new(faults: OverlayFaults) -> Self {
         let state = State {
             nodes: vec![Node::Dir(Names::new())],
@@ -172,7 +175,7 @@ impl State {
         Ok(at)
     }
 
-    /// The node of that name. One that is met for the first time is read from the real disk.
+    /// Looks up `name` in `dir`, loading it from the real disk on first access.
     fn child(&mut self, dir: NodeId, name: &std::ffi::OsStr) -> io::Result<Option<NodeId>> {
         match &self.nodes[dir] {
             Node::File(_) => return Err(io::ErrorKind::NotADirectory.into()),
@@ -236,7 +239,7 @@ impl State {
         Ok((dir, absolute.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned()))
     }
 
-    /// The real file behind a node, if its name is durable.
+    /// The real file behind a node, if its directory entry is durable.
     fn real(&mut self, id: NodeId) -> io::Result<Option<Arc<File>>> {
         if let Some(real) = &self.file(id)?.real {
             return Ok(Some(Arc::clone(real)));
@@ -248,7 +251,7 @@ impl State {
         Ok(Some(real))
     }
 
-    /// Reads the durable part of a page, without the bytes that were cut off since.
+    /// Reads the durable contents of a page, with bytes truncated since the last sync zeroed.
     fn durable_page(&mut self, id: NodeId, page: u64) -> io::Result<Box<[u8]>> {
         let mut bytes = vec![0; PAGE as usize].into_boxed_slice();
         let real = self.real(id)?;
@@ -295,7 +298,7 @@ impl State {
         self.write_back_some(id)
     }
 
-    /// The next random number; `None` where nothing may reach the disk before a sync.
+    /// The next random number; `None` if early write-back is disabled.
     fn chance(&mut self) -> Option<u64> {
         if self.random == 0 {
             return None;
@@ -306,9 +309,8 @@ impl State {
         Some(self.random >> 8)
     }
 
-    /// Brings something of a file to the disk before its sync: a page, either whole or some of its sectors, which may be
-    /// beyond the durable end; or the length, with zeros where the file grew. The process sees no difference: the page
-    /// still counts as unsynced.
+    /// Simulates early write-back of either one page (whole or some sectors, possibly past the durable length) or the
+    /// file length (zero-extended). The process sees no difference, and the page still counts as unsynced.
     fn write_back_some(&mut self, id: NodeId) -> io::Result<()> {
         let Some(chance) = self.chance().filter(|chance| chance % 8 < 3) else { return Ok(()) };
         if self.real_path(id).is_none() {
@@ -317,12 +319,11 @@ impl State {
         let Some(real) = self.real(id)? else { return Ok(()) };
         let file = self.file(id)?;
         if chance % 8 == 0 {
-            // where the file was cut and grew again, the old bytes must not show
+            // If the file was truncated and then extended, the old bytes must not reappear.
             real.set_len(file.valid)?;
             return real.set_len(file.len);
         }
-        // take the first page at or after a random place: counting up to a random one would take longer with each waiting
-        // page
+        // Pick the first dirty page at or after a random position; picking the Nth page would take linear time.
         let (Some((first, _)), Some((last, _))) = (file.pages.first_key_value(), file.pages.last_key_value())
         else {
             return Ok(());
@@ -338,8 +339,8 @@ impl State {
         Ok(())
     }
 
-    /// Records a change of a name. As with a file system's journal, some of the changes up to this one may become durable
-    /// early.
+    /// Records a directory change. As with a file system's journal, some of the changes up to this one may become
+    /// durable early.
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
         self.changes.push(change);
         let Some(chance) = self.chance().filter(|chance| chance % 4 == 0) else { return Ok(()) };
@@ -376,7 +377,7 @@ impl State {
         self.syncs += 1;
         let real = self.real(id)?;
         if self.faults.fail_sync == Some(self.syncs) {
-            // On Linux memory still shows the pages and the disk never gets them. Here both lose them.
+            // On Linux the pages stay in the cache but never reach the disk. This simulation drops them from both.
             let file = self.file(id)?;
             file.pages.clear();
             return Err(io::Error::other("simulated failure of a sync"));
@@ -419,7 +420,8 @@ impl State {
                 if let NameChange::Rename(from, ..) = change
                     && from != dir
                 {
-                    // only earlier changes are pending here; the one that gave the file its old name must not come after this one
+                    // Apply the source directory's earlier changes first: the link that created the old name must
+                    // precede this rename.
                     self.sync_dir(from)?;
                 }
                 self.make_durable(change)?;
@@ -449,7 +451,7 @@ impl State {
                 if let Some(replaced) =
                     replaced.filter(|it| matches!(&self.nodes[*it], Node::File(file) if file.handles > 0))
                 {
-                    // handles that are open stay usable
+                    // Open the real file now so that existing handles stay usable.
                     self.real(replaced)?;
                 }
                 match (&mut self.nodes[node], before) {
@@ -476,7 +478,7 @@ impl State {
                     match &self.nodes[node] {
                         Node::Dir(_) => fs::remove_dir(path)?,
                         Node::File(_) => {
-                            // handles that are open stay usable
+                            // Open the real file now so that existing handles stay usable.
                             self.real(node)?;
                             fs::remove_file(path)?;
                         }
@@ -535,7 +537,7 @@ impl Disk for OverlayDisk {
         if !self.list(path)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
-        // names removed in memory must be removed on the disk first
+        // Apply pending unlinks first, so that the real directory is empty too.
         self.sync_dir(path)?;
         self.remove_file(path)
     }
@@ -731,8 +733,8 @@ mod tests {
         );
     }
 
-    /// Does the same on the overlay and on the real disk. Both show the same, and after a "kill" the overlay's directory
-    /// contains exactly what was synced.
+    /// Applies the same operations to the overlay and a real disk. Reads must agree, and after a simulated kill the
+    /// overlay's directory must contain exactly what was synced.
     #[test]
     fn shows_what_a_real_disk_shows_and_keeps_what_was_synced() {
         let seed = 11;

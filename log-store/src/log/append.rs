@@ -6,18 +6,19 @@ use super::{Log, State, TailBatch, entry::Entry, write::QueuedWrite};
 use crate::{ControlEntry, LogId, RecordBatch};
 
 impl Log {
-    /// Appends entries, which are readable at once: writes base offset and leader epoch into each batch, assigns its place,
-    /// and closes segments as the settings require. Adds what the flusher has to write to `queue`, in order.
+    /// Appends entries, making them readable immediately. Assigns each batch its base offset, leader epoch and file
+    /// position, rolling segments as configured. Pushes the pending writes for the flusher onto `queue`, in order.
     ///
     /// # Panics
-    /// If indexes are not dense or a term falls.
+    /// If indexes are not contiguous or a term decreases.
     pub fn append(
         &self,
         entries: impl IntoIterator<Item = Entry>,
         now_ms: i64,
         queue: &mut Vec<QueuedWrite>,
     ) {
-        // The log's lock is taken last. The iterator may take locks under which other threads read the log.
+        // Collect before locking to avoid deadlock: the iterator may take locks that other threads hold while reading
+        // the log.
         let entries = Vec::from_iter(entries);
         let mut state = self.state();
         for entry in entries {
@@ -55,13 +56,12 @@ impl Log {
         mut batch: RecordBatch,
         now_ms: i64,
     ) -> QueuedWrite {
-        let epoch =
-            i32::try_from(log_id.term).expect("a term above i32::MAX is refused when it is voted for");
+        let epoch = i32::try_from(log_id.term).expect("votes for terms above i32::MAX are rejected");
         batch.set_base_offset(state.next_offset);
         batch.set_leader_epoch(epoch);
         let header = batch.header();
         assert!(header.last_offset_delta >= 0, "a batch without offsets was appended: {header:?}");
-        if state.is_full_for(&header, now_ms) {
+        if state.should_roll(&header, now_ms) {
             self.roll_active(state);
         }
         let interval = state.interval();
@@ -90,7 +90,7 @@ impl Log {
         QueuedWrite::Batch { log_id, segment, position, batch }
     }
 
-    /// Notes that all entries up to `index` are in their segments: their records can be dropped from memory.
+    /// Marks entries up to `index` as written to their segments, and drops their records from memory.
     pub fn written(&self, index: u64) {
         let mut state = self.state();
         let Some(last) = state.last else { return };
@@ -107,10 +107,10 @@ impl Log {
         state.shorten_tail();
     }
 
-    /// Notes that all entries up to `log_id` are durable.
+    /// Marks entries up to `log_id` as durable.
     pub fn durable(&self, log_id: LogId) {
         let mut state = self.state();
-        // entries that were truncated meanwhile still show that those before them are durable
+        // If `log_id` has since been truncated away, the remaining entries before it are still durable.
         let Some(log_id) = state.last.map(|last| if last.index < log_id.index { last } else { log_id })
         else {
             return;
@@ -126,8 +126,8 @@ impl Log {
         state.shorten_tail();
     }
 
-    /// Notes that all entries up to `log_id` are committed and applied: their headers can be dropped from memory, and they
-    /// can no longer be truncated.
+    /// Marks entries up to `log_id` as committed and applied. Their headers can be dropped from memory, and they can no
+    /// longer be truncated.
     pub fn applied(&self, log_id: LogId) {
         let mut state = self.state();
         if state.applied.is_none_or(|applied| applied.index < log_id.index) {

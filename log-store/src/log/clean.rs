@@ -1,12 +1,10 @@
-//! Compacts the closed segments of a [`Log`] (`compaction` says what stays).
+//! Compacts the closed segments of a `Log`. `Filter` decides which records are retained.
 //!
 //! ```text
-//!  segments that are small enough together -> one new file beside the old ones -> the log uses it -> the old files go
-//!  after a crash: the old files, or the new one and perhaps some of the old that it replaces; these are used then, and the new
-//!                 file is cut where the first of them begins
+//!  group adjacent segments that fit in one -> write a new file -> swap it into the log -> delete the old files
 //! ```
-//! No batch of a compacted segment may be in the write-ahead log: recovery would write it back to its old place. The caller knows from the
-//! last checkpoint which segments are free of that. No record in the write-ahead log tells of a compaction: entries and offsets stay the same.
+//! A crash leaves either the old files, or the new file and possibly some of the old ones. Surviving old files take precedence, and the new file is truncated where the first of them starts.
+//! A segment must not be compacted while any of its batches is in the WAL, because recovery would rewrite the batch at its old position. The caller uses the last checkpoint to select safe segments. Compaction writes no WAL record, since Raft indexes and offsets do not change.
 
 use std::{
     collections::HashSet,
@@ -19,75 +17,75 @@ use super::{Log, Slot, read::View};
 use crate::{
     BatchHeader, LogStoreError, RecordBatch,
     batch::{BatchError, HEADER_BYTES},
-    compaction::{Filter, Gap, Keys, Left, Rules},
+    compaction::{Filter, Gap, OffsetMap, Retained, Rules},
     disk::{Access, DiskFile, temporary_name, write_cache_file},
     partition_files::remove_file,
     segment::{HeaderWalk, Segment, SegmentIndex, raft_file::SegmentStats},
 };
 
-/// Has the offset up to which the log was compacted.
+/// File that stores the offset up to which the log is compacted.
 pub(crate) const CLEANED: &str = "cleaner-offset-checkpoint";
 
-/// Follows the offset in that file. A log without it is compacted once more from its start: older versions left the codec in emptied
-/// batches, where some clients stop.
+/// Suffix after the offset in the `CLEANED` file. Without it the log is compacted again from the start, because older
+/// versions left the codec set in emptied batches, which stalls some clients.
 const CLEANED_VERSION: &str = "\nversion 2\n";
 
-/// Bytes that are read at a time.
-const READ: usize = 1 << 20;
-/// Bytes that are written at a time: others wait for the disk as long as that takes.
-const WRITTEN: usize = 128 << 10;
+/// Read size in bytes.
+const READ_CHUNK_BYTES: usize = 1 << 20;
+/// Write size in bytes. Kept small because other I/O waits for each write.
+const WRITE_CHUNK_BYTES: usize = 128 << 10;
 
-/// What there is to compact.
+/// The range of a log that is eligible for compaction.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Dirt {
-    /// What was not compacted yet begins here.
+pub struct DirtyRange {
+    /// First dirty (not yet compacted) offset.
     pub from: i64,
-    /// What may be compacted ends here.
+    /// First offset that may not be compacted.
     pub upto: i64,
-    /// Bytes of what was compacted before.
+    /// Bytes already compacted.
     pub clean: u64,
-    /// Bytes of what was not.
+    /// Bytes not yet compacted.
     pub dirty: u64,
-    /// When the oldest of it was appended, milliseconds.
+    /// Append time of the oldest dirty data, in Unix milliseconds.
     pub since_ms: i64,
 }
 
-/// What a compaction needs.
-pub struct Cleaning<'a> {
-    /// What to compact.
-    pub dirt: Dirt,
-    /// What stays.
+/// Parameters of one compaction run.
+pub struct CompactionJob<'a> {
+    /// The range to compact.
+    pub dirty_range: DirtyRange,
+    /// Rules for which records to retain.
     pub rules: Rules<'a>,
-    /// Bytes for the table of keys.
+    /// Memory limit of the offset map, in bytes.
     pub memory: usize,
     /// Whether the directory still belongs to this log; locked while files are replaced.
     pub owns_directory: &'a Mutex<bool>,
-    /// Called with the size of each batch that was read; may block to slow this down. `false` ends the compaction.
-    pub may_go_on: &'a mut dyn FnMut(usize) -> bool,
+    /// Called with the size of each batch read; may block to throttle. Returning `false` aborts the compaction.
+    pub should_continue: &'a mut dyn FnMut(usize) -> bool,
 }
 
-/// What a compaction did.
+/// The result of one compaction run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
-    /// Up to here the log has only the newest record of each key.
+pub struct CompactionResult {
+    /// Below this offset the log has only the newest record of each key.
     pub upto: i64,
-    /// Bytes of the segments before.
+    /// Segment bytes before compaction.
     pub before: u64,
-    /// Bytes of the segments after.
+    /// Segment bytes after compaction.
     pub after: u64,
 }
 
-/// How far a log is compacted.
+/// Compaction statistics of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Compacted {
     /// Bytes of the segments that were not compacted yet.
     pub waiting: u64,
-    /// Bytes that compactions left out, since the log was opened.
+    /// Bytes removed by compaction since the log was opened.
     pub saved: u64,
 }
 
 impl Log {
-    /// How far the log is compacted.
+    /// Returns the log's compaction statistics.
     pub fn compacted(&self) -> Compacted {
         let upto = self.cleaned_upto();
         let state = self.state();
@@ -100,7 +98,7 @@ impl Log {
         if let Some(known) = self.state().cleaned {
             return known;
         }
-        // it is a cache: if it is missing, the next compaction reads more than it would have to
+        // The file is only a cache: without it, the next compaction just reads more than necessary.
         let read = || {
             let file = self.pool.disk().open(&self.dir.join(CLEANED), Access::Read).ok()?;
             String::from_utf8(file.read_all().ok()?).ok()?.strip_suffix(CLEANED_VERSION)?.parse().ok()
@@ -109,60 +107,64 @@ impl Log {
         *self.state().cleaned.get_or_insert(known)
     }
 
-    /// What may be compacted below `limit`. A segment that is not written whole, or has records younger than
-    /// `min.compaction.lag.ms`, ends it. `None`: nothing new.
-    pub fn dirt(&self, limit: i64, now_ms: i64) -> Option<Dirt> {
+    /// The range eligible for compaction below `limit`. It ends at the first segment that is not fully written or has
+    /// records younger than `min.compaction.lag.ms`. Returns `None` if nothing is dirty.
+    pub fn dirty_range(&self, limit: i64, now_ms: i64) -> Option<DirtyRange> {
         let from = self.cleaned_upto();
         let state = self.state();
         let first = state.segments.front()?.base_offset();
-        let mut dirt = Dirt { from: from.max(first), upto: first, clean: 0, dirty: 0, since_ms: i64::MAX };
+        let mut dirty_range =
+            DirtyRange { from: from.max(first), upto: first, clean: 0, dirty: 0, since_ms: i64::MAX };
         let closed = state.segments.iter().take(state.segments.len() - 1);
         for slot in closed.take_while(|slot| slot.index.is_none() && slot.stats.end_offset <= limit) {
             let youngest = slot.stats.largest_timestamp.max(slot.stats.last_append_ms);
             if slot.stats.end_offset <= from {
-                dirt.clean += slot.stats.bytes;
+                dirty_range.clean += slot.stats.bytes;
             } else if now_ms.saturating_sub(youngest) < state.config.min_compaction_lag_ms {
                 break;
             } else {
-                dirt.dirty += slot.stats.bytes;
-                dirt.since_ms = dirt.since_ms.min(slot.stats.first_append_ms);
+                dirty_range.dirty += slot.stats.bytes;
+                dirty_range.since_ms = dirty_range.since_ms.min(slot.stats.first_append_ms);
             }
-            dirt.upto = slot.stats.end_offset;
+            dirty_range.upto = slot.stats.end_offset;
         }
-        (dirt.dirty > 0).then_some(dirt)
+        (dirty_range.dirty > 0).then_some(dirty_range)
     }
 
-    /// Compacts what `cleaning.dirt` names, together with what was compacted before. `None`: it had to end early.
+    /// Compacts the given dirty range together with the clean segments before it. Returns `None` if aborted.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`] where a batch is damaged: nothing from there on is compacted. The system's.
-    pub fn compact(&self, cleaning: &mut Cleaning<'_>) -> Result<Option<Cleaned>, LogStoreError> {
-        let Cleaning { dirt, rules, memory, owns_directory, may_go_on } = cleaning;
-        let views = self.closed_views(dirt.upto);
-        let records = u64::try_from(dirt.upto - dirt.from).unwrap_or(0);
-        let mut keys = Keys::with_room_for(records, *memory);
-        let mut upto = dirt.upto;
-        for view in views.iter().filter(|view| view.stats.end_offset > dirt.from) {
-            let goes_on = each_batch(view, *may_go_on, |batch, header| {
+    /// I/O errors, or `LogStoreError::Corrupt` for a corrupt batch; compaction stops at that point.
+    pub fn compact(
+        &self,
+        cleaning: &mut CompactionJob<'_>,
+    ) -> Result<Option<CompactionResult>, LogStoreError> {
+        let CompactionJob { dirty_range, rules, memory, owns_directory, should_continue } = cleaning;
+        let views = self.closed_views(dirty_range.upto);
+        let records = u64::try_from(dirty_range.upto - dirty_range.from).unwrap_or(0);
+        let mut keys = OffsetMap::with_key_capacity(records, *memory);
+        let mut upto = dirty_range.upto;
+        for view in views.iter().filter(|view| view.stats.end_offset > dirty_range.from) {
+            let completed = each_batch(view, *should_continue, |batch, header| {
                 let has_keys = header.record_count > 0
                     && !header.is_control()
-                    && header.last_offset() >= dirt.from
+                    && header.last_offset() >= dirty_range.from
                     && !(header.is_transactional() && (rules.is_aborted)(header));
-                if has_keys && !keys.take_in(batch, dirt.from)? {
+                if has_keys && !keys.insert_batch(batch, dirty_range.from)? {
                     upto = header.base_offset;
                     return Ok(false);
                 }
                 Ok(true)
             })?;
-            match goes_on {
+            match completed {
                 Some(true) => {}
                 Some(false) => break,
                 None => return Ok(None),
             }
         }
-        if upto <= dirt.from {
+        if upto <= dirty_range.from {
             let (path, position) = (self.dir.to_path_buf(), 0);
-            let reason = "a batch has more keys than a compaction has room for".to_owned();
+            let reason = "a batch has more keys than fit in the compaction offset map".to_owned();
             return Err(LogStoreError::Corrupt { path, position, reason });
         }
         let log_start = self.log_start();
@@ -171,12 +173,12 @@ impl Log {
             rules,
             log_start,
             upto,
-            compacted_before: dirt.from,
+            compacted_before: dirty_range.from,
             in_transactions: HashSet::new(),
         };
-        let mut cleaned = Cleaned { upto, before: 0, after: 0 };
+        let mut cleaned = CompactionResult { upto, before: 0, after: 0 };
         for group in self.groups(&views, upto) {
-            let Some(after) = self.clean_group(group, &mut filter, *may_go_on, owns_directory)? else {
+            let Some(after) = self.clean_group(group, &mut filter, *should_continue, owns_directory)? else {
                 return Ok(None);
             };
             cleaned.before += group.iter().map(|view| view.stats.bytes).sum::<u64>();
@@ -202,7 +204,7 @@ impl Log {
         closed.take_while(|slot| slot.stats.end_offset <= upto).map(|slot| state.view(slot)).collect()
     }
 
-    /// Segments that follow each other and fit into one.
+    /// Groups adjacent segments that together fit in one segment.
     fn groups<'a>(&self, views: &'a [View], upto: i64) -> Vec<&'a [View]> {
         let largest = self.state().config.segment_bytes.min(i32::MAX as u64);
         let mut groups = Vec::new();
@@ -223,17 +225,17 @@ impl Log {
         groups
     }
 
-    /// Replaces segments by one without the records that go. Returns its bytes; `None` if the compaction has to end.
+    /// Replaces a group of segments with one compacted segment. Returns its size in bytes, or `None` if aborted.
     fn clean_group(
         &self,
         group: &[View],
         filter: &mut Filter<'_>,
-        may_go_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
         owns_directory: &Mutex<bool>,
     ) -> Result<Option<u64>, LogStoreError> {
         let before: u64 = group.iter().map(|view| view.stats.bytes).sum();
         let mut output = Output::new(self, &group[0])?;
-        match output.fill(group, filter, may_go_on) {
+        match output.fill(group, filter, should_continue) {
             Ok(true) => {}
             other => {
                 output.discard();
@@ -249,7 +251,7 @@ impl Log {
         Ok(self.replace(group, output, owns_directory)?.then_some(after))
     }
 
-    /// Puts a new file in the place of segments; `false` if the log does not have them any more.
+    /// Replaces the `old` segments with the compacted file. Returns `false` if they are no longer in the log.
     fn replace(
         &self,
         old: &[View],
@@ -268,8 +270,8 @@ impl Log {
         let Output { file, path, stats, mut index, base_offset, .. } = output;
         index.close(&stats, base_offset);
         let index = Arc::new(index);
-        // readers use the new file at once: this segment has it open, whatever its name is
-        let segment = Segment::in_place_of_others(&self.pool, &self.dir, self.owner, base_offset, file);
+        // Reads can use the new file before it is renamed, because the segment holds it open.
+        let segment = Segment::from_compaction(&self.pool, &self.dir, self.owner, base_offset, file);
         let first = {
             let mut guard = self.state();
             let state = &mut *guard;
@@ -294,7 +296,7 @@ impl Log {
         };
         self.replace_files(old, &segment, &path)?;
         if segment.is_gone() {
-            // retention removed it meanwhile, perhaps before the new file had its name
+            // Retention deleted the segment concurrently, possibly before the rename.
             for path in segment.files() {
                 remove_file(&**self.pool.disk(), &path)?;
             }
@@ -312,8 +314,8 @@ impl Log {
         Ok(true)
     }
 
-    /// Gives the new file its name, and removes the files that it replaces. Each step is durable before the next one: index files that
-    /// do not fit their segment would look like damage.
+    /// Renames the new file into place and deletes the files it replaces. Each step is synced before the next, because
+    /// indexes that do not match their segment would look like corruption.
     fn replace_files(&self, old: &[View], segment: &Segment, new: &Path) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let sync = || disk.sync_dir(&self.dir).map_err(LogStoreError::io("sync", &*self.dir));
@@ -327,7 +329,7 @@ impl Log {
         if old.len() > 1 {
             sync()?;
         }
-        segment.has_its_name();
+        segment.mark_renamed();
         Ok(())
     }
 }
@@ -350,18 +352,19 @@ impl From<LogStoreError> for BatchFailure {
     }
 }
 
-/// Calls `take` for the batches of a segment until it returns `false`, which is then the result. `None`: `may_go_on` said no.
+/// Calls `take` on each batch of a segment. Returns `Some(false)` if `take` stopped early, or `None` if `should_continue`
+/// aborted.
 fn each_batch(
     view: &View,
-    may_go_on: &mut dyn FnMut(usize) -> bool,
+    should_continue: &mut dyn FnMut(usize) -> bool,
     mut take: impl FnMut(&RecordBatch, &BatchHeader) -> Result<bool, BatchFailure>,
 ) -> Result<Option<bool>, LogStoreError> {
     let open = view.segment.handle()?;
     let mut walk = HeaderWalk::new(view.segment.path(), &open, 0, 0, view.stats.bytes)
         .expecting(view.segment.base_offset())
-        .reading(READ);
+        .reading(READ_CHUNK_BYTES);
     while let Some(found) = walk.next_waiting()? {
-        if !may_go_on(found.header.size()) {
+        if !should_continue(found.header.size()) {
             return Ok(None);
         }
         let body = walk.body(&found)?;
@@ -376,7 +379,7 @@ fn each_batch(
     Ok(Some(true))
 }
 
-/// The new file.
+/// Writer for the compacted segment file.
 struct Output<'a> {
     log: &'a Log,
     path: PathBuf,
@@ -408,26 +411,27 @@ impl<'a> Output<'a> {
         })
     }
 
-    /// Takes what stays of segments; `false` if the compaction has to end.
+    /// Copies the retained records of `group`. Returns `false` if aborted.
     fn fill(
         &mut self,
         group: &[View],
         filter: &mut Filter<'_>,
-        may_go_on: &mut dyn FnMut(usize) -> bool,
+        should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<bool, LogStoreError> {
         for view in group {
             let appended_ms = view.stats.last_append_ms;
-            let goes_on = each_batch(view, may_go_on, |batch, header| {
+            let completed = each_batch(view, should_continue, |batch, header| {
                 match filter.apply(batch)? {
-                    Left::All => self.put(batch, appended_ms)?,
-                    Left::Some(left) => self.put(&left, appended_ms)?,
-                    Left::Nothing => self.leave_out(header, appended_ms)?,
+                    Retained::All => self.put(batch, appended_ms)?,
+                    Retained::Some(left) => self.put(&left, appended_ms)?,
+                    Retained::Nothing => self.add_to_gap(header, appended_ms)?,
                 }
                 Ok(true)
             })?;
-            // if a crash leaves the next segment's old file, the new one is cut here
+            // End the gap at the segment boundary: if the next old segment survives a crash, recovery truncates the new
+            // file here.
             self.end_gap(appended_ms)?;
-            if goes_on.is_none() {
+            if completed.is_none() {
                 return Ok(false);
             }
         }
@@ -439,8 +443,8 @@ impl<'a> Output<'a> {
         self.add(batch, appended_ms)
     }
 
-    /// Notes that nothing is left of a batch.
-    fn leave_out(&mut self, header: &BatchHeader, appended_ms: i64) -> Result<(), LogStoreError> {
+    /// Adds a fully removed batch to the current gap.
+    fn add_to_gap(&mut self, header: &BatchHeader, appended_ms: i64) -> Result<(), LogStoreError> {
         let gap = Gap::of(header);
         let both = match self.gap {
             Some(before) => before.and(gap),
@@ -466,10 +470,10 @@ impl<'a> Output<'a> {
         index.add(stats, self.base_offset, &batch.head, &header, self.interval, appended_ms);
         self.buffer.extend_from_slice(&batch.head);
         self.buffer.extend_from_slice(&batch.records);
-        if self.buffer.len() >= WRITTEN { self.write() } else { Ok(()) }
+        if self.buffer.len() >= WRITE_CHUNK_BYTES { self.write() } else { Ok(()) }
     }
 
-    /// Writes what is in the buffer, also to the disk: the sync at the end then has little to do.
+    /// Writes the buffer and forces write-back, so the final sync has little to do.
     fn write(&mut self) -> Result<(), LogStoreError> {
         let start = self.stats.bytes - self.buffer.len() as u64;
         let write = || {
@@ -481,10 +485,10 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Removes the file. If that fails, the next start does it.
+    /// Deletes the temporary file. If that fails, the next startup deletes it.
     fn discard(&self) {
         if let Err(error) = remove_file(&**self.log.pool.disk(), &self.path) {
-            tracing::debug!(%error, "a file of a compaction that ended early is left");
+            tracing::debug!(%error, "failed to delete the temporary file of an aborted compaction");
         }
     }
 }

@@ -7,33 +7,28 @@ use crate::{BatchHeader, LogId, RecordBatch};
 /// An entry of the Raft log.
 #[derive(Clone, Debug)]
 pub enum Entry {
-    /// No records: blank, membership or trim.
+    /// An entry without records: a no-op, a membership change or a log trim.
     Control {
-        /// Which entry.
         log_id: LogId,
         /// The entry's bytes; this crate does not interpret them.
         payload: Bytes,
     },
     /// One record batch.
     Batch {
-        /// Which entry.
         log_id: LogId,
         /// The batch; `append` writes base offset and leader epoch into it.
         batch: RecordBatch,
     },
-    /// One record batch of another replica's log.
+    /// A record batch replicated from another replica's log.
     Copy {
-        /// Which entry.
         log_id: LogId,
-        /// The batch.
         batch: RecordBatch,
-        /// When it was appended there. A replica that is copied must not keep its records for another retention period.
+        /// Append time on the source replica, preserved so that replication does not restart the retention period.
         appended_ms: i64,
     },
 }
 
 impl Entry {
-    /// Which entry it is.
     pub fn log_id(&self) -> LogId {
         match self {
             Self::Control { log_id, .. } | Self::Batch { log_id, .. } | Self::Copy { log_id, .. } => *log_id,
@@ -44,9 +39,8 @@ impl Entry {
 /// An entry without its records, as the state machine needs it for applying.
 #[derive(Clone, Debug)]
 pub enum EntryHead {
-    /// No records: blank, membership or trim.
+    /// An entry without records: a no-op, a membership change or a log trim.
     Control {
-        /// Which entry.
         log_id: LogId,
         /// The log's end offset when the entry was appended.
         offset: i64,
@@ -55,9 +49,8 @@ pub enum EntryHead {
     },
     /// One record batch.
     Batch {
-        /// Which entry.
         log_id: LogId,
-        /// Its header, with the offsets and the epoch that `append` gave it.
+        /// The batch header, with the offsets and leader epoch assigned by `append`.
         header: BatchHeader,
     },
 }

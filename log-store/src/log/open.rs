@@ -1,13 +1,12 @@
-//! Opening a [`Log`]: first finds and checks everything that the log's state promises, and only then cuts or removes
-//! anything.
+//! Opens a `Log`. All data that the durable state refers to is located and verified before anything is truncated or
+//! deleted.
 //!
 //! ```text
-//!   the .raft summary covers it, and it was not written since the checkpoint   the summary is trusted
+//!   the .raft summary covers the range, which predates the checkpoint          the summary is trusted
 //!   after the summary, before the checkpoint's end                             headers are read
 //!   from the checkpoint's end on                                               headers and CRC of every batch are checked
 //! ```
-//! A summary that covers bytes written since the checkpoint is not trusted, because these bytes may have been cut and
-//! written again. It is removed, so that a later start does not use it when it seems to fit.
+//! A summary that covers bytes written since the checkpoint is not trusted, because these bytes may have been truncated and rewritten. It is removed, so that a later startup cannot mistake it for a valid one.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -23,53 +22,52 @@ use crate::{
     unclaimed::set_segment_aside,
 };
 
-/// Bytes read at a time where whole batches are checked.
-const CHECK_PIECE: usize = 1 << 20;
-/// Bytes to read at a time where only headers are read.
-const WALK_PIECE: usize = 64 << 10;
+/// Read size when verifying whole batches.
+const VERIFY_CHUNK_BYTES: usize = 1 << 20;
+/// Read size when scanning only headers.
+const HEADER_SCAN_CHUNK_BYTES: usize = 64 << 10;
 
-/// Why a file is refused that may be a different one with the same name.
-const OTHER_BATCHES: &str =
-    "its batches are not those that its .raft file tells of: one of the two belongs elsewhere";
+/// Error reason for a segment file that may have been replaced by another of the same name.
+const BATCH_MISMATCH: &str =
+    "its batches do not match its .raft file: one of the two files belongs elsewhere";
 
-/// How far a segment must reach.
+/// The expected extent of a segment.
 #[derive(Clone, Copy)]
 struct Target {
-    /// Offset after its last record.
+    /// The expected end offset (exclusive).
     end_offset: i64,
-    /// Its exact size, where that is promised: only for the last segment.
+    /// The expected size in bytes; known only for the last segment.
     bytes: Option<u64>,
     /// From this position on, whole batches are checked.
     unchecked: u64,
 }
 
-/// A segment that matches what was promised.
+/// A segment that has been verified against the durable state.
 struct Opened {
     slot: Slot,
-    /// Bytes of its file.
+    /// File length in bytes.
     len: u64,
-    /// Its index files may be wrong.
-    doubtful: bool,
+    /// The index files may be stale and must be discarded.
+    stale_indexes: bool,
 }
 
 /// A log whose files were checked, but not changed yet.
-struct Promised {
+struct VerifiedLog {
     log: Log,
-    /// All files in its directory.
+    /// All file names in the partition directory.
     names: Vec<String>,
-    /// Base offsets of the segments that are promised.
+    /// Base offsets of the segments that belong to the log.
     kept: Vec<i64>,
     opened: Vec<Opened>,
 }
 
 impl Log {
-    /// Opens a log at the end that `state` promises: cuts bytes after it, removes segments without a surviving entry, and
-    /// reads the headers after the last indexed byte. Batches at or above `unchecked` are checked with their CRC. That is
-    /// the lowest end that the log had since the checkpoint from which recovery started; `None` checks the whole active
-    /// segment.
+    /// Opens a log at the durable end recorded in `state`: truncates later bytes, deletes segments with no surviving
+    /// entry, and scans the headers that are not indexed. Batches at or after `unchecked`, the lowest log end since the
+    /// checkpoint that recovery started from, are CRC-checked; `None` checks the whole active segment.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`] where promised data is missing or damaged (then nothing was cut); the system's.
+    /// `LogStoreError::Corrupt` if durable data is missing or corrupt (nothing is truncated in that case); I/O errors.
     pub fn open(
         pool: &Arc<SegmentPool>,
         dir: &Path,
@@ -78,7 +76,8 @@ impl Log {
         config: LogConfig,
         now_ms: i64,
     ) -> Result<Arc<Self>, LogStoreError> {
-        let Promised { log, names, kept, opened } = Self::find(pool, dir, state, unchecked, config, now_ms)?;
+        let VerifiedLog { log, names, kept, opened } =
+            Self::find(pool, dir, state, unchecked, config, now_ms)?;
         log.clean(&names, &kept, &opened)?;
         {
             let mut inner = log.state();
@@ -97,7 +96,7 @@ impl Log {
         Ok(Arc::new(log))
     }
 
-    /// Makes all checks of [`Log::open`], and changes nothing.
+    /// Runs all checks of `Log::open` without changing anything.
     ///
     /// # Errors
     /// As [`Log::open`].
@@ -112,7 +111,7 @@ impl Log {
         Self::find(pool, dir, state, unchecked, config, now_ms).map(|_| ())
     }
 
-    /// Finds the segments that contain what the state promises.
+    /// Locates and verifies the segments that `state` refers to.
     fn find(
         pool: &Arc<SegmentPool>,
         dir: &Path,
@@ -120,7 +119,7 @@ impl Log {
         unchecked: Option<&LogEnd>,
         config: LogConfig,
         now_ms: i64,
-    ) -> Result<Promised, LogStoreError> {
+    ) -> Result<VerifiedLog, LogStoreError> {
         let log = Self::unopened(pool, dir, state, config);
         let names: Vec<String> = match pool.disk().list(dir) {
             Ok(entries) => entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect(),
@@ -133,7 +132,7 @@ impl Log {
             .filter_map(|(base, extension)| (extension == "log").then_some(base))
             .collect();
         bases.sort_unstable();
-        let kept = log.promised_segments(state, &bases)?;
+        let kept = log.required_segments(state, &bases)?;
         let unchecked = unchecked.map_or((state.end.segment, 0), |end| (end.segment, end.position));
         let mut opened = Vec::with_capacity(kept.len());
         for (number, base) in kept.iter().enumerate() {
@@ -150,11 +149,11 @@ impl Log {
             opened.push(log.open_segment(state, *base, target, now_ms)?);
         }
         log.number(state, &mut opened)?;
-        Ok(Promised { log, names, kept, opened })
+        Ok(VerifiedLog { log, names, kept, opened })
     }
 
-    /// The segments that hold batches above the floor.
-    fn promised_segments(&self, state: &GroupState, bases: &[i64]) -> Result<Vec<i64>, LogStoreError> {
+    /// The segments that hold batches above the purge floor.
+    fn required_segments(&self, state: &GroupState, bases: &[i64]) -> Result<Vec<i64>, LogStoreError> {
         let floor = state.floor.map_or(0, |(_, offset)| offset);
         if state.end.next_offset <= floor {
             return Ok(Vec::new());
@@ -170,7 +169,7 @@ impl Log {
         Ok(bases[first..behind].to_vec())
     }
 
-    /// Finds out what a segment contains, up to the promised end.
+    /// Loads and verifies a segment up to its expected end.
     fn open_segment(
         &self,
         state: &GroupState,
@@ -182,8 +181,8 @@ impl Log {
         let open = segment.handle()?;
         let path = segment.path();
         let len = open.file.len().map_err(LogStoreError::io("measure", &path))?;
-        if let Some(promised) = target.bytes.filter(|promised| len < *promised) {
-            return Err(LogStoreError::cut_short(&path, len, promised));
+        if let Some(required) = target.bytes.filter(|required| len < *required) {
+            return Err(LogStoreError::cut_short(&path, len, required));
         }
         let raft = segment.read_raft_file()?;
         let interval = self.state().interval();
@@ -194,7 +193,7 @@ impl Log {
         };
         let trusted = planted!(self.pool.mutation(), SummaryTrusted);
         let summary = raft.summary.filter(|summary| trusted || fits(&summary.stats));
-        let mut doubtful = raft.summary.is_some() && summary.is_none();
+        let mut stale_indexes = raft.summary.is_some() && summary.is_none();
         let mut stats = SegmentStats::empty(base_offset);
         let mut index = SegmentIndex::default();
         if let Some(summary) = summary {
@@ -206,11 +205,11 @@ impl Log {
             {
                 let first = raft.head.map(|head| head.first);
                 let slot = Slot { segment, stats: summary.stats, first, anchor: (0, 0), index: None };
-                return Ok(Opened { slot, len, doubtful: false });
+                return Ok(Opened { slot, len, stale_indexes: false });
             }
             match segment.read_index(&raft)? {
                 Some(known) => (stats, index) = (summary.stats, known),
-                None => doubtful = true,
+                None => stale_indexes = true,
             }
         }
         if stats.batches > 0 {
@@ -220,13 +219,13 @@ impl Log {
         let below = target.unchecked.max(stats.bytes).min(end);
         let mut walk = HeaderWalk::new(path.clone(), &open, stats.bytes, stats.batches, end)
             .expecting(stats.end_offset)
-            .reading(if stats.bytes < below { WALK_PIECE } else { CHECK_PIECE });
+            .reading(if stats.bytes < below { HEADER_SCAN_CHUNK_BYTES } else { VERIFY_CHUNK_BYTES });
         while stats.end_offset < target.end_offset {
             let Some(found) = walk.next_waiting()? else { break };
             if found.position >= target.unchecked {
                 walk.body(&found)?;
             } else if found.position + found.header.size() as u64 >= target.unchecked {
-                walk = walk.reading(CHECK_PIECE);
+                walk = walk.reading(VERIFY_CHUNK_BYTES);
             }
             let expected = leader_epochs::epoch_of(&state.terms, found.header.base_offset);
             if expected.is_some_and(|epoch| epoch != found.header.partition_leader_epoch) {
@@ -234,14 +233,14 @@ impl Log {
                     path,
                     position: found.position,
                     reason: format!(
-                        "a batch of epoch {}, expected was {expected:?}",
+                        "a batch of epoch {}, expected {expected:?}",
                         found.header.partition_leader_epoch
                     ),
                 });
             }
             index.add(&mut stats, base_offset, &found.head, &found.header, interval, now_ms);
         }
-        // the statistics from when the segment was sealed, unless it was written again since
+        // Compare with the statistics recorded at sealing, unless the segment has been rewritten since.
         let sealed = raft.summary.filter(|summary| {
             summary.sealed && target.bytes.is_none() && summary.stats.bytes <= target.unchecked
         });
@@ -249,12 +248,12 @@ impl Log {
         if target.bytes.is_none() {
             index.close(&stats, base_offset);
         }
-        let first = raft.head.map(|head| head.first).filter(|_| !doubtful);
+        let first = raft.head.map(|head| head.first).filter(|_| !stale_indexes);
         let slot = Slot { segment, stats, first, anchor: (0, 0), index: Some(Arc::new(index)) };
-        Ok(Opened { slot, len, doubtful })
+        Ok(Opened { slot, len, stale_indexes })
     }
 
-    /// Checks that the batches that were found are the promised ones.
+    /// Checks that the scanned batches end at `target` and match the sealed statistics.
     fn check_end(
         &self,
         path: &Path,
@@ -280,13 +279,13 @@ impl Log {
             )));
         }
         match sealed {
-            Some(sealed) if sealed.content() != found.content() => Err(damaged(OTHER_BATCHES.to_owned())),
+            Some(sealed) if sealed.content() != found.content() => Err(damaged(BATCH_MISMATCH.to_owned())),
             _ => Ok(()),
         }
     }
 
-    /// Computes the Raft index of each segment's first batch, starting at the floor. Batches and control entries together
-    /// must fill the range from the floor to the last entry.
+    /// Computes the Raft index of each segment's first batch, starting at the purge floor. Batches and control entries
+    /// together must fill the range from the floor to the last entry.
     fn number(&self, state: &GroupState, opened: &mut [Opened]) -> Result<(), LogStoreError> {
         let Some(last) = state.end.last.filter(|_| !opened.is_empty()) else { return Ok(()) };
         let (first_index, floor_offset) = match state.floor {
@@ -295,7 +294,7 @@ impl Log {
         };
         let mut controls = state.controls.iter().map(|control| control.log_id.index).peekable();
         let mut next = first_index;
-        let mut pass_controls = |next: &mut u64| {
+        let mut skip_controls = |next: &mut u64| {
             while controls.next_if(|index| *index <= *next).is_some() {
                 *next += 1;
             }
@@ -305,12 +304,12 @@ impl Log {
         for opened in opened.iter_mut() {
             let slot = &mut opened.slot;
             let below = self.batches_below(slot, floor_offset)?;
-            pass_controls(&mut next);
+            skip_controls(&mut next);
             slot.anchor = (below, next);
             let mine = u64::from(slot.stats.batches - below);
             batches += mine;
             for _ in 0..mine {
-                pass_controls(&mut next);
+                skip_controls(&mut next);
                 next += 1;
             }
             if below == 0 && mine > 0 {
@@ -318,14 +317,14 @@ impl Log {
                 slot.first = Some(LogId { term, index: slot.anchor.1 });
             }
         }
-        let promised = last.index + 1 - first_index;
-        if batches + control_entries != promised {
+        let required = last.index + 1 - first_index;
+        if batches + control_entries != required {
             let slot = &opened[0].slot;
             return Err(LogStoreError::Corrupt {
                 path: slot.segment.path(),
                 position: 0,
                 reason: format!(
-                    "{batches} batches and {control_entries} control entries are not the {promised} entries up to {last:?}"
+                    "{batches} batches and {control_entries} control entries do not add up to the {required} entries up to {last:?}"
                 ),
             });
         }
@@ -337,17 +336,17 @@ impl Log {
         row.map_or(0, |row| row.term)
     }
 
-    /// How many batches of a segment are below the floor.
+    /// How many batches of a segment are below the purge floor.
     fn batches_below(&self, slot: &Slot, floor_offset: i64) -> Result<u32, LogStoreError> {
         if floor_offset <= slot.base_offset() {
             return Ok(0);
         }
         let open = slot.segment.handle()?;
-        let mut walk =
-            HeaderWalk::new(slot.segment.path(), &open, 0, 0, slot.stats.bytes).reading(WALK_PIECE);
+        let mut walk = HeaderWalk::new(slot.segment.path(), &open, 0, 0, slot.stats.bytes)
+            .reading(HEADER_SCAN_CHUNK_BYTES);
         while let Some(found) = walk.next_waiting()? {
             if found.header.last_offset() >= floor_offset {
-                // entries of a batch that stands for many have one offset each, see `BatchHeader::entry`
+                // In a batch merged by compaction, each entry takes one offset; see `BatchHeader::entry`.
                 let within = u32::try_from(floor_offset - found.header.base_offset).unwrap_or(0);
                 return Ok(found.ordinal + within.min(found.header.entries() - 1));
             }
@@ -355,16 +354,16 @@ impl Log {
         Ok(slot.stats.batches)
     }
 
-    /// Whether a segment that the log does not need may have records that no other file has: it is neither purged nor marked as this
-    /// replica's, or it is beyond the log's `end`, as when a backup was restored over newer files. Only one that begins right at the end,
-    /// and has no summary, is taken for an unacknowledged roll.
+    /// Whether a segment outside the log may hold the only copy of some records. That is the case if it is neither
+    /// purged nor marked as this replica's, or if it lies past the log's `end` (e.g. after a backup was restored over
+    /// newer files). A segment that starts exactly at `end` and has no summary is treated as an unacknowledged roll.
     fn is_unknown(&self, base: i64, end: i64) -> Result<bool, LogStoreError> {
         let segment = self.segment(base);
         let is_purged = self.purged().is_some_and(|(_, offset)| base < offset);
         match segment.read_raft_file() {
             Ok(raft) if base > end || base == end && raft.summary.is_some() => {}
             Ok(raft) if is_purged || raft.head.is_some() => return Ok(false),
-            Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Refused(_)) => {}
+            Ok(_) | Err(LogStoreError::Corrupt { .. } | LogStoreError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
         // after a power cut, an unacknowledged segment may have only zeros
@@ -374,12 +373,12 @@ impl Log {
         Ok(head.iter().any(|byte| *byte != 0))
     }
 
-    /// Removes files that were never promised, and sets unknown segments aside.
+    /// Deletes files that are not part of the durable log, and moves unknown segments aside.
     fn clean(&self, names: &[String], kept: &[i64], opened: &[Opened]) -> Result<(), LogStoreError> {
         let disk = &**self.pool.disk();
         let purged = self.purged().map(|(_, offset)| offset);
         let end = self.next_offset();
-        // first, because this reads `.raft` files
+        // Must run before the deletions below, because `is_unknown` reads `.raft` files.
         for name in names {
             if let Some((base, "log")) = parse_name(name)
                 && kept.binary_search(&base).is_err()
@@ -389,19 +388,19 @@ impl Log {
             }
         }
         for name in names {
-            let needless = match parse_name(name) {
-                // only this file has the producers' state of purged batches
+            let obsolete = match parse_name(name) {
+                // This snapshot is the only source of producer state for purged batches.
                 Some((base, "snapshot")) if Some(base) == purged => false,
                 Some((base, _)) => kept.binary_search(&base).is_err(),
                 None => name.strip_suffix(".tmp").is_some_and(is_partition_file),
             };
-            if needless {
+            if obsolete {
                 remove_file(disk, &self.dir.join(name))?;
             }
         }
         for opened in opened {
             let segment: &Segment = &opened.slot.segment;
-            if opened.doubtful {
+            if opened.stale_indexes {
                 segment.discard_indexes()?;
             }
             if opened.len > opened.slot.stats.bytes {
@@ -412,9 +411,9 @@ impl Log {
     }
 }
 
-/// Checks that the file has the batches that its summary describes, because it may be a different file with the same name.
-/// Checking the headers after the last index entry is enough: in another file hardly any of them would be at the right
-/// place.
+/// Checks that the file has the batches that its summary describes, because it may be a different file with the same
+/// name. Checking the headers after the last index entry is enough: in another file hardly any of them would be at the
+/// right position.
 fn check_last_batches(
     path: &Path,
     open: &OpenSegment,
@@ -423,7 +422,8 @@ fn check_last_batches(
     base_offset: i64,
 ) -> Result<(), LogStoreError> {
     let (position, ordinal) = index.offsets.last().map_or((0, 0), |it| (u64::from(it.position), it.ordinal));
-    let mut walk = HeaderWalk::new(path.to_owned(), open, position, ordinal, stats.bytes).reading(WALK_PIECE);
+    let mut walk = HeaderWalk::new(path.to_owned(), open, position, ordinal, stats.bytes)
+        .reading(HEADER_SCAN_CHUNK_BYTES);
     if position == 0 {
         walk = walk.expecting(base_offset);
     }
@@ -438,6 +438,6 @@ fn check_last_batches(
         {
             Ok(())
         }
-        _ => Err(walk.damaged(OTHER_BATCHES)),
+        _ => Err(walk.damaged(BATCH_MISMATCH)),
     }
 }

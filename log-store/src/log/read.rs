@@ -1,8 +1,9 @@
 //! Reading a [`Log`]: by offset for consumers, by Raft index for replication and apply, by time for ListOffsets.
 //!
-//! A consumer's read is a range of bytes of one segment, found without reading all of its batches. It begins where an
-//! earlier read ended, or where the index and a few headers lead. It ends at the upper bound, whose place is known from the
-//! tail, or at an entry of the index. Bytes in the page cache are returned from the map, the others as a range of the file.
+//! A fetch resolves to a byte range of a segment without reading every batch. The start comes from the cached end of an
+//! earlier read, or from the index and a short header scan. The end is the upper bound, whose position is known from
+//! the in-memory tail, or an index entry. Data in the page cache is returned from the memory map, other data as a file
+//! range.
 
 use std::{ops::Range, sync::Arc};
 
@@ -18,42 +19,42 @@ use crate::{
     disk::Waiting,
     partition_files::is_missing,
     segment::{
-        Found, HeaderWalk, OpenSegment, Segment, SegmentIndex, WalkError, raft_file::SegmentStats, relative,
+        HeaderWalk, OpenSegment, ScannedBatch, Segment, SegmentIndex, WalkError, raft_file::SegmentStats,
+        relative,
     },
 };
 
-/// Bytes before the written end of a segment that are returned from its map, on a thread that must not wait: the part that
-/// a consumer at the tail reads. Older bytes are sent from the file. A larger value is no gain, because `sendfile` passes
-/// pages on, while a map has to be faulted in and copied. It would also treat nearly all of a topic with many small
-/// partitions as tail, even what was just read from the disk: with 16 MiB, each byte read cold or hot from 64 partitions of
-/// 11 MB cost half as much CPU again.
+/// Non-blocking reads within this many bytes of a segment's written end are served from the memory map; older data goes
+/// through `sendfile`. A larger value does not help: `sendfile` avoids a copy, whereas mapped pages must be faulted in
+/// and copied. It would also treat almost all data of small partitions as tail, even data just read from disk. With 16
+/// MiB, cold and hot reads of 64 partitions of 11 MB each cost 50% more CPU per byte.
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// Retention may remove a segment while it is being read. The read is then repeated once with the segments that are left.
-fn again_if_gone<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
+fn retry_if_deleted<T>(read: impl Fn() -> Result<T, LogStoreError>) -> Result<T, LogStoreError> {
     match read() {
         Err(error) if is_missing(&error) => read(),
         done => done,
     }
 }
 
-/// A copy of what the log knows about a segment, so that a reader can use it without the log's lock.
+/// A snapshot of a segment's metadata, usable without holding the log's lock.
 pub(super) struct View {
     pub(super) segment: Arc<Segment>,
     pub(super) stats: SegmentStats,
     first: Option<LogId>,
     index: Option<Arc<SegmentIndex>>,
     pub(super) interval: u64,
-    /// Bytes of it that are already in its file.
+    /// Bytes already written to the segment file.
     written: u64,
 }
 
-/// Where a search in a segment begins.
+/// The target of a search within a segment.
 #[derive(Clone, Copy, Debug)]
-enum Goal {
+enum SeekTarget {
     /// The batch that holds an offset, or the next one.
     Offset(i64),
-    /// The batch of that number.
+    /// The batch with this ordinal in the segment.
     Ordinal(u32),
     /// The last batch boundary at or before a position.
     Position(u64),
@@ -67,8 +68,8 @@ impl View {
         }
     }
 
-    /// The index of the segment, whose open file is `open`. If the index has to be read or made first, a caller that may
-    /// not wait gets [`WalkError::WouldWait`].
+    /// The index of the segment, whose open file is `open`. If the index has to be loaded or rebuilt first, a
+    /// non-blocking caller gets [`WalkError::WouldWait`].
     fn index_for(&self, open: &OpenSegment, waiting: Waiting) -> Result<Arc<SegmentIndex>, WalkError> {
         match (waiting, &self.index) {
             (Waiting::Never, None) => open.index_in_memory(&self.stats).ok_or(WalkError::WouldWait),
@@ -76,20 +77,20 @@ impl View {
         }
     }
 
-    /// Starts a walk at the last indexed batch before the goal.
+    /// Starts a header scan at the last indexed batch before `goal`.
     fn walk<'a>(
         &self,
         index: &SegmentIndex,
         open: &'a OpenSegment,
-        goal: Goal,
+        goal: SeekTarget,
         waiting: Waiting,
     ) -> HeaderWalk<'a> {
         let offsets = &index.offsets;
         let base_offset = self.segment.base_offset();
         let mut from = match goal {
-            Goal::Offset(offset) => offsets.floor_by_offset(relative(offset, base_offset)),
-            Goal::Ordinal(ordinal) => offsets.floor_by_ordinal(ordinal),
-            Goal::Position(position) => offsets.floor_by_position(position),
+            SeekTarget::Offset(offset) => offsets.floor_by_offset(relative(offset, base_offset)),
+            SeekTarget::Ordinal(ordinal) => offsets.floor_by_ordinal(ordinal),
+            SeekTarget::Position(position) => offsets.floor_by_position(position),
         };
         // index entries for bytes that are not yet in the file cannot be used
         if from.is_some_and(|entry| u64::from(entry.position) >= self.written) {
@@ -102,7 +103,7 @@ impl View {
     }
 
     /// Finds the batch boundary that the goal describes; the end of the written bytes if the goal is beyond them.
-    fn seek(&self, open: &OpenSegment, goal: Goal, waiting: Waiting) -> Result<Sought, WalkError> {
+    fn seek(&self, open: &OpenSegment, goal: SeekTarget, waiting: Waiting) -> Result<SeekResult, WalkError> {
         let index = self.index_for(open, waiting)?;
         let mut walk = self.walk(&index, open, goal, waiting);
         let mut next_offset = None;
@@ -110,27 +111,27 @@ impl View {
             let at = (walk.position(), next_offset);
             let Some(found) = walk.next()? else {
                 let (position, next_offset) = at;
-                return Ok(Sought { position, offset: next_offset, found: None });
+                return Ok(SeekResult { position, offset: next_offset, found: None });
             };
             let reached = match goal {
-                Goal::Offset(offset) => found.header.last_offset() >= offset,
-                Goal::Ordinal(ordinal) => found.ordinal + (found.header.entries() - 1) >= ordinal,
-                Goal::Position(position) => found.position + found.header.size() as u64 > position,
+                SeekTarget::Offset(offset) => found.header.last_offset() >= offset,
+                SeekTarget::Ordinal(ordinal) => found.ordinal + (found.header.entries() - 1) >= ordinal,
+                SeekTarget::Position(position) => found.position + found.header.size() as u64 > position,
             };
             if reached {
                 let (position, offset) = (found.position, Some(found.header.base_offset));
-                return Ok(Sought { position, offset, found: Some(found) });
+                return Ok(SeekResult { position, offset, found: Some(found) });
             }
             next_offset = Some(found.header.next_offset());
         }
     }
 }
 
-struct Sought {
+struct SeekResult {
     position: u64,
-    /// The offset at that position, if a header there was read.
+    /// The offset at `position`, if a header was read there.
     offset: Option<i64>,
-    found: Option<Found>,
+    found: Option<ScannedBatch>,
 }
 
 impl State {
@@ -156,8 +157,8 @@ impl State {
         }
     }
 
-    /// The place of a batch boundary, if it is known without reading a file.
-    fn known_place(&self, offset: i64, slot: &Slot) -> Option<u64> {
+    /// The file position of the batch that contains `offset`, if known without I/O.
+    fn known_position(&self, offset: i64, slot: &Slot) -> Option<u64> {
         if offset >= slot.stats.end_offset {
             return Some(slot.stats.bytes);
         }
@@ -197,7 +198,7 @@ impl State {
         index
     }
 
-    /// The segment with the first batch at or above an index, and the batch's number in it; `None` if there is none.
+    /// Finds the first batch at or after Raft index `index`. Returns its segment and its ordinal there.
     fn slot_from(&self, index: u64) -> Option<(&Slot, u32)> {
         let filled = self.segments.iter().filter(|slot| slot.anchor.0 < slot.stats.batches);
         let mut found = None;
@@ -217,7 +218,7 @@ impl State {
     }
 }
 
-/// The batches of one segment from an index on, and the control entries between them.
+/// Consecutive Raft entries to read from one segment, with the control entries between its batches.
 struct IndexRun {
     view: View,
     ordinal: u32,
@@ -226,8 +227,8 @@ struct IndexRun {
     end: u64,
 }
 
-/// What is at an index.
-enum At {
+/// The result of looking up a Raft index.
+enum EntryLookup {
     Control(ControlEntry),
     Tail(LogId, RecordBatch),
     TailHead(LogId, BatchHeader),
@@ -236,7 +237,7 @@ enum At {
 }
 
 impl Log {
-    /// The first batch at or above an index.
+    /// The first batch at or after Raft index `index`.
     pub(super) fn first_batch_from(
         &self,
         state: &State,
@@ -266,12 +267,12 @@ impl Log {
         }
         let view = state.view(slot);
         let open = view.segment.handle()?;
-        match view.seek(&open, Goal::Ordinal(ordinal), Waiting::ForDisk) {
-            Ok(Sought { found: Some(found), .. }) => {
+        match view.seek(&open, SeekTarget::Ordinal(ordinal), Waiting::ForDisk) {
+            Ok(SeekResult { found: Some(found), .. }) => {
                 let within = i64::from(ordinal.saturating_sub(found.ordinal));
                 Ok(Some(boundary(found.position, ordinal, found.header.base_offset + within)))
             }
-            Ok(Sought { position, .. }) => Err(missing(&view, position)),
+            Ok(SeekResult { position, .. }) => Err(missing(&view, position)),
             Err(WalkError::Failed(error)) => Err(error),
             Err(WalkError::WouldWait) => Err(missing(&view, 0)),
         }
@@ -284,8 +285,8 @@ impl Log {
         state.controls.range(..end).cloned().collect()
     }
 
-    /// How many bytes of batches come after an index. Within a segment whose batches are no longer in memory, it is estimated from their
-    /// number.
+    /// Total size of the batches after Raft index `index`. If the boundary is no longer in memory, its position within
+    /// the segment is estimated from the batch count.
     pub fn bytes_after(&self, index: u64) -> u64 {
         let state = self.state();
         let Some((slot, ordinal)) = state.slot_from(index + 1) else { return 0 };
@@ -301,10 +302,11 @@ impl Log {
         later + slot.stats.bytes - before
     }
 
-    /// The entries in a range of indexes, which the log must have. Returns at least one, and otherwise at most `max_bytes`.
+    /// Reads a range of Raft entries, which must be in the log. Returns at most `max_bytes`, but always at least one
+    /// entry.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`]; the system's.
+    /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -322,20 +324,20 @@ impl Log {
         let mut index = range.start;
         while index < range.end {
             match self.at(index, range.end, true) {
-                At::Control(ControlEntry { log_id, payload, .. }) => {
+                EntryLookup::Control(ControlEntry { log_id, payload, .. }) => {
                     index = log_id.index + 1;
                     if !push(Entry::Control { log_id, payload }, &mut entries) {
                         break;
                     }
                 }
-                At::Tail(log_id, batch) => {
+                EntryLookup::Tail(log_id, batch) => {
                     index = log_id.index + 1;
                     if !push(Entry::Batch { log_id, batch }, &mut entries) {
                         break;
                     }
                 }
-                At::File(run) => {
-                    let mut goes_on = true;
+                EntryLookup::File(run) => {
+                    let mut keep_going = true;
                     index = run.each(index, 64 << 10, |walk, at| {
                         let entry = match at {
                             FileEntry::Control(ControlEntry { log_id, payload, .. }) => {
@@ -352,14 +354,14 @@ impl Log {
                                 Entry::Batch { log_id, batch }
                             }
                         };
-                        goes_on = push(entry, &mut entries);
-                        Ok(goes_on)
+                        keep_going = push(entry, &mut entries);
+                        Ok(keep_going)
                     })?;
-                    if !goes_on {
+                    if !keep_going {
                         break;
                     }
                 }
-                At::TailHead(..) | At::Nothing => break,
+                EntryLookup::TailHead(..) | EntryLookup::Nothing => break,
             }
         }
         Ok(entries)
@@ -368,21 +370,21 @@ impl Log {
     /// [`Log::entries`] without the records.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`]; the system's.
+    /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn heads(&self, range: Range<u64>) -> Result<Vec<EntryHead>, LogStoreError> {
         let mut heads = Vec::with_capacity((range.end.saturating_sub(range.start)).min(1024) as usize);
         let mut index = range.start;
         while index < range.end {
             match self.at(index, range.end, false) {
-                At::Control(ControlEntry { log_id, offset, payload }) => {
+                EntryLookup::Control(ControlEntry { log_id, offset, payload }) => {
                     index = log_id.index + 1;
                     heads.push(EntryHead::Control { log_id, offset, payload });
                 }
-                At::TailHead(log_id, header) => {
+                EntryLookup::TailHead(log_id, header) => {
                     index = log_id.index + 1;
                     heads.push(EntryHead::Batch { log_id, header });
                 }
-                At::File(run) => {
+                EntryLookup::File(run) => {
                     index = run.each(index, 4 << 10, |_, at| {
                         heads.push(match at {
                             FileEntry::Control(ControlEntry { log_id, offset, payload }) => {
@@ -400,49 +402,52 @@ impl Log {
                         Ok(true)
                     })?;
                 }
-                At::Tail(..) | At::Nothing => break,
+                EntryLookup::Tail(..) | EntryLookup::Nothing => break,
             }
         }
         Ok(heads)
     }
 
     /// Finds the entry at `index`, or the next one if that index is unused; with `records`, batches are returned whole.
-    fn at(&self, index: u64, end: u64, records: bool) -> At {
+    fn at(&self, index: u64, end: u64, records: bool) -> EntryLookup {
         let state = self.state();
         if state.last.is_none_or(|last| last.index < index) {
-            return At::Nothing;
+            return EntryLookup::Nothing;
         }
         let control_at = state.controls.partition_point(|control| control.log_id.index < index);
         if let Some(control) = state.controls.get(control_at)
             && control.log_id.index == index
         {
-            return At::Control(control.clone());
+            return EntryLookup::Control(control.clone());
         }
         let tail_at = state.tail.partition_point(|batch| batch.log_id.index < index);
         if let Some(batch) = state.tail.get(tail_at)
             && batch.log_id.index == index
         {
             if !records {
-                return At::TailHead(batch.log_id, BatchHeader::decode(&batch.head));
+                return EntryLookup::TailHead(batch.log_id, BatchHeader::decode(&batch.head));
             }
             if let Some(records) = &batch.records {
-                return At::Tail(batch.log_id, RecordBatch { head: batch.head, records: records.clone() });
+                return EntryLookup::Tail(
+                    batch.log_id,
+                    RecordBatch { head: batch.head, records: records.clone() },
+                );
             }
         }
         let Some((slot, ordinal)) = state.slot_from(index) else {
             return state
                 .controls
                 .get(control_at)
-                .map_or(At::Nothing, |control| At::Control(control.clone()));
+                .map_or(EntryLookup::Nothing, |control| EntryLookup::Control(control.clone()));
         };
         let found = state.index_of(slot, ordinal);
         if let Some(control) = state.controls.get(control_at)
             && control.log_id.index < found.min(end)
         {
-            return At::Control(control.clone());
+            return EntryLookup::Control(control.clone());
         }
         if found >= end {
-            return At::Nothing;
+            return EntryLookup::Nothing;
         }
         if found > index {
             drop(state);
@@ -456,12 +461,12 @@ impl Log {
         };
         let end = end.min(behind).min(in_memory);
         if end <= index {
-            return At::Nothing;
+            return EntryLookup::Nothing;
         }
         let view = state.view(slot);
         let controls = state.controls.range(control_at..).take_while(|control| control.log_id.index < end);
         let controls = controls.cloned().collect();
-        At::File(IndexRun { view, ordinal, controls, end })
+        EntryLookup::File(IndexRun { view, ordinal, controls, end })
     }
 
     /// Reads whole batches, beginning with the one that contains `offset` (in a gap, the next one). Returns only batches
@@ -469,7 +474,7 @@ impl Log {
     /// if it is larger.
     ///
     /// # Errors
-    /// [`LogStoreError::OffsetOutOfRange`]; [`LogStoreError::Corrupt`]; the system's.
+    /// [`LogStoreError::OffsetOutOfRange`]; [`LogStoreError::Corrupt`]; I/O errors.
     pub fn read(
         &self,
         offset: i64,
@@ -478,7 +483,7 @@ impl Log {
         upper_bound: i64,
         waiting: Waiting,
     ) -> Result<LogRead, LogStoreError> {
-        again_if_gone(|| {
+        retry_if_deleted(|| {
             let mut read = LogRead::default();
             let mut offset = offset;
             loop {
@@ -494,7 +499,7 @@ impl Log {
                         return Ok(read);
                     }
                     Err(WalkError::Failed(_)) if read.bytes > 0 => {
-                        // the next read starts at the error and returns it
+                        // Return the data read so far; the next read will hit the error and report it.
                         read.is_cut_short = true;
                         return Ok(read);
                     }
@@ -525,20 +530,20 @@ impl Log {
         }
         let slot = &state.segments[state.slot_of(offset)];
         let base_offset = slot.base_offset();
-        let known_start = state.known_place(offset, slot);
-        let known_end = state.known_place(upper_bound, slot);
+        let known_start = state.known_position(offset, slot);
+        let known_end = state.known_position(upper_bound, slot);
         let view = state.view(slot);
         drop(state);
 
         let mut open = None;
         let start = match known_start {
             Some(position) => position,
-            None => view.seek(handle(&view, &mut open)?, Goal::Offset(offset), waiting)?.position,
+            None => view.seek(handle(&view, &mut open)?, SeekTarget::Offset(offset), waiting)?.position,
         };
         let end = match known_end {
             Some(position) => position,
-            // the batch that contains the bound does not end below it
-            None => view.seek(handle(&view, &mut open)?, Goal::Offset(upper_bound), waiting)?.position,
+            // Stop before the batch that contains `upper_bound`.
+            None => view.seek(handle(&view, &mut open)?, SeekTarget::Offset(upper_bound), waiting)?.position,
         };
         if end <= start {
             return Ok(None);
@@ -571,7 +576,8 @@ impl Log {
         Ok((whole && stop == view.stats.bytes && segment_end < upper_bound).then_some(segment_end))
     }
 
-    /// The last batch boundary at or below `limit`; the end of the first batch if that one has to be returned.
+    /// The last batch boundary at or below position `limit`. If no batch fits and `at_least_one` is set, the end of the
+    /// first batch.
     fn boundary_below(
         &self,
         view: &View,
@@ -611,8 +617,8 @@ impl Log {
             }
         }
         let handle = handle(view, open)?;
-        match view.seek(handle, Goal::Position(limit), waiting) {
-            Ok(Sought { position, offset, .. }) if position > start => return Ok((position, offset)),
+        match view.seek(handle, SeekTarget::Position(limit), waiting) {
+            Ok(SeekResult { position, offset, .. }) if position > start => return Ok((position, offset)),
             Ok(_) => {}
             // an index entry is a batch boundary, too, and needs no read from the disk
             Err(WalkError::WouldWait) => {
@@ -636,7 +642,7 @@ impl Log {
         }
     }
 
-    /// The bytes of a range of a segment: from its file as far as they are written, then from the tail.
+    /// Adds a byte range of a segment to `read`: the written part from the file, the rest from the in-memory tail.
     fn slices(
         &self,
         view: &View,
@@ -656,7 +662,7 @@ impl Log {
                 batch.segment == base_offset && batch.position >= start && batch.position < stop
             });
             for batch in unwritten {
-                // written meanwhile: then it is read from the file
+                // A batch that was written in the meantime is read from the file instead.
                 let Some(records) = &batch.records else { continue };
                 in_file = in_file.min(batch.position);
                 heads.extend_from_slice(&batch.head);
@@ -680,7 +686,7 @@ impl Log {
                 let bytes = handle.bytes(start, len).map_err(failed("map"))?;
                 read.slices.push(LogSlice::Bytes(bytes));
             } else {
-                // checked now, because an answer that is already being sent could not report it
+                // Check the length now: an error cannot be reported once the response is being sent.
                 if handle.file.len().map_err(failed("measure"))? < in_file {
                     return Err(missing(view, start));
                 }
@@ -699,13 +705,13 @@ impl Log {
     /// leader epoch). Reads files.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`]; the system's.
+    /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn offset_for_time(
         &self,
         timestamp: i64,
         upper_bound: i64,
     ) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
-        again_if_gone(|| self.find_time(timestamp, upper_bound))
+        retry_if_deleted(|| self.find_time(timestamp, upper_bound))
     }
 
     fn find_time(&self, timestamp: i64, upper_bound: i64) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
@@ -731,12 +737,12 @@ impl Log {
     /// The first record below `upper_bound` with the largest timestamp: (offset, timestamp, leader epoch). Reads files.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`]; the system's.
+    /// [`LogStoreError::Corrupt`]; I/O errors.
     pub fn offset_of_max_timestamp(
         &self,
         upper_bound: i64,
     ) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
-        again_if_gone(|| self.find_max_timestamp(upper_bound))
+        retry_if_deleted(|| self.find_max_timestamp(upper_bound))
     }
 
     fn find_max_timestamp(&self, upper_bound: i64) -> Result<Option<(i64, i64, i32)>, LogStoreError> {
@@ -768,14 +774,18 @@ impl Log {
         })
     }
 
-    /// Reads every byte of a closed segment and compares it with what was known when the segment was closed: the CRC of
-    /// each batch, contiguous offsets, and the checksum of all headers, which detects whole batches that are old or belong
-    /// elsewhere. From then on readers get an error for a damaged batch, and the other batches as before. `go_on` is called
-    /// with the size of each batch, and ends the check by returning `false`.
+    /// Verifies a whole closed segment: each batch's CRC, offset contiguity, and the checksum over all headers recorded
+    /// when it was closed, which detects stale or misplaced batches. Afterwards, reads of corrupt batches fail while
+    /// other batches remain readable. `should_continue` is called with each batch's size and aborts the check by returning
+    /// `false`.
     ///
     /// # Errors
-    /// [`LogStoreError::Corrupt`] with the place of the first damage; the system's.
-    pub fn scrub(&self, base_offset: i64, mut go_on: impl FnMut(usize) -> bool) -> Result<(), LogStoreError> {
+    /// [`LogStoreError::Corrupt`] with the position of the first corruption; I/O errors.
+    pub fn scrub(
+        &self,
+        base_offset: i64,
+        mut should_continue: impl FnMut(usize) -> bool,
+    ) -> Result<(), LogStoreError> {
         let (views, _) = self.views();
         let Some(view) = views.iter().find(|view| view.segment.base_offset() == base_offset) else {
             return Ok(());
@@ -789,21 +799,21 @@ impl Log {
             .reading(1 << 20);
         let mut headers = crc32fast::Hasher::new();
         let (mut damaged, mut first) = (Vec::new(), None);
-        let mut goes_on = true;
-        while goes_on {
+        let mut keep_going = true;
+        while keep_going {
             let position = walk.position();
             let checked = match walk.next_waiting() {
                 Ok(None) => break,
                 Ok(Some(found)) => {
                     headers.update(&found.head);
-                    if !go_on(found.header.size()) {
+                    if !should_continue(found.header.size()) {
                         return Ok(());
                     }
                     walk.body(&found).map(drop)
                 }
                 // without this header it is unknown where the next batch begins
                 Err(error) => {
-                    goes_on = false;
+                    keep_going = false;
                     Err(error)
                 }
             };
@@ -826,8 +836,8 @@ impl Log {
         Ok(())
     }
 
-    /// Checks the CRCs of so many bytes of batches from an offset on. Returns the base offset of a segment in which that fails, for
-    /// [`Log::scrub`].
+    /// Checks the CRCs of `bytes` bytes of batches starting at `offset`. Returns the base offset of the first segment
+    /// that fails, for `Log::scrub`.
     pub fn find_corrupt_segment(&self, offset: i64, mut bytes: usize) -> Option<i64> {
         for view in self.views().0.iter().filter(|view| view.stats.end_offset > offset) {
             let checked = self.find_batch(view, offset, i64::MAX, |header, batch| {
@@ -849,14 +859,14 @@ impl Log {
         (filled.map(|slot| state.view(slot)).collect(), state.log_start)
     }
 
-    /// Calls `answer` for the batches of a segment below `upper_bound`, beginning with the one that contains `from`, until
+    /// Calls `visit` for the batches of a segment below `upper_bound`, beginning with the one that contains `from`, until
     /// one returns a result.
     fn find_batch<T>(
         &self,
         view: &View,
         from: i64,
         upper_bound: i64,
-        mut answer: impl FnMut(
+        mut visit: impl FnMut(
             &BatchHeader,
             &mut dyn FnMut() -> Result<RecordBatch, LogStoreError>,
         ) -> Result<Option<T>, LogStoreError>,
@@ -864,7 +874,7 @@ impl Log {
         if view.written > 0 {
             let open = view.segment.handle()?;
             let index = view.index()?;
-            let mut walk = view.walk(&index, &open, Goal::Offset(from), Waiting::ForDisk);
+            let mut walk = view.walk(&index, &open, SeekTarget::Offset(from), Waiting::ForDisk);
             while let Some(found) = walk.next_waiting()? {
                 if found.header.base_offset >= upper_bound {
                     return Ok(None);
@@ -877,7 +887,7 @@ impl Log {
                     let records = Bytes::copy_from_slice(&body[HEADER_BYTES..]);
                     Ok(RecordBatch { head: found.head, records })
                 };
-                if let Some(found) = answer(&found.header, &mut batch)? {
+                if let Some(found) = visit(&found.header, &mut batch)? {
                     return Ok(Some(found));
                 }
             }
@@ -894,7 +904,7 @@ impl Log {
             let header = batch.header();
             if header.base_offset < upper_bound
                 && header.last_offset() >= from
-                && let Some(found) = answer(&header, &mut || Ok(batch.clone()))?
+                && let Some(found) = visit(&header, &mut || Ok(batch.clone()))?
             {
                 return Ok(Some(found));
             }
@@ -903,7 +913,8 @@ impl Log {
     }
 }
 
-/// The first record of a batch, within the bounds, whose timestamp is `wanted`: (offset, timestamp, leader epoch).
+/// The first record of a batch, within the bounds, whose timestamp satisfies `wanted`: (offset, timestamp, leader
+/// epoch).
 fn first_record(
     view: &View,
     batch: &RecordBatch,
@@ -917,7 +928,7 @@ fn first_record(
         reason: format!("the batch at offset {}: {reason}", batch.base_offset()),
     };
     let mut records = batch.stream().map_err(|error| damaged(error.to_string()))?;
-    while let Some(record) = records.next_place() {
+    while let Some(record) = records.next_offset_and_timestamp() {
         let record = record.map_err(|error| damaged(error.to_string()))?;
         if record.offset >= upper_bound {
             return Ok(None);
@@ -929,30 +940,31 @@ fn first_record(
     Ok(None)
 }
 
-/// An entry that a run has reached.
+/// An entry yielded by `IndexRun::each`.
 enum FileEntry {
     Control(ControlEntry),
-    Batch(u64, Found),
-    /// One of several that a batch without records stands for.
+    Batch(u64, ScannedBatch),
+    /// One of the entries that compaction merged into a single empty batch.
     Compacted(u64, RecordBatch),
 }
 
 impl IndexRun {
-    /// Calls `show` for the entries from `index` on until it returns `false`; returns the index after the last entry shown.
+    /// Calls `visit` for the entries from `index` on until it returns `false`; returns the index after the last entry
+    /// visited.
     fn each(
         self,
         mut index: u64,
-        piece: usize,
-        mut show: impl FnMut(&mut HeaderWalk<'_>, FileEntry) -> Result<bool, LogStoreError>,
+        chunk: usize,
+        mut visit: impl FnMut(&mut HeaderWalk<'_>, FileEntry) -> Result<bool, LogStoreError>,
     ) -> Result<u64, LogStoreError> {
         let open = self.view.segment.handle()?;
         let known = self.view.index()?;
-        let goal = Goal::Ordinal(self.ordinal);
-        let mut walk = self.view.walk(&known, &open, goal, Waiting::ForDisk).reading(piece);
+        let goal = SeekTarget::Ordinal(self.ordinal);
+        let mut walk = self.view.walk(&known, &open, goal, Waiting::ForDisk).reading(chunk);
         let mut controls = self.controls.into_iter().peekable();
         let (mut ordinal, mut last) = (self.ordinal, None);
-        let mut goes_on = true;
-        while goes_on && index < self.end {
+        let mut keep_going = true;
+        while keep_going && index < self.end {
             let entry = match controls.next_if(|control| control.log_id.index == index) {
                 Some(control) => FileEntry::Control(control),
                 None => {
@@ -964,7 +976,7 @@ impl IndexRun {
                         match found {
                             Some(found) if found.ordinal + (found.header.entries() - 1) < ordinal => {}
                             Some(found) => break found,
-                            None => return Err(walk.damaged(&format!("entry {index} is not there"))),
+                            None => return Err(walk.damaged(&format!("entry {index} is missing"))),
                         }
                     };
                     let at = ordinal - found.ordinal;
@@ -978,7 +990,7 @@ impl IndexRun {
                     }
                 }
             };
-            goes_on = show(&mut walk, entry)?;
+            keep_going = visit(&mut walk, entry)?;
             index += 1;
         }
         Ok(index)
@@ -990,7 +1002,7 @@ fn term_of(header: &BatchHeader) -> u64 {
     header.partition_leader_epoch.max(0).cast_unsigned().into()
 }
 
-/// The open file, opened once.
+/// Opens the segment on first use and caches the handle in `open`.
 fn handle<'a>(view: &View, open: &'a mut Option<Arc<OpenSegment>>) -> Result<&'a OpenSegment, LogStoreError> {
     if open.is_none() {
         *open = Some(view.segment.handle()?);
@@ -1010,6 +1022,6 @@ fn missing(view: &View, position: u64) -> LogStoreError {
     LogStoreError::Corrupt {
         path: view.segment.path(),
         position,
-        reason: "bytes that were promised are missing".to_owned(),
+        reason: "durably written bytes are missing".to_owned(),
     }
 }

@@ -6,7 +6,7 @@ use super::{Log, Slot, State};
 use crate::{LogStoreError, disk::write_cache_file, leader_epochs};
 
 impl Log {
-    /// Closes the active segment if it has a batch, so that retention can remove it. The next append starts a new one.
+    /// Rolls the active segment if it is not empty, so that retention can remove it. The next append starts a new one.
     pub fn roll(&self) {
         let mut state = self.state();
         if !state.active().is_empty() {
@@ -33,9 +33,9 @@ impl Log {
     /// calls this.
     ///
     /// # Errors
-    /// The system's; the next call tries the rest again.
+    /// After an I/O error, the next call retries the remaining segments.
     pub fn finish_rolled(&self) -> Result<(), LogStoreError> {
-        // cleared first: a segment that is closed meanwhile sets it again
+        // Clear the flag first, so that a concurrent roll sets it again.
         self.rolled.store(false, Ordering::SeqCst);
         let finished = self.finish_closed();
         if !matches!(finished, Ok(0)) {
@@ -44,7 +44,7 @@ impl Log {
         finished.map(|_| ())
     }
 
-    /// Finishes the closed segments that are completely written; returns how many others still wait for their bytes.
+    /// Seals the rolled segments that are fully written. Returns how many still have pending writes.
     fn finish_closed(&self) -> Result<usize, LogStoreError> {
         let mut waiting = 0;
         let closed: Vec<_> = {
@@ -54,7 +54,7 @@ impl Log {
             closed
                 .filter_map(|slot| {
                     let index = slot.index.as_ref()?;
-                    if slot.segment.lacks_its_name() {
+                    if slot.segment.is_rename_pending() {
                         return None;
                     }
                     if unwritten.is_some_and(|(segment, _)| segment <= slot.base_offset()) {
@@ -80,11 +80,8 @@ impl Log {
         Ok(waiting)
     }
 
-    /// Writes the indexes of the active segment, if all its bytes are written, and the log's derived file
-    /// `leader-epoch-checkpoint`: at a checkpoint and when the node stops. Nothing of it needs to be durable.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Writes the active segment's indexes (if it has no pending writes) and `leader-epoch-checkpoint`. Called at
+    /// checkpoints and on shutdown. These files are derived, so they need not be durable.
     pub fn write_indexes(&self) -> Result<(), LogStoreError> {
         self.finish_rolled()?;
         let (active, epochs) = {
@@ -92,7 +89,7 @@ impl Log {
             let rows = leader_epochs::rows(&state.terms, state.log_start, state.next_offset);
             let epochs = (state.epochs.as_ref() != Some(&rows)).then(|| rows.clone());
             state.epochs = Some(rows);
-            // a summary covers whole batches: it cannot be written while some bytes are not yet in the file
+            // The segment summary covers every appended batch, so it cannot be written while writes are pending.
             let written = state.unwritten_from().is_none();
             let slot = state.active();
             let active = slot

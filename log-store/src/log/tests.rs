@@ -1,4 +1,4 @@
-//! A log against a model of it, and single behaviours that a random run rarely meets.
+//! Model-based tests of `Log`, plus targeted tests for cases that random runs rarely hit.
 
 mod compaction;
 
@@ -16,7 +16,7 @@ use crate::{
     segment::PoolLimits,
 };
 
-/// An entry as the model knows it: the timestamps of its records; none for a control entry.
+/// An entry in the model. `records` holds the record timestamps and is empty for a control entry.
 #[derive(Clone, Debug, PartialEq)]
 struct Known {
     log_id: LogId,
@@ -43,7 +43,7 @@ fn pool(disk: &Arc<dyn Disk>, limits: PoolLimits) -> Arc<SegmentPool> {
     SegmentPool::new(Arc::clone(disk), limits)
 }
 
-/// A log together with what a node stores for it.
+/// A log together with the state that a node keeps for it.
 struct Node {
     dir: PathBuf,
     pool: Arc<SegmentPool>,
@@ -97,7 +97,7 @@ impl Node {
         self.entries.last().map(|entry| entry.log_id).or(self.floor)
     }
 
-    /// Appends a batch of these timestamps, or a control entry.
+    /// Appends a batch with these timestamps, or a control entry if there are none.
     fn append(&mut self, timestamps: &[i64], padding: usize) {
         self.append_batch(timestamps, batch_of(timestamps, padding, Codec::None));
     }
@@ -117,7 +117,7 @@ impl Node {
         self.state.fold(record).unwrap();
     }
 
-    /// Writes the first entries of the queue; makes them durable unless only `written`.
+    /// Writes the first `count` queued entries, and makes them durable unless `only_written` is set.
     fn flush(&mut self, count: usize, only_written: bool) {
         let count = count.min(self.queue.len());
         let writes: Vec<QueuedWrite> = self.queue[..count].to_vec();
@@ -173,7 +173,7 @@ impl Node {
         if (end.segment, end.position) < (self.unchecked.segment, self.unchecked.position) {
             self.unchecked = end;
         }
-        self.log.cut_files(&mut self.dirty).unwrap();
+        self.log.truncate_files(&mut self.dirty).unwrap();
         self.term += 1;
     }
 
@@ -280,7 +280,7 @@ impl Node {
                     }
                     (EntryHead::Batch { log_id, header }, Entry::Batch { log_id: id, batch }) => {
                         assert_eq!((*log_id, *id), (known.log_id, known.log_id));
-                        assert!(same(header) && same(&batch.header()) && batch.crc_holds());
+                        assert!(same(header) && same(&batch.header()) && batch.is_crc_valid());
                     }
                     other => panic!("{other:?} instead of {known:?}"),
                 }
@@ -313,7 +313,7 @@ impl Node {
                         let batch = RecordBatch::take_first(&mut bytes).unwrap().expect("whole batches");
                         total += batch.size();
                         assert_eq!(batch.base_offset(), known.offset);
-                        assert!(batch.crc_holds());
+                        assert!(batch.is_crc_valid());
                         count += 1;
                     }
                     assert!(bytes.is_empty(), "more than expected from {offset} below {upper}");
@@ -414,14 +414,14 @@ proptest! {
     /// Proves: F5, L2, L11: append, write, truncate, purge, roll, checkpoint and reopening against a model, with every
     /// read by offset, index and time compared.
     #[test]
-    fn a_log_is_what_the_model_says(ops in prop::collection::vec(op(), 1..40)) {
+    fn a_log_matches_the_model(ops in prop::collection::vec(op(), 1..40)) {
         run(&ops);
     }
 }
 
-/// A closed segment that was cut and closed again is not searched with the index of its former content.
+/// A closed segment that is truncated and closed again must not use its old index.
 #[test]
-fn a_cut_segment_has_another_index() {
+fn a_truncated_segment_gets_a_new_index() {
     run(&[
         Op::Append(vec![100], 0),
         Op::Append(vec![100, 100, 101], 0),
@@ -453,7 +453,7 @@ fn the_entries_of_an_append_are_produced_outside_the_lock() {
 fn stopped(dir: &Path, config: LogConfig, batches: i64) -> Node {
     let mut node = Node::new(dir, config);
     for number in 0..batches {
-        // every third one is late
+        // Every third batch has an out-of-order timestamp.
         let time = if number % 3 == 0 { 100 + number * 10 - 55 } else { 100 + number * 10 };
         node.append(&[time, time + 1], 300);
         if number % 7 == 3 {
@@ -469,31 +469,31 @@ fn indexed_segments() -> LogConfig {
     LogConfig { segment_bytes: 160 << 10, index_interval_bytes: 1, ..LogConfig::default() }
 }
 
-/// What a log answers to a few questions of each kind.
-fn answers(node: &Node) -> Vec<String> {
+/// The results of sample queries of each kind, for comparing logs.
+fn query_results(node: &Node) -> Vec<String> {
     let log = &node.log;
     let end = log.next_offset();
-    let mut answers = Vec::new();
+    let mut query_results = Vec::new();
     for offset in (0..end).step_by(97) {
         let read = log.read(offset, 5000, true, end, Waiting::ForDisk).unwrap();
-        answers.push(format!("{offset}: {:08x}", crc32fast::hash(&node.bytes(&read))));
-        answers.push(format!("{:?}", log.offset_for_time(100 + offset * 5, end).unwrap()));
+        query_results.push(format!("{offset}: {:08x}", crc32fast::hash(&node.bytes(&read))));
+        query_results.push(format!("{:?}", log.offset_for_time(100 + offset * 5, end).unwrap()));
     }
     for index in (0..node.next_index()).step_by(131) {
-        answers.push(format!("{:?}", log.heads(index..index + 2).unwrap()));
+        query_results.push(format!("{:?}", log.heads(index..index + 2).unwrap()));
     }
-    answers.push(format!("{:?}", log.offset_of_max_timestamp(end).unwrap()));
-    answers
+    query_results.push(format!("{:?}", log.offset_of_max_timestamp(end).unwrap()));
+    query_results
 }
 
 /// Proves: fault D15.
 #[test]
-fn lost_cut_and_garbled_indexes_are_made_anew_and_answer_the_same() {
+fn missing_truncated_and_corrupt_indexes_are_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = stopped(dir.path(), indexed_segments(), 1200);
     let sealed = node.log.segments().len() - 1;
     assert!(sealed >= 3, "{sealed} sealed segments");
-    let expected = answers(&node);
+    let expected = query_results(&node);
     let indexes = |node: &Node| -> Vec<PathBuf> {
         RealDisk
             .list(&node.dir)
@@ -531,8 +531,8 @@ fn lost_cut_and_garbled_indexes_are_made_anew_and_answer_the_same() {
                 None => remove_file(&RealDisk, path).unwrap(),
             }
         }
-        // while it runs: the pool of this node keeps two segments open, so that indexes are read again and again
-        assert_eq!(answers(&node), expected, "{name} while the log is open");
+        // First with the log open. The pool keeps only two segments open, so indexes are reloaded repeatedly.
+        assert_eq!(query_results(&node), expected, "{name} while the log is open");
         for (path, original) in &originals {
             match harm(original) {
                 Some(bytes) => std::fs::write(path, bytes).unwrap(),
@@ -540,7 +540,7 @@ fn lost_cut_and_garbled_indexes_are_made_anew_and_answer_the_same() {
             }
         }
         node.reopen();
-        assert_eq!(answers(&node), expected, "{name} while the log is closed");
+        assert_eq!(query_results(&node), expected, "{name} while the log is closed");
         node.checkpoint();
         for (path, original) in &originals {
             let now = std::fs::read(path).unwrap();
@@ -569,7 +569,8 @@ fn every_flipped_byte_of_a_segment_is_found() {
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     let bytes = std::fs::read(&path).unwrap();
     assert!(bytes.len() >= 64 << 10);
-    // the whole segment is checked where it was written since the checkpoint, as a start does it, and by the scrub
+    // Both the scrub and startup must detect each flip. Treat the whole segment as written since the checkpoint, so
+    // that startup verifies it.
     let unchecked = LogEnd { segment: 0, position: 0, last: None, next_offset: 0 };
     for (position, byte) in bytes.iter().enumerate() {
         let flipped = [byte ^ (1 << (position % 8))];
@@ -585,7 +586,7 @@ fn every_flipped_byte_of_a_segment_is_found() {
     node.compare_entries();
 }
 
-/// Proves: fault D12, fault D13: whole batches of the right shape that were never written there.
+/// Proves: fault D12, fault D13: well-formed but stale or misplaced batches are detected.
 #[test]
 fn an_older_content_of_a_sealed_segment_is_found() {
     let dir = tempfile::tempdir().unwrap();
@@ -628,7 +629,7 @@ fn slices_of_a_purged_segment_keep_their_bytes() {
 
 /// The disk space of an unlinked file becomes free only when no one has the file open.
 #[test]
-fn the_pool_lets_go_of_segments_that_go_away() {
+fn the_pool_closes_deleted_segments() {
     let dir = tempfile::tempdir().unwrap();
     let node = stopped(dir.path(), small_segments(), 30);
     let end = node.log.next_offset();
@@ -648,8 +649,8 @@ fn the_pool_lets_go_of_segments_that_go_away() {
     assert_eq!(node.pool.open_segments(), 0);
 }
 
-/// A dropped log is closed even if other code still refers to it, and it writes no index where another log may use its
-/// name.
+/// A deleted log closes its files even while still referenced, and writes no indexes, since another log may be reusing
+/// its path.
 #[test]
 fn a_closed_log_holds_nothing_open() {
     let dir = tempfile::tempdir().unwrap();
@@ -668,7 +669,7 @@ fn a_closed_log_holds_nothing_open() {
     node.dirty.drain(..).for_each(|segment| segment.sync().unwrap());
     assert!(!node.dir.join("00000000000000000000.raft").exists());
 
-    // nothing stays open of a log that no code refers to
+    // Dropping the last reference to a log closes all its files.
     let other = tempfile::tempdir().unwrap();
     let mut node = stopped(other.path(), small_segments(), 30);
     node.reopen();
@@ -683,7 +684,7 @@ fn a_closed_log_holds_nothing_open() {
 fn leftovers_do_not_stop_a_log_from_opening() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = stopped(dir.path(), small_segments(), 30);
-    let expected = answers(&node);
+    let expected = query_results(&node);
     let stale = [
         "00000000000000000000.log.tmp",
         "00000000000000009999.log",
@@ -698,14 +699,14 @@ fn leftovers_do_not_stop_a_log_from_opening() {
         std::fs::write(node.dir.join(name), b"somebody's").unwrap();
     }
     node.reopen();
-    assert_eq!(answers(&node), expected);
+    assert_eq!(query_results(&node), expected);
     assert!(stale.iter().all(|name| !node.dir.join(name).exists()), "what is ours and needless goes");
     assert!(foreign.iter().all(|name| node.dir.join(name).exists()), "what is not ours stays");
 }
 
-/// A hole in the middle is damage, and nothing is removed.
+/// A missing segment in the middle of the log is corruption, and no files are deleted.
 ///
-/// Proves: fault D16 (at the log: it does not open).
+/// Proves: fault D16 (the log fails to open).
 #[test]
 fn a_missing_segment_is_damage() {
     let dir = tempfile::tempdir().unwrap();
@@ -727,7 +728,7 @@ fn a_missing_segment_is_damage() {
 
 /// A directory that was swapped with another partition's is not served.
 #[test]
-fn the_files_of_another_replica_are_refused() {
+fn the_files_of_another_replica_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = stopped(dir.path(), small_segments(), 30);
     let mut state = node.state.clone();
@@ -765,17 +766,17 @@ fn segments_close_by_size_by_record_time_and_by_full_indexes() {
     assert!(node.log.segments().len() > 2, "an index of two entries is full soon");
 }
 
-/// A read that may not wait reads no index files, and no whole segment to make them again.
+/// A non-blocking read neither loads nor rebuilds indexes.
 #[test]
-fn a_read_that_may_not_wait_leaves_indexes_to_one_that_may() {
+fn a_non_blocking_read_does_not_load_indexes() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = stopped(dir.path(), indexed_segments(), 1200);
     node.apply(255);
     let end = node.log.next_offset();
     let read = |waiting| node.log.read(0, 100_000, true, end, waiting).unwrap();
     std::fs::remove_file(node.dir.join("00000000000000000000.index")).unwrap();
-    let refused = read(Waiting::Never);
-    assert!(refused.would_wait && refused.slices.is_empty(), "{refused:?}");
+    let rejected = read(Waiting::Never);
+    assert!(rejected.would_wait && rejected.slices.is_empty(), "{rejected:?}");
     assert!(!node.dir.join("00000000000000000000.index").exists());
     let waited = read(Waiting::ForDisk);
     assert!(!waited.would_wait && waited.bytes > 0);
@@ -810,7 +811,7 @@ fn the_tail_is_read_before_and_after_it_is_written() {
 /// A consumer that is behind reads from the file, because its bytes may have to come from the disk, even if the ends of the
 /// range are cached.
 #[test]
-fn what_lies_before_the_tail_is_sent_from_its_file() {
+fn data_before_the_tail_is_sent_from_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), LogConfig::default());
     for time in 0..12 {
@@ -824,7 +825,7 @@ fn what_lies_before_the_tail_is_sent_from_its_file() {
 
 /// A removed segment is not opened again by its name, which may belong to another segment by then.
 #[test]
-fn a_segment_that_goes_is_not_opened_again() {
+fn a_deleted_segment_is_not_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), LogConfig::default());
     node.append(&[100, 101], 10);
@@ -841,7 +842,7 @@ fn a_segment_that_goes_is_not_opened_again() {
     assert!(!segment.sync_placed().unwrap(), "and no round may name what is in it");
 }
 
-/// Jitter shortens the time of a segment, but never to less than zero.
+/// Jitter shortens the roll interval, but never below zero.
 #[test]
 fn jitter_is_no_longer_than_the_segments_time() {
     let dir = tempfile::tempdir().unwrap();

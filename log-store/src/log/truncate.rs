@@ -7,27 +7,24 @@ use crate::{LogEnd, LogId, LogStoreError, partition_files::remove_file, segment:
 
 impl Log {
     /// Removes every entry after `last` (all of them for `None`) from memory. The caller writes the returned end into a
-    /// `Cut` record. Once that is durable, and before anything is appended, it calls [`Log::cut_files`].
+    /// `Cut` record. Once that is durable, and before anything is appended, it calls [`Log::truncate_files`].
     ///
     /// # Errors
-    /// Where files have to be read to find the place of the cut: the system's, [`LogStoreError::Corrupt`].
+    /// An I/O error or `LogStoreError::Corrupt` while reading segments to find the truncation point.
     ///
     /// # Panics
-    /// Where that would remove an applied entry.
+    /// If the truncation would remove an applied entry.
     pub fn truncate_after(&self, last: Option<LogId>) -> Result<LogEnd, LogStoreError> {
         let mut guard = self.state();
         let state = &mut *guard;
         let last = last.or(state.floor.map(|(floor, _)| floor));
         let from = last.map_or(0, |last| last.index + 1);
         if let Some(applied) = state.applied {
-            assert!(
-                applied.index < from,
-                "entries from {from} on were to be truncated, {applied:?} is applied"
-            );
+            assert!(applied.index < from, "cannot truncate entries from {from} on: {applied:?} is applied");
         }
         if state.last.is_some_and(|end| end.index >= from) {
-            if let Some(first_gone) = self.first_batch_from(state, from)? {
-                self.truncate_batches(state, from, &first_gone)?;
+            if let Some(first_removed) = self.first_batch_from(state, from)? {
+                self.truncate_batches(state, from, &first_removed)?;
             }
             let slot = state.active();
             if slot.anchor.0 == slot.stats.batches {
@@ -46,31 +43,30 @@ impl Log {
         Ok(self.end())
     }
 
-    /// Removes the batch `first_gone` and all after it from memory.
+    /// Removes the batch `first_removed` and all after it from memory.
     fn truncate_batches(
         &self,
         state: &mut State,
         from: u64,
-        first_gone: &Boundary,
+        first_removed: &Boundary,
     ) -> Result<(), LogStoreError> {
-        while state.active().base_offset() > first_gone.segment {
+        while state.active().base_offset() > first_removed.segment {
             let gone = state.segments.pop_back().expect("a batch lies in an older segment");
-            state.doomed.push(gone.segment);
+            state.pending_deletion.push(gone.segment);
         }
         let in_memory = state.tail.partition_point(|batch| batch.log_id.index < from);
-        let first_in_memory = state
-            .tail
-            .get(in_memory)
-            .filter(|batch| (batch.segment, batch.position) == (first_gone.segment, first_gone.position));
+        let first_in_memory = state.tail.get(in_memory).filter(|batch| {
+            (batch.segment, batch.position) == (first_removed.segment, first_removed.position)
+        });
         let before = first_in_memory.map(|batch| batch.before);
         state.tail.truncate(in_memory);
         let interval = state.interval();
         let slot = state.active();
-        if first_gone.position == 0 {
-            // nothing is left of this segment: the same offset begins a new one
+        if first_removed.position == 0 {
+            // The whole segment is truncated; replace it with an empty one at the same base offset.
             let base_offset = slot.base_offset();
             let gone = std::mem::replace(slot, Slot::new(self.segment(base_offset)));
-            state.doomed.push(gone.segment);
+            state.pending_deletion.push(gone.segment);
             let previous = state.segments.len().checked_sub(2).and_then(|at| state.segments.get(at));
             state.place =
                 previous.map_or((base_offset, 0), |previous| (previous.base_offset(), previous.stats.bytes));
@@ -79,43 +75,43 @@ impl Log {
             match (before, &mut slot.index) {
                 (Some(before), Some(index)) => {
                     let index = Arc::make_mut(index);
-                    index.offsets.truncate(first_gone.position);
-                    index.times.truncate(crate::segment::relative(first_gone.offset, base_offset));
+                    index.offsets.truncate(first_removed.position);
+                    index.times.truncate(crate::segment::relative(first_removed.offset, base_offset));
                     slot.stats = before;
                 }
-                // the batch is no longer in the tail, or the index no longer in memory: compute both again from the file
+                // the batch is no longer in the tail, or the index no longer in memory: rebuild the statistics and the
+                // index from the file
                 _ => {
                     let open = slot.segment.handle()?;
                     let append_ms = slot.stats.last_append_ms;
                     let (stats, index) =
-                        slot.segment.rebuild(&open, first_gone.position, interval, append_ms)?;
+                        slot.segment.rebuild(&open, first_removed.position, interval, append_ms)?;
                     slot.stats = stats;
                     slot.index = Some(Arc::new(index));
                 }
             }
-            state.place = (base_offset, first_gone.position);
+            state.place = (base_offset, first_removed.position);
             state.shortened = true;
         }
-        state.next_offset = first_gone.offset;
+        state.next_offset = first_removed.offset;
         Ok(())
     }
 
-    /// Cuts the files to the log's end and removes those after it. Adds segments with unsynced changes to `dirty`.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn cut_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
-        let (doomed, shortened) = {
+    /// Truncates the active segment file to the log end and deletes later segments. Adds segments with unsynced changes
+    /// to `dirty`.
+    pub fn truncate_files(&self, dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
+        let (pending_deletion, shortened) = {
             let mut state = self.state();
             let shortened = std::mem::take(&mut state.shortened);
             let slot = state.active();
             let shortened = shortened.then(|| (Arc::clone(&slot.segment), slot.stats.bytes));
-            (std::mem::take(&mut state.doomed), shortened)
+            (std::mem::take(&mut state.pending_deletion), shortened)
         };
-        for segment in doomed {
+        for segment in pending_deletion {
             segment.forget();
-            segment.give_up_found();
-            // the producers' state before the segment is that of committed batches, and may be the only one
+            segment.cancel_rewrite();
+            // Keep the producer snapshot: it covers the committed batches before this segment and may be the only copy
+            // of that state.
             let files = segment.files();
             for path in files.filter(|path| path.extension().is_none_or(|extension| extension != "snapshot"))
             {
@@ -135,12 +131,12 @@ impl Log {
         Ok(())
     }
 
-    /// Raises the floor to `upto`, in memory. Returns the offset after it (for the `Purge` record) and the files that can
-    /// be removed once that record is durable. Reads nothing from the disk where `upto` is the last entry, in memory, or
-    /// the last one before a segment.
+    /// Raises the purge floor to `upto`, in memory. Returns the offset after it (for the `Purge` record) and the files
+    /// that can be removed once that record is durable. Reads nothing from the disk if `upto` is the last entry, in
+    /// memory, or the last one before a segment.
     ///
     /// # Errors
-    /// Where the floor is inside of a segment that has to be read, and cannot be.
+    /// The segment that contains the new floor cannot be read.
     pub fn purge(&self, upto: LogId) -> Result<(i64, Vec<PathBuf>), LogStoreError> {
         let mut guard = self.state();
         let state = &mut *guard;
@@ -160,14 +156,14 @@ impl Log {
             state.written = state.written.max(upto.index + 1);
         }
         state.raise_floor(upto, offset);
-        let mut needless = Vec::new();
+        let mut obsolete = Vec::new();
         while state.segments.len() > 1 && state.segments[1].base_offset() <= offset {
-            needless.extend(state.segments.pop_front());
+            obsolete.extend(state.segments.pop_front());
         }
         let next_offset = state.next_offset;
         let slot = state.segments.front_mut().expect("a log has an active segment");
         if first_kept.is_none() && !slot.is_empty() {
-            needless.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
+            obsolete.push(std::mem::replace(slot, Slot::new(self.segment(next_offset))));
         } else if let Some(kept) = first_kept {
             slot.anchor = (kept.ordinal, kept_index);
         }
@@ -176,7 +172,7 @@ impl Log {
             state.applied = Some(upto);
         }
         state.shorten_tail();
-        Ok((offset, files_of(&needless)))
+        Ok((offset, files_of(&obsolete)))
     }
 
     /// Replaces the log by a snapshot that ends with `last`: the log is then empty, and its next offset is `next_offset`.
@@ -184,7 +180,7 @@ impl Log {
     /// `Installed` record is durable and before anything is appended.
     ///
     /// # Errors
-    /// Those of [`Log::purge`].
+    /// See [`Log::purge`].
     pub fn install(&self, last: LogId, next_offset: i64) -> Result<Vec<PathBuf>, LogStoreError> {
         let mut guard = self.state();
         let state = &mut *guard;
@@ -194,7 +190,7 @@ impl Log {
             self.set_log_start(next_offset);
             return Ok(files);
         }
-        let mut needless: Vec<Slot> = state.segments.drain(..).collect();
+        let mut obsolete: Vec<Slot> = state.segments.drain(..).collect();
         state.segments.push_back(Slot::new(self.segment(next_offset)));
         state.terms.clear();
         state.controls.clear();
@@ -206,12 +202,12 @@ impl Log {
         (state.next_offset, state.durable_offset) = (next_offset, next_offset);
         state.log_start = state.log_start.max(next_offset);
         state.hints = [Hint { offset: -1, segment: 0, position: 0 }; 4];
-        needless.extend(state.doomed.drain(..).map(Slot::new));
+        obsolete.extend(state.pending_deletion.drain(..).map(Slot::new));
         state.shortened = false;
-        Ok(files_of(&needless))
+        Ok(files_of(&obsolete))
     }
 
-    /// Moves the start of the log; it never goes back.
+    /// Advances the log start offset; it never decreases.
     pub fn set_log_start(&self, offset: i64) {
         let mut state = self.state();
         state.log_start = state.log_start.max(offset);

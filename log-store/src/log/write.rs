@@ -6,25 +6,22 @@ use bytes::Bytes;
 
 use crate::{LogId, LogStoreError, RecordBatch, segment::Segment};
 
-/// An appended entry that the flusher has to write, with all that the segment and the round need.
+/// An appended entry waiting for the flusher to write it to the segment and the WAL.
 #[derive(Clone, Debug)]
 pub enum QueuedWrite {
-    /// Is written to the round only.
+    /// Written only to the WAL.
     Control {
-        /// Which entry.
         log_id: LogId,
         /// The log's end offset when the entry was appended.
         offset: i64,
         /// The entry's bytes; this crate does not interpret them.
         payload: Bytes,
     },
-    /// Is written to its segment and to the round.
+    /// Written to both its segment and the WAL.
     Batch {
-        /// Which entry.
         log_id: LogId,
-        /// The segment it belongs to.
         segment: Arc<Segment>,
-        /// The byte of the segment at which it begins.
+        /// Byte position in the segment.
         position: u64,
         /// The batch as it is stored.
         batch: RecordBatch,
@@ -36,8 +33,7 @@ pub enum QueuedWrite {
 /// they are first written.
 ///
 /// # Errors
-/// The system's. The written part is then cut off again as far as possible, and the log has to be opened again at its
-/// durable end.
+/// After an I/O error the partial write is truncated if possible, and the log must be reopened at its durable end.
 pub fn write_to_segments(writes: &[QueuedWrite], dirty: &mut Vec<Arc<Segment>>) -> Result<(), LogStoreError> {
     let mut run = Run::default();
     for write in writes {
@@ -53,7 +49,7 @@ pub fn write_to_segments(writes: &[QueuedWrite], dirty: &mut Vec<Arc<Segment>>) 
     run.write(dirty)
 }
 
-/// Batches that follow each other in one segment, so that one system call can write them.
+/// Consecutive batches in one segment, written with a single system call.
 #[derive(Default)]
 struct Run<'a> {
     segment: Option<&'a Arc<Segment>>,

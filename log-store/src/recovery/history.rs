@@ -1,4 +1,4 @@
-//! Steps 1 and 2 of recovery: folds the rounds of the write-ahead log into the checkpoint's states, in memory.
+//! Steps 1 and 2 of recovery: replays the WAL onto the checkpoint's states, in memory.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -9,43 +9,44 @@ use crate::{
     wal::{WalReader, checkpoint::Checkpoint},
 };
 
-/// The result of folding all rounds into the checkpoint's states.
+/// The result of replaying the WAL onto the checkpoint's states.
 #[derive(Default)]
 pub(super) struct History {
     pub(super) states: GroupStates,
     pub(super) last_round: u64,
-    /// Bytes of batches whose contents are in the rounds.
+    /// Total size of the batches whose data is stored in the WAL.
     pub(super) batch_bytes: u64,
-    /// For each round its number, and its bytes together with those of the batches that it refers to.
+    /// (round number, bytes) for each WAL round since the checkpoint. The bytes include batches that the round only
+    /// refers to.
     pub(super) uncovered: VecDeque<(u64, u64)>,
-    /// An earlier recovery continued the ring and left its mark.
+    /// The WAL contains the empty marker round of an earlier recovery.
     pub(super) marked: bool,
-    /// Replicas that have records in the rounds.
-    pub(super) told: HashSet<ReplicaId>,
+    /// Replicas with WAL records since the checkpoint.
+    pub(super) in_wal: HashSet<ReplicaId>,
     /// Replicas that were dropped, with the names of their directories.
     pub(super) dropped: HashMap<ReplicaId, String>,
     pub(super) replicas: HashMap<ReplicaId, ReplicaHistory>,
 }
 
-/// What the rounds say about one replica, in addition to its state.
+/// Per-replica information collected during WAL replay.
 #[derive(Default)]
 pub(super) struct ReplicaHistory {
-    /// It was created after the checkpoint: all of its batches are in the rounds, or the rounds refer to them.
+    /// The replica was created after the checkpoint, so the WAL contains or refers to all of its batches.
     pub(super) new: bool,
-    /// Some rounds refer to batches in its segments. So its directory was durable before these rounds were written.
+    /// The WAL refers to batches stored only in this replica's segments, which implies that its directory is durable.
     pub(super) placed: bool,
     /// The lowest end that the log had since the checkpoint. Everything after it was written since.
     pub(super) unchecked: Option<LogEnd>,
-    /// Each cut: the number of its record in the history, and the first index that it removed.
+    /// Truncations as (WAL record number, first Raft index removed).
     pub(super) cuts: Vec<(u64, u64)>,
     /// Segments that were closed since the checkpoint, with the position at which each ends.
     pub(super) closed: BTreeMap<i64, u64>,
-    /// The error of the first record that did not fit. All later records are ignored.
+    /// The error from the first inconsistent WAL record. The replica's later records are ignored.
     pub(super) broken: Option<LogStoreError>,
 }
 
 impl ReplicaHistory {
-    /// Whether the batch in record `number` of the history was not cut off later.
+    /// Whether the batch in WAL record `number` survives all later truncations.
     pub(super) fn survives(&self, number: u64, index: u64, mutation: Mutation) -> bool {
         if planted!(mutation, OnlyAfterTheLastCut) {
             return self.cuts.iter().all(|(cut, _)| *cut < number);
@@ -66,7 +67,7 @@ impl History {
             batch_bytes: 0,
             uncovered: VecDeque::new(),
             marked: false,
-            told: HashSet::new(),
+            in_wal: HashSet::new(),
             dropped: HashMap::new(),
             replicas: HashMap::new(),
         };
@@ -105,10 +106,10 @@ impl History {
         Ok(history)
     }
 
-    /// Folds a record. `held`: it is a batch, and its contents are in the round.
+    /// Applies one WAL record. `held` means the record is a batch whose data is stored in the WAL.
     fn fold(&mut self, number: u64, record: &WalRecord, held: bool) {
         let replica = record.replica();
-        self.told.insert(replica);
+        self.in_wal.insert(replica);
         let known = self.replicas.entry(replica).or_default();
         if known.broken.is_some() {
             return;
@@ -126,7 +127,7 @@ impl History {
             self.dropped.insert(replica, state.directory());
         }
         if let Err(error) = self.states.fold(record) {
-            tracing::error!(%replica, %error, "a round of the write-ahead log does not fit; the replica stays offline");
+            tracing::error!(%replica, %error, "a write-ahead log record is inconsistent with the replica's state; the replica stays offline");
             known.broken = Some(error);
             return;
         }
@@ -163,8 +164,8 @@ impl History {
 }
 
 impl ReplicaHistory {
-    /// Notes that the log ended at `end` when a batch went into `segment`: if that is another segment, the earlier one was
-    /// closed.
+    /// Detects a segment roll: if a batch goes to a different segment than the previous log `end`, records the old
+    /// segment's final size.
     fn close_before(&mut self, end: Option<LogEnd>, segment: i64) {
         if let Some(end) = end.filter(|end| end.segment != segment) {
             self.closed.insert(end.segment, end.position);

@@ -1,4 +1,4 @@
-//! Steps 3 to 6 of recovery: changes directories and segments until they match the history, and opens the logs.
+//! Steps 3 to 6 of recovery: reconciles directories and segments with the replayed WAL, and opens the logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -36,18 +36,19 @@ use crate::{
 
 /// Number of segment files that recovery keeps open while it writes batches.
 const OPEN_FILES: usize = 256;
-/// Up to so many touched files are synced one by one; more are synced by one sync of the file system, where there is one.
-const SYNCED_ALONE: usize = 256;
+/// Up to this many files are synced individually. Above that, the whole file system is synced if the platform supports
+/// it.
+const MAX_INDIVIDUAL_SYNCS: usize = 256;
 
-/// A batch whose contents are in a round.
-struct Held {
+/// A batch whose data is stored in the WAL.
+struct WalBatch {
     position: u64,
     head: [u8; HEADER_BYTES],
     record: WalRecord,
     payload: Payload,
 }
 
-/// Changes the files so that they match the history.
+/// Updates the partition files to match the replayed WAL.
 pub(super) struct Redo<'a> {
     disk: &'a dyn Disk,
     data: &'a Path,
@@ -56,17 +57,17 @@ pub(super) struct Redo<'a> {
     dirs: HashMap<ReplicaId, PathBuf>,
     /// Segment files open for writing, by replica and base offset.
     open: HashMap<(ReplicaId, i64), Arc<dyn DiskFile>>,
-    /// Every segment that has batches in the rounds, with their range in the segment, and every segment that was cut.
-    /// Sorted, so that recovery does the same operations on the same disk, and a crash in it can be reproduced.
+    /// Segments that have batches in the WAL (with their byte range) or were truncated. Sorted so that recovery is
+    /// deterministic and a crash during it is reproducible.
     touched: BTreeMap<(ReplicaId, i64), Range<u64>>,
-    /// Why replicas cannot be written, until the error is reported as that of their log.
+    /// The first error of each unwritable replica, reported when its log is opened.
     failed: HashMap<ReplicaId, LogStoreError>,
     /// Replicas that cannot be written.
-    unwritten: BTreeSet<ReplicaId>,
-    /// Batches that an earlier recovery could not write, and had saved.
+    unwritable: BTreeSet<ReplicaId>,
+    /// Batches that an earlier recovery could not write and saved in `.rescued` files.
     rescued: HashMap<ReplicaId, Vec<WalRecord>>,
-    /// Files with such batches that can be removed once the new checkpoint is durable.
-    needless: Vec<PathBuf>,
+    /// `.rescued` files to delete once the new checkpoint is durable.
+    obsolete: Vec<PathBuf>,
 }
 
 impl<'a> Redo<'a> {
@@ -80,14 +81,14 @@ impl<'a> Redo<'a> {
             open: HashMap::new(),
             touched: BTreeMap::new(),
             failed: HashMap::new(),
-            unwritten: BTreeSet::new(),
+            unwritable: BTreeSet::new(),
             rescued: HashMap::new(),
-            needless: Vec::new(),
+            obsolete: Vec::new(),
         }
     }
 
-    /// Removes the directories of deleted replicas, those of replicas whose creation was never promised, and temporary
-    /// files. A directory with records that belongs to no replica is moved aside instead.
+    /// Removes the directories of deleted replicas, those of replicas whose creation never became durable, and
+    /// temporary files. A directory with records that belongs to no replica is moved aside instead.
     pub(super) fn clear_data_directory(&self) -> Result<(), LogStoreError> {
         let owned: HashSet<_> = self.dirs.values().collect();
         for entry in self.disk.list(self.data).map_err(LogStoreError::io("list", self.data))? {
@@ -98,27 +99,27 @@ impl<'a> Redo<'a> {
                     self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
                 }
             } else if owned.contains(&path) || !is_partition_name(&name) {
-                // a partition's directory, or not one of ours
+                // Keep directories of live replicas and directories that are not partitions.
             } else if is_protected(self.disk, &path)?
-                || !self.is_given_up(&name) && holds_records(self.disk, &path)?
+                || !self.was_dropped(&name) && holds_records(self.disk, &path)?
             {
                 set_aside(self.disk, self.data, &name)?;
             } else if let Err(error) = remove_partition_directory(self.disk, &path) {
-                // it does no harm: a new replica of that name makes its own check
+                // A leftover directory is harmless: creating a replica with the same name checks for it.
                 tracing::warn!(%error, "a directory that belongs to no partition could not be removed");
             }
         }
         Ok(())
     }
 
-    /// Whether a durable record says that the replica was dropped to which this directory belonged. The ending `-delete` is
-    /// only given to a directory after such a record.
-    fn is_given_up(&self, directory: &str) -> bool {
+    /// Whether the directory's replica was durably dropped. A directory gets the `-delete` suffix only after its
+    /// `Dropped` record is durable.
+    fn was_dropped(&self, directory: &str) -> bool {
         directory.ends_with("-delete") || self.history.dropped.values().any(|dropped| dropped == directory)
     }
 
-    /// Creates missing directories, and writes the batches of replicas whose segments differ from the rounds; returns these
-    /// replicas. Rounds are read again instead of being kept in memory, because the ring may be larger than that.
+    /// Creates missing directories and rewrites the batches of replicas whose segments differ from the WAL. Returns
+    /// those replicas. The WAL is reread because it may not fit in memory.
     pub(super) fn prepare(
         &mut self,
         rounds: &mut WalReader,
@@ -137,12 +138,12 @@ impl<'a> Redo<'a> {
         }
         self.write_batches(&different, Access::Write, rounds, options)?;
         if !planted!(options.mutation, CutTailsKept) {
-            self.remove_cut_tails();
+            self.redo_truncations();
         }
         Ok(different)
     }
 
-    /// Every replica with the error that its log would fail with at a start. Changes nothing.
+    /// Dry run: returns each replica with the error that opening its log would produce.
     pub(super) fn examine(
         mut self,
         pool: &Arc<SegmentPool>,
@@ -152,8 +153,8 @@ impl<'a> Redo<'a> {
         self.compare(rounds, options)?;
         let rescued = BTreeSet::from_iter(self.compare_rescued());
         let mut groups = Vec::with_capacity(self.history.states.len());
-        // If a log does not open, the next start writes its batches from the rounds, and checks it again.
-        let mut mendable = BTreeSet::new();
+        // A log that fails the check may still be recoverable: startup rewrites its batches from the WAL and retries.
+        let mut repairable = BTreeSet::new();
         for state in self.history.states.iter() {
             let damage = match self.failed.remove(&state.replica) {
                 Some(error) => Some(error),
@@ -163,30 +164,30 @@ impl<'a> Redo<'a> {
                     let (dir, config) = (&self.dirs[&state.replica], (options.config)(state));
                     let damage =
                         Log::check(pool, dir, state, unchecked.as_ref(), config, options.now_ms).err();
-                    mendable.extend(damage.is_some().then_some(state.replica));
+                    repairable.extend(damage.is_some().then_some(state.replica));
                     damage
                 }
             };
             groups.push((state.clone(), damage));
         }
         let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
-        mendable.retain(|replica| held.contains(replica));
+        repairable.retain(|replica| held.contains(replica));
         self.each_run(rounds, options, |_, rounds, _, replica, _, batches| {
             for batch in &batches {
-                if mendable.contains(&replica) && rounds.payload(&batch.record, &batch.payload)?.is_none() {
-                    mendable.remove(&replica);
+                if repairable.contains(&replica) && rounds.payload(&batch.record, &batch.payload)?.is_none() {
+                    repairable.remove(&replica);
                 }
             }
             Ok(())
         })?;
-        for (_, damage) in groups.iter_mut().filter(|(state, _)| mendable.contains(&state.replica)) {
+        for (_, damage) in groups.iter_mut().filter(|(state, _)| repairable.contains(&state.replica)) {
             *damage = None;
         }
         Ok(groups)
     }
 
-    /// Finds the replicas whose segments lack batches that the rounds contain. A replica whose segments lack earlier bytes,
-    /// too, is marked as failed.
+    /// Finds the replicas whose segments lack batches that are in the WAL. A replica that also lacks earlier data is
+    /// marked as failed.
     fn compare(
         &mut self,
         rounds: &mut WalReader,
@@ -217,8 +218,8 @@ impl<'a> Redo<'a> {
         Ok(different)
     }
 
-    /// Checks that a segment has all bytes before `position`, the place of its first batch from the rounds. The rounds
-    /// cannot restore earlier bytes: if that batch were written after a hole, the file would only seem complete.
+    /// Checks that a segment extends to `position`, where its first batch in the WAL starts. The WAL cannot restore
+    /// earlier bytes, and writing after a hole would make the file look complete.
     fn check_reaches(&self, replica: ReplicaId, segment: i64, position: u64) -> Result<(), LogStoreError> {
         if position == 0 {
             return Ok(());
@@ -236,7 +237,7 @@ impl<'a> Redo<'a> {
         }
     }
 
-    /// Calls `take` for the surviving batches in the rounds, with all batches that one round has for one segment at a time.
+    /// Calls `take` with the surviving batches in the WAL, grouped by round and segment.
     fn each_run(
         &mut self,
         rounds: &mut WalReader,
@@ -247,13 +248,13 @@ impl<'a> Redo<'a> {
             &mut dyn FnMut(Progress),
             ReplicaId,
             i64,
-            Vec<Held>,
+            Vec<WalBatch>,
         ) -> Result<(), LogStoreError>,
     ) -> Result<(), LogStoreError> {
         rounds.rewind();
         let mut number = 0;
         while let Some(round) = rounds.next_round()? {
-            let mut runs: BTreeMap<(ReplicaId, i64), Vec<Held>> = BTreeMap::new();
+            let mut runs: BTreeMap<(ReplicaId, i64), Vec<WalBatch>> = BTreeMap::new();
             for record in round.records() {
                 number += 1;
                 if let (record @ WalRecord::Placed { replica, index, segment, position, head }, Some(payload)) =
@@ -264,7 +265,7 @@ impl<'a> Redo<'a> {
                     && let Some(state) = self.history.states.get(replica)
                     && known.is_needed(state, segment)
                 {
-                    let held = Held { position, head, record, payload };
+                    let held = WalBatch { position, head, record, payload };
                     runs.entry((replica, segment)).or_default().push(held);
                 }
             }
@@ -275,22 +276,21 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Whether a segment has the headers of these batches at their places.
-    fn has_heads(&mut self, replica: ReplicaId, segment: i64, batches: &[Held]) -> bool {
+    /// Whether the segment contains these batch headers at the expected positions.
+    fn has_heads(&mut self, replica: ReplicaId, segment: i64, batches: &[WalBatch]) -> bool {
         let Ok(file) = self.open_segment(replica, segment, Access::Read) else { return false };
         if let (Some(first), Some(last)) = (batches.first(), batches.last()) {
-            // read everything ahead, because reading header by header would ask the disk for each one; without the advice
-            // it is only slower
+            // Prefetch the range to avoid one disk read per header. A failed hint only costs time.
             let _ = file.advise(first.position..last.position + HEADER_BYTES as u64, Advice::WillNeed);
         }
-        let mut there = [0; HEADER_BYTES];
+        let mut on_disk = [0; HEADER_BYTES];
         batches.iter().all(|batch| {
-            file.read_at(&mut there, batch.position).is_ok_and(|read| read == there.len())
-                && there == batch.head
+            file.read_at(&mut on_disk, batch.position).is_ok_and(|read| read == on_disk.len())
+                && on_disk == batch.head
         })
     }
 
-    /// Writes the surviving batches of these replicas from the rounds into their segments.
+    /// Writes the surviving batches of these replicas from the WAL into their segments.
     pub(super) fn write_batches(
         &mut self,
         replicas: &BTreeSet<ReplicaId>,
@@ -310,7 +310,8 @@ impl<'a> Redo<'a> {
             }
             let mut whole = Vec::with_capacity(batches.len());
             for held in &batches {
-                // a batch that is damaged in the round may be intact in its segment; if not, the log will not open
+                // Skip a batch that is corrupt in the WAL. It may be intact in its segment; if not, the log will fail
+                // to open.
                 if let Some(batch) = rounds.payload(&held.record, &held.payload)? {
                     written += batch.size() as u64;
                     whole.push((held.position, batch));
@@ -328,8 +329,8 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Writes the batches of logs that did not open, and opens these logs again.
-    pub(super) fn mend(
+    /// For logs that failed to open, rewrites their batches from the WAL and retries.
+    pub(super) fn rebuild(
         &mut self,
         pool: &Arc<SegmentPool>,
         rounds: &mut WalReader,
@@ -338,16 +339,16 @@ impl<'a> Redo<'a> {
         options: &mut RecoveryOptions<'_>,
     ) -> Result<(), LogStoreError> {
         let held: BTreeSet<_> = self.touched.keys().map(|(replica, _)| *replica).collect();
-        let mendable: BTreeSet<_> = groups
+        let repairable: BTreeSet<_> = groups
             .iter()
             .filter(|group| group.log.is_err())
             .map(|group| group.state.replica)
             .filter(|replica| {
-                held.contains(replica) && !written.contains(replica) && !self.unwritten.contains(replica)
+                held.contains(replica) && !written.contains(replica) && !self.unwritable.contains(replica)
             })
             .collect();
-        self.write_batches(&mendable, Access::Write, rounds, options)?;
-        for group in groups.iter_mut().filter(|group| mendable.contains(&group.state.replica)) {
+        self.write_batches(&repairable, Access::Write, rounds, options)?;
+        for group in groups.iter_mut().filter(|group| repairable.contains(&group.state.replica)) {
             group.log = self.open_log(pool, &group.state, options);
         }
         for RecoveredGroup { state, log } in groups.iter() {
@@ -356,8 +357,8 @@ impl<'a> Redo<'a> {
                     topic = state.topic,
                     partition = state.partition,
                     %error,
-                    "this partition is offline, the others are served. Nothing of it was changed: restore its directory from a \
-                     copy or make it readable. {}",
+                    "this partition is offline; other partitions are still served. Its files were not changed: restore \
+                     its directory from a backup or make it readable. {}",
                     doctor(self.data)
                 );
             }
@@ -365,15 +366,15 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Whether no replica needs special treatment, so that the node can continue the ring.
+    /// Whether all replicas recovered normally, so the existing WAL ring can be resumed.
     pub(super) fn is_ordinary(&self, groups: &[RecoveredGroup]) -> bool {
         self.rescued.is_empty()
-            && self.needless.is_empty()
-            && self.unwritten.is_empty()
+            && self.obsolete.is_empty()
+            && self.unwritable.is_empty()
             && groups.iter().all(|group| group.log.is_ok())
     }
 
-    /// Marks the batches of the rounds as unsynced in their segments, so that the next checkpoint syncs them.
+    /// Marks the WAL's batches as unsynced in their segments, so that the next checkpoint syncs them.
     pub(super) fn mark_unsynced(&self, groups: &[RecoveredGroup], mutation: Mutation) -> Vec<Arc<Segment>> {
         let logs: HashMap<_, _> =
             groups.iter().filter_map(|group| Some((group.state.replica, group.log.as_ref().ok()?))).collect();
@@ -388,7 +389,7 @@ impl<'a> Redo<'a> {
             .collect()
     }
 
-    /// Makes everything durable, and begins a new ring with a checkpoint.
+    /// Syncs everything, writes a checkpoint and starts a new WAL ring.
     pub(super) fn end(
         &self,
         directory: &mut DataDirectory,
@@ -423,7 +424,7 @@ impl<'a> Redo<'a> {
         Ok(WalWriter::new(wal_options, options.salt, checkpoint.position.round, files))
     }
 
-    /// Finds the replicas that have batches from an earlier recovery which the next start can write.
+    /// Finds the replicas with a `.rescued` file that the next startup can apply.
     fn compare_rescued(&mut self) -> Vec<ReplicaId> {
         let mut different = Vec::new();
         for state in self.history.states.iter() {
@@ -453,7 +454,7 @@ impl<'a> Redo<'a> {
             let path = self.data.join(&entry.name);
             if !self.dirs.contains_key(&replica) {
                 match self.history.dropped.contains_key(&replica) {
-                    true => self.needless.push(path),
+                    true => self.obsolete.push(path),
                     false => _ = set_aside(self.disk, self.data, &name)?,
                 }
                 continue;
@@ -476,20 +477,20 @@ impl<'a> Redo<'a> {
                 }
             }
             self.rescued.insert(replica, records);
-            if !self.unwritten.contains(&replica) {
-                self.needless.push(path);
+            if !self.unwritable.contains(&replica) {
+                self.obsolete.push(path);
             }
         }
         Ok(())
     }
 
-    /// Saves the batches in the rounds of replicas that cannot be written.
+    /// Saves the WAL batches of unwritable replicas to `.rescued` files.
     pub(super) fn rescue(&mut self, rounds: &mut WalReader, mutation: Mutation) -> Result<(), LogStoreError> {
-        if self.unwritten.is_empty() || planted!(mutation, NothingRescued) {
+        if self.unwritable.is_empty() || planted!(mutation, NothingRescued) {
             return Ok(());
         }
         let mut kept: BTreeMap<ReplicaId, Vec<WalRecord>> = BTreeMap::new();
-        for replica in &self.unwritten {
+        for replica in &self.unwritable {
             kept.insert(*replica, self.rescued.remove(replica).unwrap_or_default());
         }
         rounds.rewind();
@@ -514,26 +515,26 @@ impl<'a> Redo<'a> {
         Ok(())
     }
 
-    /// Removes the files with saved batches, durably. These batches are in their segments now, and the next recovery must
-    /// not write them over newer ones.
+    /// Durably deletes the applied `.rescued` files. Their batches are in their segments now, and the next recovery
+    /// must not write them over newer ones.
     fn forget_rescued(&self) -> Result<(), LogStoreError> {
-        for path in &self.needless {
+        for path in &self.obsolete {
             self.disk.remove_file(path).map_err(LogStoreError::io("remove", path))?;
         }
-        if self.needless.is_empty() {
+        if self.obsolete.is_empty() {
             return Ok(());
         }
         self.disk.sync_dir(self.data).map_err(LogStoreError::io("sync", self.data))
     }
 
-    /// Repeats earlier cuts, because their removals may not have become durable: cuts the segments that were closed since
-    /// to their ends, and removes the segments between them. The active segment is cut when its log is opened.
-    fn remove_cut_tails(&mut self) {
+    /// Redoes truncations, whose file changes may not have been durable: truncates segments closed since then to their
+    /// final size, and deletes stale segments between them. The active segment is truncated when its log is opened.
+    fn redo_truncations(&mut self) {
         let mut failed = Vec::new();
-        for state in self.history.states.iter().filter(|state| !self.unwritten.contains(&state.replica)) {
+        for state in self.history.states.iter().filter(|state| !self.unwritable.contains(&state.replica)) {
             if let Some(known) =
                 self.history.replicas.get(&state.replica).filter(|known| !known.cuts.is_empty())
-                && let Err(error) = self.remove_cut_tails_of(state, known)
+                && let Err(error) = self.redo_truncations_of(state, known)
             {
                 failed.push((state.replica, error));
             }
@@ -541,19 +542,19 @@ impl<'a> Redo<'a> {
         failed.into_iter().for_each(|(replica, error)| self.fail(replica, error));
     }
 
-    fn remove_cut_tails_of(&self, state: &GroupState, known: &ReplicaHistory) -> Result<(), LogStoreError> {
+    fn redo_truncations_of(&self, state: &GroupState, known: &ReplicaHistory) -> Result<(), LogStoreError> {
         let dir = &self.dirs[&state.replica];
         for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let name = entry.name.to_string_lossy();
             let Some(base) = name.split_once('.').and_then(|(base, _)| base.parse::<i64>().ok()) else {
                 continue;
             };
-            // only this file has the producers' state of purged batches
+            // This snapshot is the only source of producer state for purged batches.
             if name.ends_with(".snapshot") && state.floor.is_some_and(|(_, offset)| offset == base) {
                 continue;
             }
             let path = dir.join(&entry.name);
-            // nothing was cut before the lowest end since the checkpoint
+            // No truncation reached below the lowest log end since the checkpoint.
             let since = known.unchecked.is_none_or(|end| base > end.segment);
             if since && base != state.end.segment && !known.closed.contains_key(&base) {
                 self.disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
@@ -564,7 +565,7 @@ impl<'a> Redo<'a> {
                 if file.len().map_err(LogStoreError::io("measure", &path))? > *end {
                     file.set_len(*end).map_err(LogStoreError::io("cut", &path))?;
                 }
-                // even if the file is short enough: that may be so in the page cache only
+                // Sync even if the length is already correct: the truncation may exist only in the page cache.
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
             }
         }
@@ -582,9 +583,9 @@ impl<'a> Redo<'a> {
             let name = state.directory();
             match writer_of(self.disk, dir)? {
                 Some(writer) if writer == state.replica => {}
-                // a former replica of the same topic would have left its number
+                // A former replica of the same topic would have left its replica ID in a `.raft` file.
                 None if is_directory_of(self.disk, dir, state.topic_id) => {}
-                Some(_) if !self.is_given_up(&name) => {
+                Some(_) if !self.was_dropped(&name) => {
                     set_aside(self.disk, self.data, &name)?;
                     self.disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
                 }
@@ -594,10 +595,10 @@ impl<'a> Redo<'a> {
         write_partition_metadata(self.disk, dir, state.topic_id)
     }
 
-    /// Removes a dropped replica's files from the directory of the partition's next replica. When the replica was dropped,
-    /// its directory was renamed but not synced, so after a power cut it may be back under its old name. The next replica
-    /// loses nothing, because all its batches are in the rounds. This is not done once a round refers to batches in the
-    /// next replica's segments: before such a round the directory, and with it the rename, became durable.
+    /// Deletes a dropped replica's files from the directory of its successor. Dropping renames the directory without
+    /// syncing, so a power failure can bring it back under its old name. The successor loses nothing, because all its
+    /// batches are in the WAL. Not called once the WAL refers to batches stored only in the successor's segments, since
+    /// the directory and the rename are durable by then.
     fn empty_directory(&self, dir: &Path) -> Result<(), LogStoreError> {
         let mut emptied = false;
         for entry in self.disk.list(dir).map_err(LogStoreError::io("list", dir))? {
@@ -610,12 +611,12 @@ impl<'a> Redo<'a> {
         if !emptied {
             return Ok(());
         }
-        // the new checkpoint will contain the replica, and later recoveries will not empty its directory again
+        // Sync now: once the new checkpoint contains the replica, later recoveries will not empty its directory again.
         self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
     }
 
     fn fail(&mut self, replica: ReplicaId, error: LogStoreError) {
-        self.unwritten.insert(replica);
+        self.unwritable.insert(replica);
         self.failed.entry(replica).or_insert(error);
     }
 
@@ -627,7 +628,7 @@ impl<'a> Redo<'a> {
         access: Access,
         mutation: Mutation,
     ) -> Result<(), LogStoreError> {
-        if self.unwritten.contains(&replica) {
+        if self.unwritable.contains(&replica) {
             return Ok(());
         }
         let path = self.segment_path(replica, segment);
@@ -652,7 +653,7 @@ impl<'a> Redo<'a> {
         write(&*file, &path, &slices, begin, mutation)
     }
 
-    /// The file of a segment, which stays open for later calls.
+    /// Opens a segment file and caches the handle.
     fn open_segment(
         &mut self,
         replica: ReplicaId,
@@ -706,8 +707,8 @@ impl<'a> Redo<'a> {
         }
         let unchecked = self.unchecked(state, options.mutation);
         let dir = &self.dirs[&state.replica];
-        // The cut must be durable before the checkpoint, which no longer mentions it: the next segment may be created
-        // without another write to this one.
+        // The truncation must be synced before the new checkpoint, which no longer records it. The log may roll without
+        // ever writing to this segment again.
         let cut = known.is_some_and(|known| !known.cuts.is_empty()) || self.is_longer(state);
         let log = Log::open(pool, dir, state, unchecked.as_ref(), (options.config)(state), options.now_ms)?;
         if cut {
@@ -716,7 +717,7 @@ impl<'a> Redo<'a> {
         Ok(log)
     }
 
-    /// The position from which on every batch of a log is checked.
+    /// The position from which every batch of the log must be verified.
     fn unchecked(&self, state: &GroupState, mutation: Mutation) -> Option<LogEnd> {
         if self.rescued.contains_key(&state.replica) {
             return None;
@@ -728,7 +729,7 @@ impl<'a> Redo<'a> {
         known.unchecked.or(Some(LogEnd { segment: 0, position: 0, last: None, next_offset: 0 }))
     }
 
-    /// Whether the active segment has more bytes than were promised.
+    /// Whether the active segment file extends past the durable log end.
     fn is_longer(&self, state: &GroupState) -> bool {
         let file = self.disk.open(&self.segment_path(state.replica, state.end.segment), Access::Read);
         file.and_then(|file| file.len()).is_ok_and(|len| len > state.end.position)
@@ -736,13 +737,14 @@ impl<'a> Redo<'a> {
 
     /// Makes the changed segments and their directories durable.
     pub(super) fn sync(&self, mutation: Mutation) -> Result<(), LogStoreError> {
-        if self.touched.len() > SYNCED_ALONE && !crate::sys::IS_PORTABLE {
+        if self.touched.len() > MAX_INDIVIDUAL_SYNCS && !crate::sys::IS_PORTABLE {
             return self.disk.sync_file_system(self.data).map_err(LogStoreError::io("sync", self.data));
         }
-        for (replica, segment) in self.touched.keys().filter(|(replica, _)| !self.unwritten.contains(replica))
+        for (replica, segment) in
+            self.touched.keys().filter(|(replica, _)| !self.unwritable.contains(replica))
         {
             let path = self.segment_path(*replica, *segment);
-            // a segment that was purged by a later round no longer exists
+            // a segment that was purged by a later WAL record no longer exists
             if self.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
                 let file = self.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
@@ -752,7 +754,7 @@ impl<'a> Redo<'a> {
             return Ok(());
         }
         let touched: BTreeSet<_> = self.touched.keys().map(|(replica, _)| replica).collect();
-        for replica in touched.into_iter().filter(|replica| !self.unwritten.contains(replica)) {
+        for replica in touched.into_iter().filter(|replica| !self.unwritable.contains(replica)) {
             let dir = &self.dirs[replica];
             self.disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
         }
@@ -772,8 +774,8 @@ fn write(
     }
     if planted!(mutation, EqualBytesSkipped) {
         let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
-        let mut there = vec![0; bytes.len()];
-        if file.read_at(&mut there, position).is_ok_and(|read| read == bytes.len()) && there == bytes {
+        let mut on_disk = vec![0; bytes.len()];
+        if file.read_at(&mut on_disk, position).is_ok_and(|read| read == bytes.len()) && on_disk == bytes {
             return Ok(());
         }
     }
@@ -785,7 +787,7 @@ fn is_data_file(name: &str) -> bool {
     [CHECKPOINT, CHECKPOINT_COPY, META].contains(&name) || spill::replica_of(name).is_some()
 }
 
-/// The replica that owns the segments in a directory, according to their `.raft` files; `None` where none is intact, as
+/// The replica that owns the segments in a directory, according to their `.raft` files; `None` if none is intact, as
 /// after a power cut.
 fn writer_of(disk: &dyn Disk, dir: &Path) -> Result<Option<ReplicaId>, LogStoreError> {
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {

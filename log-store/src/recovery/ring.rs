@@ -1,4 +1,4 @@
-//! Finds the files of the write-ahead log that recovery can continue or use again.
+//! Finds the WAL files that recovery can resume or reuse.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -8,11 +8,11 @@ use crate::{
     wal::{NewWalFile, WalFile, WalOptions, WalReader},
 };
 
-/// The files of the ring, as they are before recovery's checkpoint.
+/// The files of the WAL ring, as found before recovery writes its checkpoint.
 pub(super) struct Ring {
     /// Files of the right size. All of them are free once the checkpoint of a new ring is durable.
     usable: Vec<(u32, PathBuf)>,
-    /// Files of another size, or more files than the ring may have.
+    /// Files with the wrong size or beyond the maximum file count.
     surplus: Vec<PathBuf>,
 }
 
@@ -39,8 +39,8 @@ impl Ring {
             }
         }
         ring.usable.sort();
-        // the existing files already take their part of the disk, so they count as affordable
-        options.files = options.files.max(ring.usable.len()).min(options.most_files());
+        // Existing files already have their disk space, so keep them even if free space is low.
+        options.files = options.files.max(ring.usable.len()).min(options.max_files());
         if ring.usable.len() > options.files {
             ring.surplus.extend(ring.usable.drain(options.files..).map(|(_, path)| path));
         }
@@ -58,10 +58,10 @@ impl Ring {
         self.usable[0].0
     }
 
-    /// Whether the ring can be continued: all files are as they should be, those with rounds are among them, and there is
-    /// room for one more round. A single file must be at most half full: otherwise the node would soon wait for a second
-    /// one, which cannot be created on a full disk.
-    pub(super) fn holds(&self, rounds: &WalReader, options: &WalOptions) -> bool {
+    /// Whether the WAL ring can be resumed: there are no surplus files, every file with live rounds is usable, and
+    /// there is room for another round. A single file must be at most half full; otherwise the node would soon need a
+    /// second one, which cannot be created on a full disk.
+    pub(super) fn can_resume(&self, rounds: &WalReader, options: &WalOptions) -> bool {
         let used: BTreeSet<u32> = rounds.used_files().collect();
         let position = rounds.end().position;
         self.surplus.is_empty()

@@ -1,5 +1,6 @@
 //! `<data>/<replica>.rescued`: batches that recovery could not write into their partition, because it could not use the
-//! partition's directory. Recovery's checkpoint frees the rounds that contained them, so this file is their only copy.
+//! partition's directory. Recovery's checkpoint releases the WAL rounds that contained them, so this file is their only
+//! copy.
 //!
 //! ```text
 //!   records as in a round of the write-ahead log | CRC-32 of them 4
@@ -15,17 +16,16 @@ use crate::{
     partition_files::remove_file,
 };
 
-/// The ending of the files' names.
-const ENDING: &str = ".rescued";
+const SUFFIX: &str = ".rescued";
 
-/// The file of a replica.
+/// The path of a replica's `.rescued` file.
 pub(crate) fn path(data: &Path, replica: ReplicaId) -> PathBuf {
-    data.join(format!("{replica}{ENDING}"))
+    data.join(format!("{replica}{SUFFIX}"))
 }
 
-/// The replica whose file this is.
+/// Parses the replica ID from a `.rescued` file name.
 pub(crate) fn replica_of(name: &str) -> Option<ReplicaId> {
-    name.strip_suffix(ENDING)?.parse().ok().map(ReplicaId)
+    name.strip_suffix(SUFFIX)?.parse().ok().map(ReplicaId)
 }
 
 pub(crate) fn write(disk: &dyn Disk, path: &Path, records: &[WalRecord]) -> Result<(), LogStoreError> {
@@ -52,7 +52,7 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<WalRecord>, LogSt
     let mut records = Vec::new();
     while !bytes.is_empty() {
         let position = len - bytes.len();
-        records.push(WalRecord::decode(&mut bytes).ok_or_else(|| damaged(position, "no record"))?);
+        records.push(WalRecord::decode(&mut bytes).ok_or_else(|| damaged(position, "invalid record"))?);
     }
     Ok(records)
 }
@@ -60,6 +60,6 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<WalRecord>, LogSt
 /// Removes the rescued batches of a replica, once the replica is dropped.
 pub fn forget(disk: &dyn Disk, data: &Path, replica: ReplicaId) {
     if let Err(error) = remove_file(disk, &path(data, replica)) {
-        tracing::warn!(%error, "what was kept of a deleted partition stays");
+        tracing::warn!(%error, "failed to delete the .rescued file of a deleted partition");
     }
 }

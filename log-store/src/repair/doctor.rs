@@ -1,16 +1,15 @@
-//! Finds out what is wrong with the data directory of a stopped node, and repairs it as far as possible.
+//! Checks and repairs the data directory of a stopped node.
 //!
 //! ```text
-//!   examine   what a start would find, every batch of every segment, every index, every name      changes nothing
-//!   repair    recovery as in a start; if it refuses, the ends of the logs are taken from their files
-//!             -> rebuilds each damaged log from its intact batches (`salvage`)
+//!   examine   read-only: dry-runs recovery and checks every batch, index and file name
+//!   repair    runs recovery as at startup; if that fails, derives the log ends from the segment files
+//!             -> rebuilds each corrupt log from its intact batches (`salvage`)
 //!             -> writes a checkpoint of the repaired logs
 //! ```
-//! Nothing is deleted: files that the repair changed or could not use are in `<data>/damaged` afterwards. The checkpoint is
-//! written last, so an interrupted repair can simply be run again.
+//! Nothing is deleted: files that the repair changed or could not use are kept in `<data>/damaged`. The checkpoint is written last, so an interrupted repair can be rerun.
 //!
-//! A repaired replica has renumbered entries and is its group's only voter. So on a node of a cluster only partitions without other replicas
-//! are repaired; the cluster replaces the rest.
+//! Repair renumbers a replica's Raft entries and makes it the only voter of its group. In a multi-node cluster, only
+//! unreplicated partitions are therefore repaired; the cluster replaces the other corrupt replicas.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, hash_map::Entry},
@@ -24,7 +23,7 @@ use bytes::Bytes;
 
 use super::{
     inspect::{offset_entries, time_entries},
-    salvage::Remains,
+    salvage::SegmentScan,
 };
 use crate::{
     BatchHeader, GroupState, GroupStates, Log, LogId, LogStoreError, RecordBatch, ReplicaId, SegmentPool,
@@ -51,87 +50,82 @@ use crate::{
 /// The folder in the data directory for the files that a repair changed or could not use.
 pub const DAMAGED: &str = "damaged";
 
-/// Why a node of a cluster that cannot start is not repaired.
+/// Explains why a cluster node that cannot start must be replaced instead of repaired.
 pub const REPLACE_NODE: &str = "this node belongs to a cluster, and repairing it could lose acknowledged records there. Move its data \
     directory aside, and start it with the same ID on a new directory";
-/// Why its replicas are not.
-pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged \
-    records. Start the node: the cluster replaces a corrupt replica of three or more by itself";
+/// Explains why replicated partitions are not repaired.
+pub const START_NODE: &str = "the corrupt partitions have replicas on other nodes, and repairing one replica could lose acknowledged records. Start \
+ the node: the cluster replaces a corrupt replica automatically if the partition has three or more replicas";
 
-/// A stopped node's directory, and the knowledge about metadata and Raft that the crates above provide.
-pub struct Patient<'a> {
-    /// The disk.
+/// The data directory to check or repair, with callbacks for the metadata and Raft logic of higher crates.
+pub struct RepairTarget<'a> {
     pub disk: Arc<dyn Disk>,
     /// The data directory.
     pub data: PathBuf,
-    /// The write-ahead log's directory, where it is not in the data directory.
+    /// The WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// A fresh random number.
+    /// A fresh random salt for the WAL.
     pub salt: u64,
     /// Wall clock, milliseconds.
     pub now_ms: i64,
-    /// The replica of the cluster's metadata, in its state at creation. Its log names all other replicas.
+    /// The initial state of the metadata replica, whose log lists all other replicas.
     pub metadata: GroupState,
-    /// Reads the metadata's log and returns all replicas of this node, each in its state at creation.
+    /// Reads the metadata log and returns the initial state of every replica on this node.
     pub replicas: &'a dyn Fn(&Log) -> Result<Vec<GroupState>, LogStoreError>,
-    /// The replicas of a replica's Raft group; none if that is unknown.
+    /// Returns the members of a replica's Raft group; empty if unknown.
     pub members: &'a dyn Fn(&GroupState) -> BTreeSet<ReplicaId>,
-    /// Makes metadata records for the topics of these replicas.
-    pub topics_again: &'a dyn Fn(&[GroupState]) -> RecordBatch,
-    /// Makes a snapshot for the only replica of a partition, as of an entry and the offset after it.
+    /// Builds metadata records that recreate the topics of these replicas.
+    pub rebuild_topic_records: &'a dyn Fn(&[GroupState]) -> RecordBatch,
+    /// Builds a snapshot for a single-replica partition, given the last included entry and the offset after it.
     pub snapshot: &'a dyn Fn(&GroupState, LogId, i64) -> Bytes,
 }
 
-/// What was found about a partition.
+/// The check results for one partition.
 #[derive(Clone, Debug)]
-pub struct PartitionFound {
-    /// Its topic.
+pub struct PartitionFindings {
     pub topic: String,
-    /// Its number.
     pub partition: i32,
-    /// Its directory.
     pub dir: PathBuf,
     /// The first readable offset, and the offset after the last record.
     pub offsets: Range<i64>,
     /// Offsets of records that are lost.
     pub lost: Vec<Range<i64>>,
-    /// What is wrong, in words; empty if nothing is.
+    /// Descriptions of the problems found; empty if the partition is healthy.
     pub faults: Vec<String>,
-    /// Damaged indexes, which the next start makes again.
+    /// Corrupt indexes, which are rebuilt at the next startup.
     pub indexes: Vec<PathBuf>,
-    /// Whether other nodes may have replicas of it.
+    /// Whether other nodes may have replicas of this partition.
     pub is_replicated: bool,
-    /// Whether it holds the cluster's metadata.
+    /// Whether this is the cluster metadata partition.
     pub is_metadata: bool,
 }
 
-/// What was found in a data directory.
+/// The check results for a data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
-    /// Every partition.
-    pub partitions: Vec<PartitionFound>,
+    pub partitions: Vec<PartitionFindings>,
     /// Why the node would not start.
-    pub refused: Option<String>,
+    pub rejected: Option<String>,
     /// Files and directories that do not belong to Alluvium.
     pub unknown: Vec<PathBuf>,
-    /// Whether the node is one of several.
+    /// Whether the node belongs to a multi-node cluster.
     pub is_in_cluster: bool,
 }
 
 impl Found {
-    /// Whether a start would serve all records.
+    /// Whether the node would start and serve all records.
     pub fn is_whole(&self) -> bool {
-        self.refused.is_none() && self.partitions.iter().all(|partition| partition.faults.is_empty())
+        self.rejected.is_none() && self.partitions.iter().all(|partition| partition.faults.is_empty())
     }
 
-    /// Why nothing that is wrong may be repaired, and what to do instead.
-    pub fn why_no_repair(&self) -> Option<&'static str> {
+    /// If none of the problems can safely be repaired, explains why and what to do instead.
+    pub fn repair_blocker(&self) -> Option<&'static str> {
         if !self.is_in_cluster || self.is_whole() {
             return None;
         }
-        let is_repairable = |it: &PartitionFound| !it.faults.is_empty() && !it.is_replicated;
-        let is_corrupt_metadata = |it: &PartitionFound| !it.faults.is_empty() && it.is_metadata;
-        if self.refused.is_some() || self.partitions.iter().any(is_corrupt_metadata) {
+        let is_repairable = |it: &PartitionFindings| !it.faults.is_empty() && !it.is_replicated;
+        let is_corrupt_metadata = |it: &PartitionFindings| !it.faults.is_empty() && it.is_metadata;
+        if self.rejected.is_some() || self.partitions.iter().any(is_corrupt_metadata) {
             return Some(REPLACE_NODE);
         }
         (!self.partitions.iter().any(is_repairable)).then_some(START_NODE)
@@ -141,46 +135,47 @@ impl Found {
 /// Checks every file, and changes nothing.
 ///
 /// # Errors
-/// The directory is no data directory, is in use, or cannot be read.
-pub fn examine(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
-    let disk = &*patient.disk;
-    let lock = patient.data.join(LOCK);
+/// The directory is not a data directory, is in use, or cannot be read.
+pub fn examine(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
+    let disk = &*target.disk;
+    let lock = target.data.join(LOCK);
     let had_lock = disk.exists(&lock).map_err(LogStoreError::io("look for", &lock))?;
-    let found = examine_locked(patient);
+    let found = examine_locked(target);
     if !had_lock {
-        // Examining must leave no trace. The lock file may not exist if the directory was refused before it was locked.
+        // Examining must leave no trace. The lock file may not exist if the directory was rejected before it was
+        // locked.
         let _ = disk.remove_file(&lock);
     }
     found
 }
 
-fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
-    let (disk, data) = (&*patient.disk, &*patient.data);
+fn examine_locked(target: &RepairTarget<'_>) -> Result<Found, LogStoreError> {
+    let (disk, data) = (&*target.disk, &*target.data);
     let mut found = Found::default();
-    let mut promised = Promised::default();
+    let mut expected = DurableState::default();
     // the lock keeps the node from starting meanwhile
-    let (_directory, refused) = match patient.open() {
+    let (_directory, rejected) = match target.open() {
         Ok(directory) => {
-            let refused = promised.read(patient).err();
-            let refused = refused.or_else(|| promised.compare(patient, &directory));
-            (Some(directory), refused)
+            let rejected = expected.read(target).err();
+            let rejected = rejected.or_else(|| expected.compare(target, &directory));
+            (Some(directory), rejected)
         }
         Err(error) => {
-            let error = patient.unless_in_use(error)?;
+            let error = target.unless_in_use(error)?;
             let checkpoint = Checkpoint::load(disk, data).ok().flatten();
-            promised.states = checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default();
+            expected.states = checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default();
             (None, Some(error))
         }
     };
-    found.refused = refused.map(|error| error.to_string());
-    found.is_in_cluster = patient.is_in_cluster(&promised.states)?;
-    for state in std::mem::take(&mut promised.states).iter() {
-        let held = promised.held.get(&state.replica);
+    found.rejected = rejected.map(|error| error.to_string());
+    found.is_in_cluster = target.is_in_cluster(&expected.states)?;
+    for state in std::mem::take(&mut expected.states).iter() {
+        let held = expected.held.get(&state.replica);
         let mut partition = examine_partition(disk, data, state, held)?;
-        partition.is_replicated = found.is_in_cluster && !patient.is_only_replica(state);
-        partition.is_metadata = state.topic_id == patient.metadata.topic_id;
+        partition.is_replicated = found.is_in_cluster && !target.is_only_replica(state);
+        partition.is_metadata = state.topic_id == target.metadata.topic_id;
         if partition.faults.is_empty() {
-            partition.faults.extend(promised.broken.remove(&state.replica));
+            partition.faults.extend(expected.broken.remove(&state.replica));
         }
         found.partitions.push(partition);
     }
@@ -189,12 +184,12 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
         let (path, name) = (data.join(&entry.name), entry.name.to_string_lossy());
         if known.contains(&path) {
             let files = disk.list(&path).map_err(LogStoreError::io("list", &path))?;
-            let strange =
+            let unexpected =
                 files.iter().filter(|file| file.is_dir || !is_partition_file(&file.name.to_string_lossy()));
-            found.unknown.extend(strange.map(|file| path.join(&file.name)));
-        } else if is_ours(&name) || found.refused.is_some() && is_partition_name(&name) {
-            // if recovery refuses, partitions created since the checkpoint are not known yet, so their directories are not
-            // unknown files
+            found.unknown.extend(unexpected.map(|file| path.join(&file.name)));
+        } else if is_ours(&name) || found.rejected.is_some() && is_partition_name(&name) {
+            // If recovery fails, partitions created since the checkpoint are not known, so do not report their
+            // directories as unknown files.
         } else {
             found.unknown.push(path);
         }
@@ -202,7 +197,7 @@ fn examine_locked(patient: &Patient<'_>) -> Result<Found, LogStoreError> {
     Ok(found)
 }
 
-/// Whether this is one of Alluvium's own names in a data directory, other than a partition's.
+/// Whether `name` is a data directory entry that Alluvium creates, other than a partition directory.
 fn is_ours(name: &str) -> bool {
     const NAMES: [&str; 13] = [
         META,
@@ -222,32 +217,31 @@ fn is_ours(name: &str) -> bool {
     NAMES.contains(&name) || name.ends_with(".tmp") || spill::replica_of(name).is_some()
 }
 
-/// What the checkpoint and the write-ahead log promise.
+/// The durable state according to the checkpoint and the WAL.
 #[derive(Default)]
-struct Promised {
+struct DurableState {
     states: GroupStates,
-    /// The first batch of each replica whose contents are in the write-ahead log. A start writes it, and all that follow,
-    /// into the segments.
-    held: HashMap<ReplicaId, Place>,
+    /// For each replica, the first batch whose data is in the WAL. Recovery rewrites it and all later batches to the
+    /// segments.
+    held: HashMap<ReplicaId, BatchLocation>,
     /// Why recovery would not serve a replica.
     broken: HashMap<ReplicaId, String>,
 }
 
-/// Segment, byte in it, and offset of a batch.
-type Place = (i64, u64, i64);
+/// A batch's segment, byte position and base offset.
+type BatchLocation = (i64, u64, i64);
 
-impl Promised {
-    fn read(&mut self, patient: &Patient<'_>) -> Result<(), LogStoreError> {
-        let Some(checkpoint) = Checkpoint::load(&*patient.disk, &patient.data)? else {
-            let path = patient.data.join(CHECKPOINT);
-            return Err(LogStoreError::Refused(format!("{} and its copy are missing", path.display())));
+impl DurableState {
+    fn read(&mut self, target: &RepairTarget<'_>) -> Result<(), LogStoreError> {
+        let Some(checkpoint) = Checkpoint::load(&*target.disk, &target.data)? else {
+            let path = target.data.join(CHECKPOINT);
+            return Err(LogStoreError::Rejected(format!("{} and its copy are missing", path.display())));
         };
         self.states = checkpoint.groups;
         let (salt, position) = (checkpoint.salt, checkpoint.position);
-        let mut rounds =
-            WalReader::open(&*patient.disk, &patient.wal_path(), salt, position, Mutation::None)?;
+        let mut rounds = WalReader::open(&*target.disk, &target.wal_path(), salt, position, Mutation::None)?;
         for state in self.states.iter() {
-            let records = spill::read(&*patient.disk, &spill::path(&patient.data, state.replica));
+            let records = spill::read(&*target.disk, &spill::path(&target.data, state.replica));
             if let Some(WalRecord::Batch { segment, position, batch, .. }) =
                 records.unwrap_or_default().first()
             {
@@ -270,37 +264,37 @@ impl Promised {
             }
         }
         match damaged.iter().min() {
-            Some(replica) => Err(LogStoreError::Refused(format!(
-                "the checkpoint and its copy are both damaged where they tell of {} partitions (replica {replica})",
+            Some(replica) => Err(LogStoreError::Rejected(format!(
+                "the checkpoint and its copy are both damaged in the state of {} partitions (replica {replica})",
                 damaged.len()
             ))),
             None => Ok(()),
         }
     }
 
-    /// Asks recovery what it would do; returns the reason why the node would not start.
-    fn compare(&mut self, patient: &Patient<'_>, directory: &DataDirectory) -> Option<LogStoreError> {
-        match recovery::examine(&patient.pool(), directory, patient.options(&mut |_| {})) {
+    /// Dry-runs recovery. Returns the error that would prevent startup, if any.
+    fn compare(&mut self, target: &RepairTarget<'_>, directory: &DataDirectory) -> Option<LogStoreError> {
+        match recovery::examine(&target.pool(), directory, target.options(&mut |_| {})) {
             Ok(examination) => {
                 let broken = examination.groups.into_iter();
                 self.broken =
-                    broken.filter_map(|(state, why)| Some((state.replica, why?.to_string()))).collect();
-                examination.refused
+                    broken.filter_map(|(state, reason)| Some((state.replica, reason?.to_string()))).collect();
+                examination.rejected
             }
             Err(error) => Some(error),
         }
     }
 }
 
-/// `held`: the batches from this place on are in the write-ahead log, so a start does not need them in the segments.
+/// Batches from `held` onwards are in the WAL, so they need not be intact in the segments.
 fn examine_partition(
     disk: &dyn Disk,
     data: &Path,
     state: &GroupState,
-    held: Option<&Place>,
-) -> Result<PartitionFound, LogStoreError> {
+    held: Option<&BatchLocation>,
+) -> Result<PartitionFindings, LogStoreError> {
     let dir = data.join(state.directory());
-    let mut found = PartitionFound {
+    let mut found = PartitionFindings {
         topic: state.topic.clone(),
         partition: state.partition,
         dir: dir.clone(),
@@ -311,8 +305,8 @@ fn examine_partition(
         is_replicated: false,
         is_metadata: false,
     };
-    let remains = match Remains::read(disk, &dir) {
-        Ok(remains) => remains,
+    let scan = match SegmentScan::read(disk, &dir) {
+        Ok(scan) => scan,
         Err(error) => {
             found.faults.push(error.to_string());
             return Ok(found);
@@ -321,12 +315,12 @@ fn examine_partition(
     let end = (state.end.segment, state.end.position, state.end.next_offset);
     let end = held.map_or(end, |held| end.min(*held));
     let start = state.log_start.max(state.floor.map_or(0, |(_, offset)| offset));
-    found.lost = remains.lost(start, end.2);
-    for damage in &remains.damages {
+    found.lost = scan.lost(start, end.2);
+    for damage in &scan.damages {
         if (damage.file, damage.position) < (end.0, end.1) {
             let (path, position, bytes) = (damage.path.display(), damage.position, damage.bytes);
             found.faults.push(format!(
-                "{path} is damaged at byte {position}: {bytes} bytes are no batch in its place"
+                "{path} is damaged at byte {position}: {bytes} bytes are not a valid batch for that position"
             ));
         }
     }
@@ -337,7 +331,7 @@ fn examine_partition(
     Ok(found)
 }
 
-/// Indexes with an entry that does not lead to a batch. They are caches, which a start makes again.
+/// Finds indexes with entries that do not point to a batch. Indexes are only caches and are rebuilt at startup.
 fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreError> {
     let mut bad = Vec::new();
     let entries = match disk.list(dir).map_err(LogStoreError::io("list", dir)) {
@@ -376,171 +370,185 @@ fn bad_indexes(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogStoreErro
     Ok(bad)
 }
 
-/// Repairs the directory so that a node can start from it and serve all batches that are left. Returns the folder with the
-/// files that were changed or are of no use.
+/// Repairs the data directory so that a node can start and serve all surviving batches. Returns the directory that
+/// preserves the changed or unusable files.
 ///
 /// # Errors
-/// [`LogStoreError::Refused`] where the directory is in use, is no data directory, or is that of a cluster's node that cannot start;
-/// [`LogStoreError::Io`]. The repair can be run again.
-pub fn repair(patient: &Patient<'_>) -> Result<PathBuf, LogStoreError> {
-    let (disk, data) = (&*patient.disk, &*patient.data);
-    let identity = patient.identity()?;
-    own_wal_dir(disk, &patient.wal_path(), identity.directory_id)?;
-    let mut directory = patient.open()?;
-    let pool = patient.pool();
-    let aside = make_aside(disk, data)?;
-    let (states, position, salt) =
-        match recovery::recover(&pool, &mut directory, patient.options(&mut |_| {})) {
-            Ok(recovered) => {
-                for segment in &recovered.dirty {
-                    segment.sync()?;
-                }
-                // this drops the open logs, whose files are about to be changed
-                (recovered.states, Some(recovered.wal.position()), recovered.wal.salt())
+/// [`LogStoreError::Rejected`] if the directory is in use, is not a data directory, or belongs to a cluster node that
+/// cannot start; [`LogStoreError::Io`]. The repair can be run again.
+pub fn repair(target: &RepairTarget<'_>) -> Result<PathBuf, LogStoreError> {
+    let (disk, data) = (&*target.disk, &*target.data);
+    let identity = target.identity()?;
+    own_wal_dir(disk, &target.wal_path(), identity.directory_id)?;
+    let mut directory = target.open()?;
+    let pool = target.pool();
+    let backup_dir = create_backup_dir(disk, data)?;
+    let (states, position, salt) = match recovery::recover(&pool, &mut directory, target.options(&mut |_| {}))
+    {
+        Ok(recovered) => {
+            for segment in &recovered.dirty {
+                segment.sync()?;
             }
-            Err(error @ LogStoreError::Io { .. }) => return Err(error),
-            Err(_) => {
-                let checkpoint = Checkpoint::load(disk, data).ok().flatten();
-                (checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default(), None, patient.salt)
-            }
-        };
-    let mut mended = GroupStates::default();
-    if patient.is_in_cluster(&states)? {
-        let position = position.ok_or_else(|| LogStoreError::Refused(REPLACE_NODE.to_owned()))?;
+            // this drops the open logs, whose files are about to be changed
+            (recovered.states, Some(recovered.wal.position()), recovered.wal.salt())
+        }
+        Err(error @ LogStoreError::Io { .. }) => return Err(error),
+        Err(_) => {
+            let checkpoint = Checkpoint::load(disk, data).ok().flatten();
+            (checkpoint.map(|checkpoint| checkpoint.groups).unwrap_or_default(), None, target.salt)
+        }
+    };
+    let mut repaired = GroupStates::default();
+    if target.is_in_cluster(&states)? {
+        let position = position.ok_or_else(|| LogStoreError::Rejected(REPLACE_NODE.to_owned()))?;
         for state in states.iter() {
-            mended.insert(if patient.is_only_replica(state) {
-                mend(patient, &aside, state)?
+            repaired.insert(if target.is_only_replica(state) {
+                rebuild(target, &backup_dir, state)?
             } else {
                 state.clone()
             });
         }
         return finish_repair(
-            patient,
-            Checkpoint { salt, position, groups: mended, damaged: Vec::new() },
-            aside,
+            target,
+            Checkpoint { salt, position, groups: repaired, damaged: Vec::new() },
+            backup_dir,
         );
     }
-    // the last node of a cluster that has shrunk may have any of its replicas
+    // Look up by topic ID: after a cluster shrinks to one node, that node's metadata replica may have any replica ID.
     let metadata =
-        states.iter().find(|state| state.topic_id == patient.metadata.topic_id).unwrap_or(&patient.metadata);
+        states.iter().find(|state| state.topic_id == target.metadata.topic_id).unwrap_or(&target.metadata);
     let metadata_replica = metadata.replica;
-    mended.insert(mend(patient, &aside, metadata)?);
-    let metadata = mended.get(metadata_replica).unwrap_or(metadata);
+    repaired.insert(rebuild(target, &backup_dir, metadata)?);
+    let metadata = repaired.get(metadata_replica).unwrap_or(metadata);
     let log = Log::open(
         &pool,
         &data.join(metadata.directory()),
         metadata,
         None,
         LogConfig::default(),
-        patient.now_ms,
+        target.now_ms,
     )?;
-    let mut named = (patient.replicas)(&log)?;
+    let mut named = (target.replicas)(&log)?;
     drop(log);
-    let forgotten = forgotten(patient, &states, &named);
-    if !forgotten.is_empty() {
+    let orphaned_replicas = orphaned_replicas(target, &states, &named);
+    if !orphaned_replicas.is_empty() {
         let metadata = metadata.clone();
-        tell_again(patient, &metadata, &forgotten)?;
-        mended.insert(mend(patient, &aside, &metadata)?);
-        named.extend(forgotten);
+        append_topic_records(target, &metadata, &orphaned_replicas)?;
+        repaired.insert(rebuild(target, &backup_dir, &metadata)?);
+        named.extend(orphaned_replicas);
     }
-    // A replica that the checkpoint does not know was created after it. One that it knows may have been replaced since.
+    // A replica missing from the checkpoint was created later. A replica in the checkpoint may have been replaced
+    // since.
     let still_there: HashSet<_> = named.iter().map(|state| state.replica).collect();
     let unknown = named.iter().filter(|state| states.get(state.replica).is_none());
     let known = states.iter().filter(|state| position.is_some() || still_there.contains(&state.replica));
     for state in known.filter(|state| state.replica != metadata_replica) {
-        mended.insert(mend(patient, &aside, state)?);
+        repaired.insert(rebuild(target, &backup_dir, state)?);
     }
     for state in unknown.filter(|state| is_directory_of(disk, &data.join(state.directory()), state.topic_id))
     {
-        mended.insert(mend(patient, &aside, state)?);
+        repaired.insert(rebuild(target, &backup_dir, state)?);
     }
     let position = match position {
         Some(position) => position,
-        None => begin_ring(patient, &aside)?,
+        None => create_empty_wal(target, &backup_dir)?,
     };
-    finish_repair(patient, Checkpoint { salt, position, groups: mended, damaged: Vec::new() }, aside)
+    finish_repair(target, Checkpoint { salt, position, groups: repaired, damaged: Vec::new() }, backup_dir)
 }
 
 fn finish_repair(
-    patient: &Patient<'_>,
+    target: &RepairTarget<'_>,
     checkpoint: Checkpoint,
-    aside: PathBuf,
+    backup_dir: PathBuf,
 ) -> Result<PathBuf, LogStoreError> {
-    let (disk, data) = (&*patient.disk, &*patient.data);
+    let (disk, data) = (&*target.disk, &*target.data);
     checkpoint.write(disk, data)?;
     disk.sync_dir(data).map_err(LogStoreError::io("sync", data))?;
-    Ok(aside)
+    Ok(backup_dir)
 }
 
-/// Replicas of topics whose records the metadata lost. Without new records the next start would take these topics for
-/// deleted and remove them.
-fn forgotten(patient: &Patient<'_>, states: &GroupStates, named: &[GroupState]) -> Vec<GroupState> {
+/// Finds replicas whose topic records were lost from the metadata log. Unless the records are recreated, the next
+/// startup would treat these topics as deleted and remove them.
+fn orphaned_replicas(
+    target: &RepairTarget<'_>,
+    states: &GroupStates,
+    named: &[GroupState],
+) -> Vec<GroupState> {
     let known: HashSet<_> = named.iter().map(|state| state.replica).collect();
     let names: HashSet<_> = named.iter().map(|state| state.topic.as_str()).collect();
     let unknown = || {
         states.iter().filter(|state| {
-            state.topic_id != patient.metadata.topic_id
+            state.topic_id != target.metadata.topic_id
                 && !known.contains(&state.replica)
                 && !names.contains(state.topic.as_str())
         })
     };
     let is_there = |state: &&GroupState| {
-        is_directory_of(&*patient.disk, &patient.data.join(state.directory()), state.topic_id)
+        is_directory_of(&*target.disk, &target.data.join(state.directory()), state.topic_id)
     };
     let topics: HashSet<_> = unknown().filter(is_there).map(|state| state.topic_id).collect();
     unknown().filter(|state| topics.contains(&state.topic_id)).cloned().collect()
 }
 
-/// Appends records for these replicas' topics to the metadata's log.
-fn tell_again(
-    patient: &Patient<'_>,
+/// Appends records for these replicas' topics to the metadata log.
+fn append_topic_records(
+    target: &RepairTarget<'_>,
     metadata: &GroupState,
     replicas: &[GroupState],
 ) -> Result<(), LogStoreError> {
     let offset = metadata.end.next_offset;
     let term = metadata.terms.last().map_or(0, |row| row.term);
-    let mut batch = (patient.topics_again)(replicas);
+    let mut batch = (target.rebuild_topic_records)(replicas);
     batch.set_base_offset(offset);
     batch.set_leader_epoch(i32::try_from(term).unwrap_or(i32::MAX));
-    let path = patient.data.join(metadata.directory()).join(format!("{offset:020}.log"));
-    write_file_atomically(&*patient.disk, &path, &batch.to_bytes()).map_err(LogStoreError::io("write", &path))
+    let path = target.data.join(metadata.directory()).join(format!("{offset:020}.log"));
+    write_file_atomically(&*target.disk, &path, &batch.to_bytes()).map_err(LogStoreError::io("write", &path))
 }
 
 /// Repairs the files of a replica, and returns the state that matches them.
-fn mend(patient: &Patient<'_>, aside: &Path, state: &GroupState) -> Result<GroupState, LogStoreError> {
-    let disk = &*patient.disk;
-    take_in_rescued(patient, aside, state)?;
-    let dir = patient.data.join(state.directory());
-    let remains = Remains::read(disk, &dir)?;
-    if remains.is(state) {
+fn rebuild(
+    target: &RepairTarget<'_>,
+    backup_dir: &Path,
+    state: &GroupState,
+) -> Result<GroupState, LogStoreError> {
+    let disk = &*target.disk;
+    restore_rescued(target, backup_dir, state)?;
+    let dir = target.data.join(state.directory());
+    let scan = SegmentScan::read(disk, &dir)?;
+    if scan.matches_state(state) {
         return Ok(state.clone());
     }
-    let aside = aside.join(state.directory());
-    disk.create_dir(&aside).map_err(LogStoreError::io("make", &aside))?;
-    let mended = remains.mend(disk, &dir, &aside, state.end.next_offset)?;
-    let floor = mended.floor(state);
-    Ok(mended.state(state, (patient.snapshot)(state, floor, mended.start)))
+    let backup_dir = backup_dir.join(state.directory());
+    disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
+    let repaired = scan.rebuild(disk, &dir, &backup_dir, state.end.next_offset)?;
+    let floor = repaired.floor(state);
+    Ok(repaired.state(state, (target.snapshot)(state, floor, repaired.start)))
 }
 
-/// Writes the batches that recovery had rescued to their places in the segments, and moves the file with them aside. Where
-/// bytes before a batch are missing, a hole is left.
-fn take_in_rescued(patient: &Patient<'_>, aside: &Path, state: &GroupState) -> Result<(), LogStoreError> {
-    let disk = &*patient.disk;
-    let path = spill::path(&patient.data, state.replica);
+/// Writes the batches that recovery rescued from the WAL to their segment positions, then moves the rescue file aside.
+/// Missing data before a batch leaves a hole.
+fn restore_rescued(
+    target: &RepairTarget<'_>,
+    backup_dir: &Path,
+    state: &GroupState,
+) -> Result<(), LogStoreError> {
+    let disk = &*target.disk;
+    let path = spill::path(&target.data, state.replica);
     if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
         return Ok(());
     }
-    let dir = patient.data.join(state.directory());
+    let dir = target.data.join(state.directory());
     disk.create_dir(&dir).map_err(LogStoreError::io("make", &dir))?;
     let mut segments = HashMap::new();
-    // a damaged file of rescued batches is not used, but kept
+    // A corrupt rescue file is ignored but preserved.
     for record in spill::read(disk, &path).unwrap_or_default() {
         let WalRecord::Batch { segment, position, batch, .. } = record else { continue };
         let log = dir.join(format!("{segment:020}.log"));
         let file = match segments.entry(segment) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(closed) => {
-                // without its `.raft` file no start takes the segment for complete, if the repair is interrupted here
+                // Remove the `.raft` file first, so that startup does not treat the segment as complete if the repair
+                // is interrupted.
                 remove_file(disk, &log.with_extension("raft"))?;
                 closed.insert(disk.open(&log, Access::Write).map_err(LogStoreError::io("open", &log))?)
             }
@@ -552,28 +560,28 @@ fn take_in_rescued(patient: &Patient<'_>, aside: &Path, state: &GroupState) -> R
         segment.sync().map_err(LogStoreError::io("sync", &dir))?;
     }
     disk.sync_dir(&dir).map_err(LogStoreError::io("sync", &dir))?;
-    let kept = aside.join(path.file_name().unwrap_or_default());
+    let kept = backup_dir.join(path.file_name().unwrap_or_default());
     disk.rename(&path, &kept).map_err(LogStoreError::io("rename", &path))
 }
 
 /// Makes a new folder for the files that this repair moves aside.
-fn make_aside(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreError> {
+fn create_backup_dir(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreError> {
     let damaged = data.join(DAMAGED);
     disk.create_dir(&damaged).map_err(LogStoreError::io("make", &damaged))?;
     let mut number = 1;
     loop {
-        let aside = damaged.join(number.to_string());
-        if !disk.exists(&aside).map_err(LogStoreError::io("look for", &aside))? {
-            disk.create_dir(&aside).map_err(LogStoreError::io("make", &aside))?;
-            return Ok(aside);
+        let backup_dir = damaged.join(number.to_string());
+        if !disk.exists(&backup_dir).map_err(LogStoreError::io("look for", &backup_dir))? {
+            disk.create_dir(&backup_dir).map_err(LogStoreError::io("make", &backup_dir))?;
+            return Ok(backup_dir);
         }
         number += 1;
     }
 }
 
-/// Begins an empty write-ahead log. The files of the old one are renamed and keep their bytes.
-fn begin_ring(patient: &Patient<'_>, aside: &Path) -> Result<WalPosition, LogStoreError> {
-    let (disk, dir) = (&*patient.disk, patient.wal_path());
+/// Creates an empty WAL. The old WAL files are preserved under new names.
+fn create_empty_wal(target: &RepairTarget<'_>, backup_dir: &Path) -> Result<WalPosition, LogStoreError> {
+    let (disk, dir) = (&*target.disk, target.wal_path());
     let mut next = 0;
     for entry in disk.list(&dir).map_err(LogStoreError::io("list", &dir))? {
         let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
@@ -582,16 +590,16 @@ fn begin_ring(patient: &Patient<'_>, aside: &Path) -> Result<WalPosition, LogSto
         let (from, to) = (dir.join(&entry.name), dir.join(format!("{number}.wal.damaged")));
         disk.rename(&from, &to).map_err(LogStoreError::io("rename", &from))?;
     }
-    let note = patient.data.join(LAST_ROUND);
+    let note = target.data.join(LAST_ROUND);
     if disk.exists(&note).map_err(LogStoreError::io("look for", &note))? {
-        disk.rename(&note, &aside.join(LAST_ROUND)).map_err(LogStoreError::io("rename", &note))?;
+        disk.rename(&note, &backup_dir.join(LAST_ROUND)).map_err(LogStoreError::io("rename", &note))?;
     }
-    let options = WalOptions::new(dir, patient.wal_file_bytes()?, 0);
+    let options = WalOptions::new(dir, target.wal_file_bytes()?, 0);
     NewWalFile::new(&options, next).make(disk, &|| true)?;
     Ok(WalPosition { round: 0, file: next, position: 0 })
 }
 
-impl Patient<'_> {
+impl RepairTarget<'_> {
     fn is_only_replica(&self, state: &GroupState) -> bool {
         (self.members)(state) == BTreeSet::from([state.replica])
     }
@@ -602,7 +610,7 @@ impl Patient<'_> {
                 .iter()
                 .any(|state| (self.members)(state).iter().any(|it| *it != state.replica)));
         }
-        // without a checkpoint only this file shows that the node has met others
+        // Without a checkpoint, this file is the only evidence that the node has had peers.
         let promises = self.data.join(PROMISES);
         self.disk.exists(&promises).map_err(LogStoreError::io("look for", &promises))
     }
@@ -617,8 +625,8 @@ impl Patient<'_> {
 
     fn identity(&self) -> Result<crate::data_directory::Meta, LogStoreError> {
         identity(&*self.disk, &self.data)?.ok_or_else(|| {
-            LogStoreError::Refused(format!(
-                "{} is no data directory: it has no {META}. Restore that file from a backup if this was one",
+            LogStoreError::Rejected(format!(
+                "{} is not a data directory: it has no {META}. Restore that file from a backup if this was one",
                 self.data.display()
             ))
         })
@@ -635,8 +643,8 @@ impl Patient<'_> {
         DataDirectory::open(Arc::clone(&self.disk), &self.data, &opener)
     }
 
-    /// Returns the error as the reason why the node would not start. Fails instead if the directory is no data directory or
-    /// is in use.
+    /// Returns the error as the reason why the node would not start. Fails instead if the directory is not a data
+    /// directory or is in use.
     fn unless_in_use(&self, error: LogStoreError) -> Result<LogStoreError, LogStoreError> {
         self.identity()?;
         match self.disk.lock(&self.data.join(LOCK)) {

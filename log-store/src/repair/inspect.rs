@@ -1,5 +1,5 @@
-//! Reads the files of a partition as they are on disk, for `dump` and for tests. Writes nothing. Damaged files are read as
-//! far as possible, and every fault is reported with its batch.
+//! Read-only access to a partition's raw files, for `dump` and tests. Corrupt files are read as far as possible, and
+//! each problem is reported with its batch.
 
 use std::io::{self, Read};
 
@@ -10,42 +10,34 @@ use crate::{
     batch::{BatchError, BatchHeader, HEADER_BYTES},
 };
 
-/// A batch of a `.log` file, with its faults.
+/// A batch read from a `.log` file, with any problems found in it.
 #[derive(Clone, Debug)]
 pub struct StoredBatch {
-    /// The byte at which it begins.
+    /// Byte position in the file.
     pub position: u64,
-    /// The batch.
     pub batch: RecordBatch,
-    /// What is wrong with it; empty for an intact batch.
+    /// Empty for an intact batch.
     pub faults: Vec<BatchFault>,
 }
 
-/// A fault of a batch at its place.
+/// A problem with a stored batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchFault {
-    /// The CRC.
     #[error("stored CRC {stored:08x}, computed {computed:08x}")]
-    Crc {
-        /// What the header says.
-        stored: u32,
-        /// What the bytes give.
-        computed: u32,
-    },
-    /// The base offset is below the end of the batch before (or, for the first batch, below the segment's base offset).
+    Crc { stored: u32, computed: u32 },
+    /// The base offset is below the end of the previous batch (or, for the first batch, below the segment's base
+    /// offset).
     #[error("base offset {found} where {expected} or more is expected")]
     Offset {
-        /// The least it may be.
+        /// The minimum valid offset.
         expected: i64,
-        /// What it is.
         found: i64,
     },
-    /// The leader epoch is below that of the batch before.
-    #[error("leader epoch {found} behind {before}")]
+    /// The leader epoch is lower than the previous batch's.
+    #[error("leader epoch {found} is lower than the previous epoch {before}")]
     Epoch {
-        /// The batch before.
+        /// The previous batch's epoch.
         before: i32,
-        /// This one.
         found: i32,
     },
 }
@@ -53,24 +45,17 @@ pub enum BatchFault {
 /// Why a `.log` file could not be read to its end.
 #[derive(Debug, thiserror::Error)]
 pub enum SegmentFault {
-    /// The next bytes are no batch, or only a part of one.
+    /// The next bytes are not a complete batch.
     #[error("no batch begins at byte {position}: {reason}; {bytes} bytes are left over")]
     NoBatch {
         /// The byte at which a batch should begin.
         position: u64,
-        /// Bytes from there to the end of the file.
+        /// Bytes from `position` to the end of the file.
         bytes: u64,
-        /// What is wrong.
         reason: BatchError,
     },
-    /// The system's error.
     #[error("cannot read at byte {position}: {source}")]
-    Io {
-        /// Where.
-        position: u64,
-        /// The error.
-        source: io::Error,
-    },
+    Io { position: u64, source: io::Error },
 }
 
 /// Reads the batches of a `.log` file in order, one at a time in memory.
@@ -136,7 +121,7 @@ impl<R: Read> Iterator for BatchReader<R> {
     }
 }
 
-/// The entries of an `.index` file: (offset, position), and the number of bytes after the last whole one.
+/// Parses an `.index` file. Returns the (offset, position) entries and the number of trailing bytes.
 pub fn offset_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, u32)>, usize) {
     let (entries, rest) = bytes.as_chunks();
     let entries = entries
@@ -149,7 +134,7 @@ pub fn offset_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, u32)>, usize
     (entries, rest.len())
 }
 
-/// The entries of a `.timeindex` file: (timestamp, offset), and the number of bytes after the last whole one.
+/// Parses a `.timeindex` file. Returns the (timestamp, offset) entries and the number of trailing bytes.
 pub fn time_entries(bytes: &[u8], base_offset: i64) -> (Vec<(i64, i64)>, usize) {
     let (entries, rest) = bytes.as_chunks();
     let entries = entries
@@ -205,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_hold_is_said_and_reading_goes_on() {
+    fn faults_are_reported_and_reading_continues() {
         let mut bytes = segment(100, &[2, 1, 2]);
         let size = bytes.len() / 3;
         bytes[size - 1] ^= 1;
@@ -220,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_end_and_a_zero_tail_are_no_batches() {
+    fn a_torn_end_and_a_zero_tail_are_not_batches() {
         let bytes = segment(0, &[0, 0]);
         let size = bytes.len() as u64 / 2;
         for cut in 1..size {

@@ -1,18 +1,16 @@
-//! Repairs a partition with damaged or missing segments: finds every intact batch, and makes a valid log of them.
+//! Repairs a partition with corrupt or missing segments by building a valid log from all intact batches.
 //!
 //! ```text
-//!   promised   0 .................. 500 ......... 900 ............................ 1300
-//!   found      0.log, whole         missing       900.log, rotten from 1100 to 1150
-//!   mended     0.log                500.log       900.log       1100.log       1150.log
-//!              as it was            no records    cut           no records     the rest, copied
+//!   expected   0 .................. 500 ......... 900 ............................ 1300
+//!   found      0.log, intact        missing       900.log, corrupt from 1100 to 1150
+//!   repaired   0.log                500.log       900.log       1100.log       1150.log
+//!              unchanged            no records    truncated     no records     the rest, copied
 //! ```
-//! Every record keeps its offset, and the offsets of lost records are not used again, so consumer groups keep their place.
-//! Lost offsets are covered by batches without records, such as Kafka's compaction leaves, and clients skip them. Before
-//! the first intact batch nothing is covered: the log starts there.
+//! Every record keeps its offset and lost offsets are not reused, so committed consumer offsets stay valid. Gaps are filled with empty batches, like those left by Kafka's compaction, which clients skip. The repaired log starts at the first intact batch.
 //!
 //! # Crashes
-//! Before a file is changed, a copy of it is made in the folder `aside`, and before a file is cut, each run of batches in
-//! it is copied to a file of its own. So an interrupted repair finds the same batches again when it is repeated.
+//! Each file is backed up before it is changed, and each run of intact batches is copied to its own file before the
+//! original is truncated. Rerunning an interrupted repair therefore finds the same batches.
 
 use std::{
     collections::BTreeMap,
@@ -31,72 +29,70 @@ use crate::{
 };
 
 /// Bytes read or copied at a time.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Intact batches that follow each other in a file, without a gap in their offsets.
+/// Consecutive intact batches in one file, with contiguous offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The offset in the name of the file.
+    /// Base offset of the segment file.
     pub file: i64,
-    /// Their range of bytes in it.
+    /// Byte range in the file.
     pub positions: Range<u64>,
-    /// Their offsets.
     pub offsets: Range<i64>,
     /// Number of batches.
     pub batches: u64,
-    /// For each leader epoch: its first batch's number and offset.
+    /// (leader epoch, ordinal of its first batch, start offset) for each epoch in the run.
     epochs: Vec<(i32, u64, i64)>,
 }
 
-/// What is wrong with a file.
+/// A corrupt byte range in a segment file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The offset in the name of the file.
+    /// Base offset of the segment file.
     pub file: i64,
-    /// The file.
     pub path: PathBuf,
-    /// The byte from which on it is damaged.
+    /// Position of the first corrupt byte.
     pub position: u64,
-    /// How many bytes there do not belong to an intact batch.
+    /// Length of the corrupt range.
     pub bytes: u64,
 }
 
-/// What a partition's `.log` files hold.
+/// The result of scanning a partition's `.log` files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remains {
-    /// Every whole batch, in order.
+pub struct SegmentScan {
+    /// The intact batches, in order.
     pub runs: Vec<Run>,
-    /// The damaged parts.
+    /// The corrupt ranges.
     pub damages: Vec<Damage>,
-    /// The files, by the offset in their names, with their length.
+    /// File lengths by base offset.
     files: BTreeMap<i64, u64>,
 }
 
-impl Remains {
+impl SegmentScan {
     /// Reads all of a partition's segments and checks each batch.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]. A missing directory counts as empty.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, LogStoreError> {
-        let mut remains = Self::default();
+        let mut scan = Self::default();
         let entries = match disk.list(dir).map_err(LogStoreError::io("list", dir)) {
-            Err(error) if is_missing(&error) => return Ok(remains),
+            Err(error) if is_missing(&error) => return Ok(scan),
             listed => listed?,
         };
         for entry in entries {
             if let Some((base, "log")) = parse_name(&entry.name.to_string_lossy()) {
                 let path = dir.join(&entry.name);
                 let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
-                remains.files.insert(base, file.len().map_err(LogStoreError::io("measure", &path))?);
+                scan.files.insert(base, file.len().map_err(LogStoreError::io("measure", &path))?);
             }
         }
-        let bases: Vec<i64> = remains.files.keys().copied().collect();
+        let bases: Vec<i64> = scan.files.keys().copied().collect();
         for (number, base) in bases.iter().enumerate() {
             // a file's batches must end where the next file begins, unless an earlier repair was interrupted
             let below = bases.get(number + 1).copied().unwrap_or(i64::MAX);
-            remains.read_file(disk, dir, *base, below)?;
+            scan.read_file(disk, dir, *base, below)?;
         }
-        Ok(remains)
+        Ok(scan)
     }
 
     fn read_file(&mut self, disk: &dyn Disk, dir: &Path, base: i64, below: i64) -> Result<(), LogStoreError> {
@@ -163,7 +159,7 @@ impl Remains {
         run.batches += u64::from(header.entries());
     }
 
-    /// Offsets from `start` to `end` that are in no run.
+    /// The offset ranges in `start..end` that no intact batch covers.
     pub fn lost(&self, start: i64, end: i64) -> Vec<Range<i64>> {
         let mut next = start;
         let mut lost = Vec::new();
@@ -179,8 +175,8 @@ impl Remains {
         lost
     }
 
-    /// Whether the files contain exactly the log that `state` promises.
-    pub fn is(&self, state: &GroupState) -> bool {
+    /// Whether the files contain exactly the log that `state` describes.
+    pub fn matches_state(&self, state: &GroupState) -> bool {
         let floor = state.floor.map_or(0, |(_, offset)| offset);
         if state.end.next_offset <= floor {
             return self.runs.iter().all(|run| run.offsets.end <= floor);
@@ -192,13 +188,19 @@ impl Remains {
         self.damages.is_empty() && ends_there && self.lost(floor, state.end.next_offset).is_empty()
     }
 
-    /// Makes a log of the intact batches, which ends at `end` or after the last intact batch. Copies the files that it
-    /// changes or cannot use to the folder `aside` first. Everything is durable when it returns. No segment of the
+    /// Builds a log from the intact batches, ending at `end` or after the last intact batch, whichever is later. First
+    /// copies the files it changes or cannot use to `backup_dir`. All changes are durable on return. No segment of the
     /// partition may be open.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; the repair can be repeated.
-    pub fn mend(&self, disk: &dyn Disk, dir: &Path, aside: &Path, end: i64) -> Result<Mended, LogStoreError> {
+    pub fn rebuild(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        backup_dir: &Path,
+        end: i64,
+    ) -> Result<RepairedLog, LogStoreError> {
         disk.create_dir(dir).map_err(LogStoreError::io("make", dir))?;
         let fits = |base: &i64| {
             let mut runs = self.runs.iter().filter(|run| run.file == *base);
@@ -209,11 +211,11 @@ impl Remains {
         };
         let changed: Vec<i64> = self.files.keys().copied().filter(|base| !fits(base)).collect();
         for base in &changed {
-            set_aside(disk, &dir.join(log_name(*base)), aside)?;
+            set_aside(disk, &dir.join(log_name(*base)), backup_dir)?;
         }
-        // copy every run to its new file before the file that it came from is cut
+        // Copy each run to its new file before truncating the source file.
         let mut kept: BTreeMap<i64, u64> = BTreeMap::new();
-        // last runs first, because the first run of a file may keep that file's name
+        // Go in reverse order, because a file's first run may reuse that file's name.
         for run in self.runs.iter().rev() {
             let bytes = run.positions.end - run.positions.start;
             kept.insert(run.offsets.start, bytes);
@@ -226,7 +228,7 @@ impl Remains {
                 )?;
             }
         }
-        let mended = self.cover(disk, dir, end, &mut kept)?;
+        let repaired = self.fill_gaps(disk, dir, end, &mut kept)?;
         for base in changed {
             let path = dir.join(log_name(base));
             match kept.get(&base) {
@@ -238,8 +240,8 @@ impl Remains {
                 None => disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?,
             }
         }
-        // the indexes of unchanged segments are removed, too, because their entries get other Raft indexes; opening the log
-        // makes them again
+        // Delete the indexes of unchanged segments too, because their entries get new Raft indexes. Opening the log
+        // rebuilds them.
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let path = dir.join(&entry.name);
             let name = entry.name.to_string_lossy();
@@ -250,24 +252,24 @@ impl Remains {
             }
         }
         disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
-        Ok(mended)
+        Ok(repaired)
     }
 
     /// Writes segments without records for the lost offsets between runs and at the end, and returns the resulting log.
-    fn cover(
+    fn fill_gaps(
         &self,
         disk: &dyn Disk,
         dir: &Path,
         end: i64,
         kept: &mut BTreeMap<i64, u64>,
-    ) -> Result<Mended, LogStoreError> {
-        let mut mended = Mended {
+    ) -> Result<RepairedLog, LogStoreError> {
+        let mut repaired = RepairedLog {
             start: self.runs.first().map_or(end, |run| run.offsets.start),
             end: LogEnd { segment: 0, position: 0, last: None, next_offset: 0 },
             batches: 0,
             epochs: Vec::new(),
         };
-        let mut next = mended.start;
+        let mut next = repaired.start;
         let mut epoch = 0;
         let behind = self.runs.last().map_or(end, |run| run.offsets.end.max(end));
         let places = self.runs.iter().map(|run| (run.offsets.start, Some(run))).chain([(behind, None)]);
@@ -278,53 +280,53 @@ impl Remains {
                 let path = dir.join(log_name(next));
                 write_file_atomically(disk, &path, &bytes).map_err(LogStoreError::io("write", &path))?;
                 kept.insert(next, bytes.len() as u64);
-                mended.end.segment = next;
-                mended.end.position = bytes.len() as u64;
-                mended.batches += 1;
+                repaired.end.segment = next;
+                repaired.end.position = bytes.len() as u64;
+                repaired.batches += 1;
                 next = covered.end;
             }
             let Some(run) = run else { break };
             for (found, number, offset) in &run.epochs {
-                if mended.epochs.last().is_none_or(|(last, ..)| last != found) {
-                    mended.epochs.push((*found, mended.batches + number, *offset));
+                if repaired.epochs.last().is_none_or(|(last, ..)| last != found) {
+                    repaired.epochs.push((*found, repaired.batches + number, *offset));
                 }
                 epoch = *found;
             }
-            mended.end.segment = run.offsets.start;
-            mended.end.position = run.positions.end - run.positions.start;
-            mended.batches += run.batches;
+            repaired.end.segment = run.offsets.start;
+            repaired.end.position = run.positions.end - run.positions.start;
+            repaired.batches += run.batches;
             next = run.offsets.end;
         }
-        mended.end.next_offset = next;
-        Ok(mended)
+        repaired.end.next_offset = next;
+        Ok(repaired)
     }
 }
 
 /// The repaired log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mended {
-    /// Its first offset.
+pub struct RepairedLog {
+    /// The new log start offset.
     pub start: i64,
     end: LogEnd,
     batches: u64,
     epochs: Vec<(i32, u64, i64)>,
 }
 
-impl Mended {
+impl RepairedLog {
     /// The entry before the first one of the log. The caller makes a snapshot as of this entry.
     pub fn floor(&self, before: &GroupState) -> LogId {
         let last = before.end.last.map_or(0, |last| last.term);
         LogId { term: self.epochs.first().map_or(last, |(epoch, ..)| epoch.unsigned_abs().into()), index: 1 }
     }
 
-    /// The replica's new state: entries are numbered anew, and all of them count as committed.
+    /// The replica's new state: entries are renumbered, and all of them count as committed.
     pub fn state(&self, before: &GroupState, snapshot: bytes::Bytes) -> GroupState {
         let floor = self.floor(before);
         let term = self.epochs.last().map_or(floor.term, |(epoch, ..)| epoch.unsigned_abs().into());
         let last = LogId { term, index: floor.index + self.batches };
         let terms = self.epochs.iter().enumerate().map(|(place, (epoch, number, offset))| TermStart {
             term: epoch.unsigned_abs().into(),
-            // the batch that covers a loss at the very start belongs to the first term
+            // A filler batch for lost offsets at the start of the log belongs to the first term.
             first_index: if place == 0 { floor.index + 1 } else { floor.index + 1 + number },
             start_offset: if place == 0 { self.start } else { *offset },
         });
@@ -367,10 +369,10 @@ fn batch_without_records(offsets: &Range<i64>, epoch: i32) -> [u8; HEADER_BYTES]
     header.encode()
 }
 
-/// Copies a file to the folder `aside` under its own name. An existing copy is kept: it was made earlier, before the file
+/// Copies a file to the folder `backup_dir` under its own name. An existing copy is kept: it was made earlier, before the file
 /// was changed.
-fn set_aside(disk: &dyn Disk, path: &Path, aside: &Path) -> Result<(), LogStoreError> {
-    let copy_path = aside.join(path.file_name().unwrap_or_default());
+fn set_aside(disk: &dyn Disk, path: &Path, backup_dir: &Path) -> Result<(), LogStoreError> {
+    let copy_path = backup_dir.join(path.file_name().unwrap_or_default());
     if disk.exists(&copy_path).map_err(LogStoreError::io("look for", &copy_path))? {
         return Ok(());
     }
@@ -379,15 +381,15 @@ fn set_aside(disk: &dyn Disk, path: &Path, aside: &Path) -> Result<(), LogStoreE
     copy(disk, path, &(0..len), &copy_path)
 }
 
-/// Copies a part of a file. The new file appears complete or not at all.
+/// Atomically copies a byte range to a new file.
 fn copy(disk: &dyn Disk, from: &Path, range: &Range<u64>, to: &Path) -> Result<(), LogStoreError> {
     let source = disk.open(from, Access::Read).map_err(LogStoreError::io("open", from))?;
     let temporary = temporary_name(to);
     let target = disk.open(&temporary, Access::Replace).map_err(LogStoreError::io("open", &temporary))?;
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; CHUNK_BYTES];
     let mut position = range.start;
     while position < range.end {
-        let wanted = PIECE.min(usize::try_from(range.end - position).unwrap_or(PIECE));
+        let wanted = CHUNK_BYTES.min(usize::try_from(range.end - position).unwrap_or(CHUNK_BYTES));
         source.read_exact_at(&mut buffer[..wanted], position).map_err(LogStoreError::io("read", from))?;
         target
             .write_all_at(&[IoSlice::new(&buffer[..wanted])], position - range.start)
@@ -406,16 +408,16 @@ struct Reader {
     path: PathBuf,
     len: u64,
     buffer: Vec<u8>,
-    /// Where the buffer begins.
+    /// File position of the start of `buffer`.
     at: u64,
 }
 
 impl Reader {
-    /// Up to `len` bytes at `position`; fewer where the file ends.
+    /// Up to `len` bytes at `position`; fewer at the end of the file.
     fn bytes(&mut self, position: u64, len: usize) -> Result<&[u8], LogStoreError> {
         let len = len.min(usize::try_from(self.len - position).unwrap_or(usize::MAX));
         if position < self.at || position + len as u64 > self.at + self.buffer.len() as u64 {
-            let ahead = PIECE.max(len).min(usize::try_from(self.len - position).unwrap_or(usize::MAX));
+            let ahead = CHUNK_BYTES.max(len).min(usize::try_from(self.len - position).unwrap_or(usize::MAX));
             self.buffer.resize(ahead, 0);
             self.at = position;
             let read = self
@@ -428,7 +430,7 @@ impl Reader {
         Ok(&self.buffer[start..(start + len).min(self.buffer.len())])
     }
 
-    /// The header of an intact batch at `position`, whose checksum is right; `None` if there is none.
+    /// The header of the batch at `position`, if it is complete and its CRC matches.
     fn batch_at(&mut self, position: u64) -> Result<Option<BatchHeader>, LogStoreError> {
         let left = self.len - position;
         let Ok(header) = BatchHeader::parse(self.bytes(position, HEADER_BYTES)?) else { return Ok(None) };
@@ -443,7 +445,7 @@ impl Reader {
     fn next_candidate(&mut self, mut position: u64) -> Result<u64, LogStoreError> {
         while position + (HEADER_BYTES as u64) <= self.len {
             let left = self.len;
-            let bytes = self.bytes(position, PIECE)?;
+            let bytes = self.bytes(position, CHUNK_BYTES)?;
             let starts = bytes.len().saturating_sub(HEADER_BYTES) + 1;
             let found = (0..starts).find(|start| {
                 let head = &bytes[*start..*start + HEADER_BYTES];
@@ -480,7 +482,7 @@ mod tests {
         segment::PoolLimits,
     };
 
-    /// Batches of three records each, ten in each of three segments, from offset 6 on; the epoch rises with the segment.
+    /// Three segments of ten three-record batches, starting at offset 6. The leader epoch increases with each segment.
     struct Partition {
         folder: tempfile::TempDir,
         batch_bytes: u64,
@@ -522,16 +524,16 @@ mod tests {
         }
 
         /// Repairs the partition, opens its log, and reads the offsets of all records.
-        fn mended(&self) -> Vec<i64> {
-            let aside = self.folder.path().join("aside");
-            fs::create_dir_all(&aside).unwrap();
-            let remains = Remains::read(&RealDisk, &self.dir()).unwrap();
-            let mended = remains.mend(&RealDisk, &self.dir(), &aside, END).unwrap();
+        fn repaired(&self) -> Vec<i64> {
+            let backup_dir = self.folder.path().join("aside");
+            fs::create_dir_all(&backup_dir).unwrap();
+            let scan = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
+            let repaired = scan.rebuild(&RealDisk, &self.dir(), &backup_dir, END).unwrap();
             let before = GroupState::new(ReplicaId(3), Uuid::from_u128(1), "t".to_owned(), 0);
-            let state = mended.state(&before, Bytes::new());
+            let state = repaired.state(&before, Bytes::new());
             assert_eq!(state.end.next_offset, END, "no offset is given out again");
-            let again = Remains::read(&RealDisk, &self.dir()).unwrap();
-            assert!(again.damages.is_empty() && again.is(&state), "{again:?} {state:?}");
+            let again = SegmentScan::read(&RealDisk, &self.dir()).unwrap();
+            assert!(again.damages.is_empty() && again.matches_state(&state), "{again:?} {state:?}");
             let disk: Arc<dyn Disk> = Arc::new(RealDisk);
             let pool = SegmentPool::new(disk, PoolLimits::default());
             let log = Log::open(&pool, &self.dir(), &state, None, LogConfig::default(), 0).unwrap();
@@ -562,20 +564,20 @@ mod tests {
     #[test]
     fn every_whole_batch_is_served_whatever_is_lost_around_it() {
         let partition = Partition::new();
-        let remains = Remains::read(&RealDisk, &partition.dir()).unwrap();
-        assert_eq!((remains.runs.len(), remains.damages.len(), remains.lost(6, END).len()), (3, 0, 0));
-        assert_eq!(partition.mended(), without(&[]));
+        let scan = SegmentScan::read(&RealDisk, &partition.dir()).unwrap();
+        assert_eq!((scan.runs.len(), scan.damages.len(), scan.lost(6, END).len()), (3, 0, 0));
+        assert_eq!(partition.repaired(), without(&[]));
 
-        // the operator made room by hand: the oldest segment is missing
+        // The operator deleted the oldest segment to free space.
         fs::remove_file(partition.log(0)).unwrap();
-        assert_eq!(partition.mended(), without(&[(6, 36)]));
+        assert_eq!(partition.repaired(), without(&[(6, 36)]));
 
-        // and one in the middle
+        // A segment in the middle is missing.
         let partition = Partition::new();
         fs::remove_file(partition.log(1)).unwrap();
-        assert_eq!(partition.mended(), without(&[(36, 66)]));
+        assert_eq!(partition.repaired(), without(&[(36, 66)]));
 
-        // a cut end, of the last one and of another
+        // The first and last segments are truncated.
         let partition = Partition::new();
         for segment in [0, 2] {
             let len = BATCHES as u64 * partition.batch_bytes;
@@ -586,16 +588,16 @@ mod tests {
                 .set_len(len - 10)
                 .unwrap();
         }
-        assert_eq!(partition.mended(), without(&[(33, 36), (93, 96)]));
+        assert_eq!(partition.repaired(), without(&[(33, 36), (93, 96)]));
 
-        // all of them
+        // All segments are missing.
         let partition = Partition::new();
         (0..3).for_each(|segment| fs::remove_file(partition.log(segment)).unwrap());
-        assert_eq!(partition.mended(), Vec::<i64>::new());
+        assert_eq!(partition.repaired(), Vec::<i64>::new());
     }
 
     #[test]
-    fn rotten_bytes_cost_their_own_batch() {
+    fn corruption_loses_only_the_affected_batch() {
         for position in [0, 5, 7, 100] {
             let partition = Partition::new();
             let file = fs::OpenOptions::new().write(true).read(true).open(partition.log(1)).unwrap();
@@ -605,10 +607,10 @@ mod tests {
                 file.read_exact_at(&mut byte, at).unwrap();
                 file.write_all_at(&[byte[0] ^ 0x41], at).unwrap();
             }
-            assert_eq!(partition.mended(), without(&[(36, 39), (48, 51)]), "byte {position}");
-            let aside = fs::read(partition.folder.path().join("aside").join(log_name(36))).unwrap();
-            assert_eq!(aside.len() as u64, BATCHES as u64 * partition.batch_bytes, "as it was found");
-            assert_eq!(partition.mended(), without(&[(36, 39), (48, 51)]), "once more changes nothing");
+            assert_eq!(partition.repaired(), without(&[(36, 39), (48, 51)]), "byte {position}");
+            let backup_dir = fs::read(partition.folder.path().join("aside").join(log_name(36))).unwrap();
+            assert_eq!(backup_dir.len() as u64, BATCHES as u64 * partition.batch_bytes, "as it was found");
+            assert_eq!(partition.repaired(), without(&[(36, 39), (48, 51)]), "once more changes nothing");
         }
     }
 }

@@ -34,8 +34,8 @@ impl SegmentIndex {
         self.offsets.len() * size_of::<OffsetIndexEntry>() + self.times.len() * size_of::<TimeIndexEntry>()
     }
 
-    /// Adds the next batch of a segment to `stats` and the indexes. Both appending and walking a file use this, so both
-    /// give the same result.
+    /// Adds the next batch of a segment to `stats` and the indexes. Both appending and scanning a file use this, so
+    /// both give the same result.
     pub(crate) fn add(
         &mut self,
         stats: &mut SegmentStats,
@@ -88,7 +88,7 @@ pub(crate) fn relative(offset: i64, base_offset: i64) -> u32 {
     u32::try_from(offset.saturating_sub(base_offset).max(0)).unwrap_or(u32::MAX)
 }
 
-/// How much of the index files is written.
+/// Tracks how many index entries have been written to the files.
 #[derive(Debug, Default)]
 pub(super) struct Persisted {
     sums: IndexSums,
@@ -106,15 +106,15 @@ impl Segment {
     /// Removes the index files.
     pub(crate) fn discard_indexes(&self) -> Result<(), LogStoreError> {
         *lock(&self.persisted) = Persisted::default();
-        self.names.store(true, Ordering::SeqCst);
+        self.dir_dirty.store(true, Ordering::SeqCst);
         for extension in INDEXES {
             remove_file(&*self.pool.disk, &self.file(extension))?;
         }
         Ok(())
     }
 
-    /// Writes the index files and the summary for the first `stats.bytes` bytes. Entries that are already in the files are
-    /// not written again. Nothing is synced: after a crash the files are checked, and made again if they are damaged.
+    /// Writes the index files and the summary for the first `stats.bytes` bytes. Entries that are already in the files
+    /// are not written again. Nothing is synced: after a crash the files are checked, and rebuilt if they are corrupt.
     pub(crate) fn write_indexes(
         &self,
         first: LogId,
@@ -128,7 +128,7 @@ impl Segment {
             return Ok(());
         }
         let before = persisted.sums;
-        // until this function is done, the content of the files is uncertain
+        // Reset first, so that after a failure the next call rewrites the files from the start.
         persisted.sums = IndexSums::default();
         let (offset_entries, time_entries) = (before.offset_entries as usize, before.time_entries as usize);
         let (offsets, ordinals) = index.offsets.encode_from(offset_entries);
@@ -155,28 +155,28 @@ impl Segment {
         let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
         file.write_all_at(&[IoSlice::new(&head), IoSlice::new(&summary)], 0)
             .map_err(LogStoreError::io("write", &path))?;
-        self.names.store(true, Ordering::SeqCst);
+        self.dir_dirty.store(true, Ordering::SeqCst);
         persisted.sums = sums;
         Ok(())
     }
 
-    /// Writes bytes to an index file at `position`, whatever the file contains after it.
+    /// Writes to an index file at `position` and truncates anything after the written bytes.
     fn append_to(&self, extension: &str, position: usize, pieces: &[&[u8]]) -> Result<(), LogStoreError> {
         let path = self.file(extension);
         let file = self.pool.disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-        let slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+        let slices: Vec<IoSlice<'_>> = pieces.iter().map(|chunk| IoSlice::new(chunk)).collect();
         file.write_all_at(&slices, position as u64).map_err(LogStoreError::io("write", &path))?;
-        let end = (position + pieces.iter().map(|piece| piece.len()).sum::<usize>()) as u64;
+        let end = (position + pieces.iter().map(|chunk| chunk.len()).sum::<usize>()) as u64;
         if file.len().map_err(LogStoreError::io("measure", &path))? > end {
             file.set_len(end).map_err(LogStoreError::io("cut", &path))?;
         }
         Ok(())
     }
 
-    /// Reads the `.raft` file: its head, and the summary if it is valid.
+    /// Reads the `.raft` file: its header, and the summary if it is valid.
     ///
     /// # Errors
-    /// Where the file belongs to another replica, or a newer version wrote it.
+    /// The file belongs to another replica, or a newer version wrote it.
     pub(crate) fn read_raft_file(&self) -> Result<RaftFile, LogStoreError> {
         let path = self.file("raft");
         let bytes = match read_file(&*self.pool.disk, &path)? {
@@ -187,8 +187,8 @@ impl Segment {
             Ok(head) => head,
             Err(RaftFileError::Damaged) => return Ok(RaftFile::default()),
             Err(RaftFileError::Version(_)) => {
-                return Err(LogStoreError::Refused(format!(
-                    "{} was written by a newer version; start that one, or restore a backup of this one",
+                return Err(LogStoreError::Rejected(format!(
+                    "{} was written by a newer version; start that version, or restore a backup made with this version",
                     path.display()
                 )));
             }
@@ -204,7 +204,7 @@ impl Segment {
         Ok(RaftFile { head: Some(head), summary: RaftSummary::decode(&bytes), ordinals })
     }
 
-    /// Reads the index files that belong to a summary; `None` where they do not match it.
+    /// Reads the index files that belong to a summary; `None` if they do not match it.
     pub(crate) fn read_index(&self, raft: &RaftFile) -> Result<Option<SegmentIndex>, LogStoreError> {
         let Some(summary) = &raft.summary else { return Ok(None) };
         let sums = summary.sums;
@@ -228,7 +228,7 @@ impl Segment {
         Ok(index.ok())
     }
 
-    /// The indexes of a sealed segment. They are read from their files, or made again from the `.log` where the files are
+    /// The indexes of a sealed segment. They are read from their files, or rebuilt from the `.log` if the files are
     /// missing or do not match.
     pub(crate) fn index(
         &self,
@@ -249,13 +249,13 @@ impl Segment {
         let index = match known {
             Some(index) => index,
             None => {
-                tracing::info!(path = %self.path().display(), "indexes are made anew");
+                tracing::info!(path = %self.path().display(), "rebuilding indexes");
                 let (walked, index) = self.rebuild(&open, stats.bytes, interval, stats.last_append_ms)?;
                 if let Some(first) = first {
                     *lock(&self.persisted) = Persisted::default();
                     let walked = SegmentStats { first_append_ms: stats.first_append_ms, ..walked };
                     if let Err(error) = self.write_indexes(first, &walked, &index, true) {
-                        tracing::warn!(%error, "indexes could not be written, they are made anew when needed");
+                        tracing::warn!(%error, "failed to write indexes; they will be rebuilt when needed");
                     }
                 }
                 index
@@ -264,7 +264,7 @@ impl Segment {
         let index = Arc::new(index);
         *in_memory = Some(CachedIndex { content: stats.content(), index: Arc::clone(&index) });
         drop(in_memory);
-        self.pool.note_index(self.key, &open, index.memory());
+        self.pool.account_index_memory(self.key, &open, index.memory());
         Ok(index)
     }
 
@@ -288,8 +288,9 @@ impl Segment {
     }
 }
 
-/// The first `len` bytes, if they are there and have this CRC-32 (`None`: a planted bug, no check). The file of a sealed
-/// segment must end there. That of an active one may be longer, if the node ended before it wrote the summary again.
+/// Returns the first `len` bytes if they exist and match `crc` (`None` skips the check, for mutation testing). A sealed
+/// segment's file must be exactly that long. An active segment's may be longer if the node stopped before updating the
+/// summary.
 fn checked(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Option<Vec<u8>> {
     if bytes.len() < len || sealed && bytes.len() > len {
         return None;
@@ -298,7 +299,7 @@ fn checked(mut bytes: Vec<u8>, len: usize, crc: Option<u32>, sealed: bool) -> Op
     crc.is_none_or(|crc| crc32fast::hash(&bytes) == crc).then_some(bytes)
 }
 
-/// A file's content, or `None` where there is no such file.
+/// Reads a whole file; `None` if it does not exist.
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, LogStoreError> {
     match disk.open(path, Access::Read) {
         Ok(file) => file.read_all().map(Some).map_err(LogStoreError::io("read", path)),

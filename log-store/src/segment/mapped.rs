@@ -14,13 +14,13 @@ use bytes::Bytes;
 use super::{index::SegmentIndex, lock, raft_file::SegmentStats};
 use crate::disk::{Advice, DiskFile};
 
-/// Bytes of a file that one map covers; a longer read gets a longer map.
+/// Size of one memory-mapped window; a longer read gets a larger one.
 const MAP_WINDOW: u64 = 8 << 20;
 
-/// Number of maps kept for an open segment: one for readers at the tail, and one for a reader of older records.
+/// Memory maps kept per open segment: one for reads at the tail and one for reads of older records.
 pub const MAP_WINDOWS: usize = 2;
 
-/// A map of a part of a file.
+/// A memory-mapped range of a file.
 struct Window {
     start: u64,
     bytes: Bytes,
@@ -32,18 +32,18 @@ impl Window {
     }
 }
 
-/// An open `.log` file, with its maps once it was read, and with the indexes of a sealed segment once they were needed.
+/// An open `.log` file with its lazily created memory maps and, for a sealed segment, its lazily loaded indexes.
 pub(crate) struct OpenSegment {
     pub(crate) file: Arc<dyn DiskFile>,
     /// The most recently used maps, newest first.
     windows: Mutex<VecDeque<Window>>,
     pub(super) index: Mutex<Option<CachedIndex>>,
-    /// Memory of `index`. Stored apart, so that the pool need not wait while an index is being read.
+    /// Memory used by `index`. Kept separately so that the pool does not block on the lock while an index loads.
     pub(super) index_bytes: AtomicUsize,
 }
 
 impl fmt::Debug for OpenSegment {
-    /// Leaves the maps out: they may cover bytes that are not in the file, which must not be touched.
+    /// Omits the memory maps, which may extend past the end of the file and must not be read there.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("OpenSegment").field("file", &self.file).finish_non_exhaustive()
     }
@@ -51,8 +51,8 @@ impl fmt::Debug for OpenSegment {
 
 impl OpenSegment {
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Arc<Self> {
-        // Without this advice, reading a header would read megabytes ahead, and the `fdatasync` of the next commit would
-        // wait for them. Code that sends a range gives its own advice. If the system refuses, reads are only slower.
+        // Without this advice, reading a header would read megabytes ahead, and the `fdatasync` of the next commit
+        // would wait for them. Code that sends a range gives its own advice. If the call fails, reads are only slower.
         _ = file.advise(0..1, Advice::Random);
         Arc::new(Self {
             file,
@@ -66,16 +66,16 @@ impl OpenSegment {
         self.index_bytes.load(Ordering::Relaxed)
     }
 
-    /// The index of this content, if it is in memory and no other thread is reading it from its files.
+    /// The cached index that matches `stats`, without blocking. `None` if it is absent or another thread is loading it.
     pub(crate) fn index_in_memory(&self, stats: &SegmentStats) -> Option<Arc<SegmentIndex>> {
         self.index.try_lock().ok()?.as_ref()?.of(stats)
     }
 
-    /// Reads bytes that are already in the file: a slice of a map, or a copy where the disk has no maps.
+    /// Returns written bytes as a slice of a memory map, or as a copy if the disk does not support mapping.
     ///
     /// A map covers a window of the file and may reach beyond its end, so that readers at the tail can use it while the
-    /// file grows. Old windows are unmapped once no reader uses them, so that they do not count as the process's memory for
-    /// ever.
+    /// file grows. Old windows are unmapped once no reader uses them, so that they do not keep counting towards the
+    /// process's memory.
     pub(crate) fn bytes(&self, position: u64, len: usize) -> io::Result<Bytes> {
         let end = position + len as u64;
         let mut windows = lock(&self.windows);
@@ -109,8 +109,8 @@ impl OpenSegment {
     }
 }
 
-/// An index in memory, and the segment content that it belongs to: a segment may be cut and closed again with other
-/// batches.
+/// A cached index with the fingerprint of the contents it describes, because a segment may be truncated and resealed
+/// with different batches.
 pub(super) struct CachedIndex {
     pub(super) content: (u64, u32),
     pub(super) index: Arc<SegmentIndex>,

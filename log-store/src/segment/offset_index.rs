@@ -2,30 +2,29 @@
 //! batch begins.
 //!
 //! ```text
-//! .index   0 relativeOffset  int32  last offset of the batch, less the segment's base offset
+//! .index   0 relativeOffset  int32  last offset of the batch, minus the segment's base offset
 //!          4 position        int32  first byte of the batch in the .log
 //! .raft    0 ordinal         int32  batches of the segment before this one (one per entry, see `raft_file`)
 //! ```
 //! Offsets, positions and ordinals all rise strictly. The first batch has no entry: a search that finds no entry begins at
 //! byte 0. In memory each entry includes its ordinal, so that a Raft index is found in the same way as an offset.
 
-/// An entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetIndexEntry {
-    /// Last offset of the batch, less the segment's base offset.
+    /// Last offset of the batch, minus the segment's base offset.
     pub relative_offset: u32,
     /// First byte of the batch.
     pub position: u32,
-    /// Batches of the segment before it.
+    /// Number of earlier batches in the segment.
     pub ordinal: u32,
 }
 
-/// Bytes of an entry in the `.index` file.
+/// Size of an entry in the `.index` file.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
-/// Bytes of an entry's ordinal in the `.raft` file.
+/// Size of an entry's ordinal in the `.raft` file.
 pub const ORDINAL_BYTES: usize = 4;
 
-/// The entries of one segment.
+/// The in-memory offset index of one segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OffsetIndex {
     entries: Vec<OffsetIndexEntry>,
@@ -35,12 +34,12 @@ impl OffsetIndex {
     /// Reads the content of an `.index` file and the ordinals that belong to it.
     ///
     /// # Errors
-    /// What is wrong, where the content cannot be an index of a segment of `segment_bytes`.
+    /// Describes why the data is not a valid index for a segment of `segment_bytes` bytes.
     pub fn decode(index: &[u8], ordinals: &[u8], segment_bytes: u64) -> Result<Self, &'static str> {
         let (index, rest) = index.as_chunks::<OFFSET_ENTRY_BYTES>();
         let (ordinals, odd) = ordinals.as_chunks::<ORDINAL_BYTES>();
         if !rest.is_empty() || !odd.is_empty() || index.len() != ordinals.len() {
-            return Err("its length is not that of whole entries");
+            return Err("its length is not a whole number of entries");
         }
         let entries: Vec<_> = index
             .iter()
@@ -65,7 +64,7 @@ impl OffsetIndex {
         Ok(Self { entries })
     }
 
-    /// The bytes of the entries from number `first` on: those of the `.index` file, and the ordinals.
+    /// Encodes the entries from `first` onwards. Returns (`.index` bytes, ordinal bytes).
     pub fn encode_from(&self, first: usize) -> (Vec<u8>, Vec<u8>) {
         let entries = self.entries.get(first..).unwrap_or_default();
         let mut index = Vec::with_capacity(entries.len() * OFFSET_ENTRY_BYTES);
@@ -83,12 +82,10 @@ impl OffsetIndex {
         self.entries.push(entry);
     }
 
-    /// Number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -98,7 +95,6 @@ impl OffsetIndex {
         &self.entries
     }
 
-    /// The last entry.
     pub fn last(&self) -> Option<&OffsetIndexEntry> {
         self.entries.last()
     }
@@ -142,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_kafkas() {
+    fn encoding_matches_kafka() {
         let (index, ordinals) = three().encode_from(0);
         assert_eq!(index[..16], [0, 0, 0, 9, 0, 0, 0x13, 0x88, 0, 0, 0, 10, 0, 0, 0x23, 0x8c]);
         assert_eq!(ordinals, [0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 7]);
@@ -178,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_content_is_refused() {
+    fn invalid_content_is_rejected() {
         let (index, ordinals) = three().encode_from(0);
         assert!(OffsetIndex::decode(&index[..23], &ordinals, 20_000).is_err(), "half an entry");
         assert!(OffsetIndex::decode(&index[..16], &ordinals, 20_000).is_err(), "too few entries");

@@ -11,12 +11,12 @@ use std::{
 use super::{lock, mapped::OpenSegment};
 use crate::{disk::Disk, mutation::Mutation};
 
-/// How much a node keeps open for readers.
+/// Limits on the resources that the segment pool keeps for reads.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolLimits {
-    /// Sealed segments with an open file and a map.
+    /// Maximum number of sealed segments kept open and memory-mapped.
     pub open_segments: usize,
-    /// Bytes of indexes of sealed segments in memory.
+    /// Maximum memory for the indexes of sealed segments.
     pub index_bytes: usize,
 }
 
@@ -26,8 +26,8 @@ impl Default for PoolLimits {
     }
 }
 
-/// Gives access to the disk, and keeps the files, maps and indexes of sealed segments open for all logs of a node. The
-/// least recently used segment is closed first. A reader that still has a closed segment can go on using it.
+/// A node-wide LRU cache of the open files, memory maps and indexes of sealed segments. Also provides access to the
+/// disk. Reads that hold an evicted segment can keep using it.
 #[derive(Debug)]
 pub struct SegmentPool {
     pub(super) disk: Arc<dyn Disk>,
@@ -38,7 +38,6 @@ pub struct SegmentPool {
 }
 
 impl SegmentPool {
-    /// An empty pool.
     pub fn new(disk: Arc<dyn Disk>, limits: PoolLimits) -> Arc<Self> {
         Arc::new(Self {
             disk,
@@ -49,7 +48,7 @@ impl SegmentPool {
         })
     }
 
-    /// Sets the bug that a test plants.
+    /// Enables a deliberate bug for mutation testing.
     pub(crate) fn plant(&self, bug: Mutation) {
         // only the first recovery of a node sets it
         _ = self.mutation.set(bug);
@@ -59,7 +58,6 @@ impl SegmentPool {
         self.mutation.get().copied().unwrap_or_default()
     }
 
-    /// The disk.
     pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
@@ -100,8 +98,8 @@ impl SegmentPool {
         }
     }
 
-    /// Notes that the index of an open segment was read into memory.
-    pub(super) fn note_index(&self, key: u64, segment: &OpenSegment, bytes: usize) {
+    /// Accounts for the memory of a newly loaded index, evicting other segments if needed.
+    pub(super) fn account_index_memory(&self, key: u64, segment: &OpenSegment, bytes: usize) {
         let mut open = lock(&self.open);
         let before = segment.index_bytes.swap(bytes, Ordering::Relaxed);
         if open.by_key.get(&key).is_some_and(|(pooled, _)| std::ptr::eq(&**pooled, segment)) {

@@ -39,7 +39,7 @@ use uuid::Uuid;
 
 use crate::{LogId, ReplicaId};
 
-/// Bytes of the part that is written with the first batch.
+/// Size of the `.raft` file header.
 pub const RAFT_HEAD_BYTES: usize = 68;
 /// Position of the ordinals.
 pub const RAFT_ORDINALS_AT: usize = 160;
@@ -50,41 +50,38 @@ const SEALED: u32 = 1;
 /// The replica that owns a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentOwner {
-    /// The topic's id.
     pub topic_id: Uuid,
-    /// The partition.
     pub partition: i32,
-    /// The replica.
     pub replica: ReplicaId,
 }
 
-/// The part that is written with the first batch.
+/// The `.raft` file header, written with the segment's first batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftHead {
     /// The replica that owns the segment.
     pub owner: SegmentOwner,
-    /// The entry of its first batch.
+    /// Log ID of the segment's first batch.
     pub first: LogId,
-    /// Offset of its first record.
+    /// Offset of the segment's first record.
     pub base_offset: i64,
 }
 
-/// Statistics of the first bytes of a segment.
+/// Statistics of a segment, or of a prefix of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentStats {
-    /// Entries of Raft's log: one for each batch, more for one that stands for many ([`BatchHeader::entries`](crate::BatchHeader::entries)).
+    /// Number of Raft entries: one per batch, or more for a batch merged by compaction (`BatchHeader::entries`).
     pub batches: u32,
-    /// CRC-32 of their headers, one after another.
+    /// CRC-32 of the concatenated batch headers.
     pub headers_crc: u32,
-    /// Their bytes.
+    /// Total size of the batches.
     pub bytes: u64,
     /// Offset after the last record.
     pub end_offset: i64,
-    /// Largest timestamp, -1 without one.
+    /// Largest timestamp, or -1 if none.
     pub largest_timestamp: i64,
-    /// Last offset of the first batch that holds it.
+    /// Last offset of the first batch with the largest timestamp.
     pub largest_timestamp_offset: i64,
-    /// Largest timestamp of the first batch, -1 without one.
+    /// Largest timestamp of the first batch, or -1 if none.
     pub first_timestamp: i64,
     /// When the first batch was appended, milliseconds.
     pub first_append_ms: i64,
@@ -93,12 +90,12 @@ pub struct SegmentStats {
 }
 
 impl SegmentStats {
-    /// Size and checksum of the headers: two contents of a segment differ in at least one of them.
+    /// A fingerprint of the segment's contents: its size and the checksum of its batch headers.
     pub(crate) fn content(&self) -> (u64, u32) {
         (self.bytes, self.headers_crc)
     }
 
-    /// Those of an empty segment.
+    /// Statistics of an empty segment.
     pub fn empty(base_offset: i64) -> Self {
         Self {
             batches: 0,
@@ -114,16 +111,16 @@ impl SegmentStats {
     }
 }
 
-/// What the index files held when the summary was written.
+/// Entry counts and checksums of the index files when the summary was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IndexSums {
-    /// Entries of `.index`, and ordinals.
+    /// Number of `.index` entries, which is also the number of ordinals.
     pub offset_entries: u32,
     /// CRC-32 of the `.index` entries.
     pub offset_crc: u32,
-    /// Entries of `.timeindex`.
+    /// Number of `.timeindex` entries.
     pub time_entries: u32,
-    /// CRC-32 of them.
+    /// CRC-32 of the `.timeindex` entries.
     pub time_crc: u32,
     /// CRC-32 of the ordinals.
     pub ordinal_crc: u32,
@@ -132,16 +129,15 @@ pub struct IndexSums {
 /// The part of the file that summarises the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftSummary {
-    /// Whether it covers the whole segment, which no longer changes.
+    /// Whether the summary covers the whole segment, which no longer changes.
     pub sealed: bool,
-    /// The covered bytes.
+    /// Statistics of the covered part of the segment.
     pub stats: SegmentStats,
-    /// The indexes.
+    /// Checksums of the indexes.
     pub sums: IndexSums,
 }
 
 impl RaftHead {
-    /// Its bytes.
     pub fn encode(&self) -> [u8; RAFT_HEAD_BYTES] {
         let mut bytes = Vec::with_capacity(RAFT_HEAD_BYTES);
         bytes.extend_from_slice(&MAGIC);
@@ -156,10 +152,10 @@ impl RaftHead {
         seal(bytes)
     }
 
-    /// Reads it from the start of a `.raft` file.
+    /// Parses the header at the start of a `.raft` file.
     ///
     /// # Errors
-    /// What does not hold.
+    /// The header is corrupt or has an unsupported version.
     pub fn decode(file: &[u8]) -> Result<Self, RaftFileError> {
         let bytes: &[u8; RAFT_HEAD_BYTES] = file.first_chunk().ok_or(RaftFileError::Damaged)?;
         if bytes[..8] != MAGIC {
@@ -184,7 +180,7 @@ impl RaftHead {
 }
 
 impl RaftSummary {
-    /// Its bytes, which stand between the head and the ordinals.
+    /// Encodes the summary, which is stored between the header and the ordinals.
     pub fn encode(&self) -> [u8; RAFT_ORDINALS_AT - RAFT_HEAD_BYTES] {
         let mut bytes = Vec::with_capacity(RAFT_ORDINALS_AT - RAFT_HEAD_BYTES);
         bytes.extend_from_slice(&(if self.sealed { SEALED } else { 0 }).to_be_bytes());
@@ -211,7 +207,8 @@ impl RaftSummary {
         seal(bytes)
     }
 
-    /// Reads it from a whole `.raft` file; `None` if none was written yet or it is damaged (then the segment's headers are read).
+    /// Parses the summary from a complete `.raft` file. Returns `None` if it is absent or corrupt; the caller then
+    /// scans the batch headers.
     pub fn decode(file: &[u8]) -> Option<Self> {
         let bytes: &[u8; RAFT_ORDINALS_AT - RAFT_HEAD_BYTES] = file.get(RAFT_HEAD_BYTES..)?.first_chunk()?;
         check(bytes).ok()?;
@@ -239,18 +236,18 @@ impl RaftSummary {
     }
 }
 
-/// Why the head of a `.raft` file is not used.
+/// Why a `.raft` file header is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftFileError {
     /// Too short, no magic, or a wrong checksum: the file is written again.
     #[error("damaged")]
     Damaged,
-    /// A newer version wrote it.
-    #[error("it has format version {0}, this version knows {VERSION}")]
+    /// The file was written by a newer version.
+    #[error("it has format version {0}, but this version supports {VERSION}")]
     Version(u16),
 }
 
-/// Appends the CRC-32 of `bytes` to them; the result has the length that the layout gives it.
+/// Appends a CRC-32 to `bytes`. Panics unless the result is `N` bytes long.
 fn seal<const N: usize>(mut bytes: Vec<u8>) -> [u8; N] {
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_be_bytes());
@@ -263,7 +260,7 @@ fn check(bytes: &[u8]) -> Result<(), RaftFileError> {
     if crc32fast::hash(body) == u32::from_be_bytes(*crc) { Ok(()) } else { Err(RaftFileError::Damaged) }
 }
 
-/// Takes fields off the front of bytes whose length was checked.
+/// A cursor over fixed-size fields. The caller must have checked the total length.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -315,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn both_parts_come_back() {
+    fn header_and_summary_round_trip() {
         let mut file = head().encode().to_vec();
         assert_eq!(RaftHead::decode(&file), Ok(head()));
         assert_eq!(RaftSummary::decode(&file), None, "not written yet");

@@ -9,29 +9,29 @@ use std::{
 use super::{Segment, lock, mapped::OpenSegment, walk::HeaderWalk};
 use crate::{LogStoreError, disk::Access, mutation::planted, partition_files::is_missing};
 
-/// Bytes of such batches to write again at a time.
-const FOUND_PIECE: usize = 1 << 20;
+/// Chunk size for rewriting recovered batches.
+const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 
 impl Segment {
-    /// Makes its bytes and the names of its files durable. Everything written before the call is then durable, and the
-    /// segment is clean until it is written again. A segment whose files were removed (purged or dropped) has nothing to
-    /// sync.
+    /// Makes everything written so far durable, including the segment's directory entries, and marks the segment clean.
+    /// A segment whose files were deleted (purged or dropped) has nothing to sync.
     ///
     /// # Errors
-    /// The system's; final (durability rule 6).
+    /// I/O errors are fatal (durability rule 6).
     pub fn sync(&self) -> Result<(), LogStoreError> {
-        // cleared before the sync: bytes that are written meanwhile make the segment dirty again
+        // Clear the flag before syncing, so that a concurrent write marks the segment dirty again.
         self.dirty.store(false, Ordering::SeqCst);
-        let names = self.names.swap(false, Ordering::SeqCst);
-        // also where its files are being removed: until the record of that is durable, their batches are still promised
+        let dir_dirty = self.dir_dirty.swap(false, Ordering::SeqCst);
+        // Sync even if the segment is being deleted: its batches must survive until the deletion's WAL record is
+        // durable.
         match self.opened() {
             Ok(open) => self.sync_bytes(&open)?,
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(error),
         }
-        if names {
+        if dir_dirty {
             match self.pool.disk.sync_dir(&self.dir) {
-                // the partition was dropped meanwhile
+                // The partition was deleted concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 other => other.map_err(LogStoreError::io("sync", &self.dir))?,
             }
@@ -39,12 +39,12 @@ impl Segment {
         Ok(())
     }
 
-    /// Makes the bytes written before the call durable in the segment, together with all names from the data directory down
-    /// to its file. The next round can then refer to these batches instead of containing them. `false`: the files are being
-    /// removed, and the round has to contain the batches.
+    /// Syncs the data written so far and all directory entries from the data directory down to the file, so the next
+    /// WAL round can refer to these batches instead of copying them. Returns `false` if the segment is being deleted;
+    /// the round must then contain the batches.
     ///
     /// # Errors
-    /// The system's; final (durability rule 6).
+    /// I/O errors are fatal (durability rule 6).
     pub fn sync_placed(&self) -> Result<bool, LogStoreError> {
         let open = match self.handle() {
             Ok(open) => open,
@@ -52,28 +52,29 @@ impl Segment {
             Err(error) => return Err(error),
         };
         self.sync_bytes(&open)?;
-        if self.unnamed.load(Ordering::SeqCst) && !planted!(self.pool.mutation(), PlacedNamesNotSynced) {
+        if self.path_unsynced.load(Ordering::SeqCst) && !planted!(self.pool.mutation(), PlacedNamesNotSynced)
+        {
             for dir in [Some(&*self.dir), self.dir.parent()].into_iter().flatten() {
                 match self.pool.disk.sync_dir(dir) {
-                    // the partition was dropped meanwhile
+                    // The partition was deleted concurrently.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
                     other => other.map_err(LogStoreError::io("sync", dir))?,
                 }
             }
-            self.unnamed.store(false, Ordering::SeqCst);
+            self.path_unsynced.store(false, Ordering::SeqCst);
         }
         Ok(true)
     }
 
-    /// Syncs the bytes, unless another thread did since they were written.
+    /// Syncs the file unless it is unchanged since the last sync.
     fn sync_bytes(&self, open: &OpenSegment) -> Result<(), LogStoreError> {
         self.unless_failed(|| {
             let unsynced = std::mem::take(&mut *lock(&self.unsynced));
-            // cleared before the sync, as `dirty`
+            // Clear the flag before syncing, so that a concurrent write sets it again.
             if !self.changed.swap(false, Ordering::SeqCst) {
                 return Ok(());
             }
-            self.write_found(u64::MAX)?;
+            self.rewrite_recovered(u64::MAX)?;
             open.file.write_back(unsynced).map_err(LogStoreError::io("write back", self.path()))?;
             open.file.sync().map_err(LogStoreError::io("sync", self.path()))
         })
@@ -90,10 +91,10 @@ impl Segment {
         done
     }
 
-    /// Has the system start to write the unsynced bytes to the disk; [`Self::sync_placed`] follows.
+    /// Starts asynchronous write-back of the unsynced bytes, ahead of `sync_placed`.
     ///
     /// # Errors
-    /// The system's; final (durability rule 6).
+    /// I/O errors are fatal (durability rule 6).
     pub fn start_write_back(&self) -> Result<(), LogStoreError> {
         let unsynced = lock(&self.unsynced).clone();
         match self.opened() {
@@ -108,7 +109,7 @@ impl Segment {
     /// Reserves space for bytes after the written ones, see [`DiskFile::reserve`](crate::disk::DiskFile::reserve).
     ///
     /// # Errors
-    /// The system's; no data is lost by them.
+    /// I/O errors here do not lose data.
     pub fn reserve(&self, range: Range<u64>) -> Result<(), LogStoreError> {
         self.handle()?.file.reserve(range).map_err(LogStoreError::io("reserve space for", self.path()))
     }
@@ -123,21 +124,21 @@ impl Segment {
     /// leaves less to do for the next sync.
     ///
     /// # Errors
-    /// The system's; as final as those of [`Self::sync`], because the system reports such an error only once.
+    /// Errors are fatal, as for `sync`, because the OS reports a write-back error only once.
     pub fn write_back(&self, bytes: u64) -> Result<(), LogStoreError> {
-        let piece = {
+        let chunk = {
             let mut unsynced = lock(&self.unsynced);
-            let piece = unsynced.start..unsynced.end.min(unsynced.start + bytes);
-            unsynced.start = piece.end;
-            piece
+            let chunk = unsynced.start..unsynced.end.min(unsynced.start + bytes);
+            unsynced.start = chunk.end;
+            chunk
         };
-        if piece.is_empty() {
+        if chunk.is_empty() {
             return Ok(());
         }
         match self.opened() {
             Ok(open) => self.unless_failed(|| {
-                self.write_found(piece.end)?;
-                open.file.write_back(piece).map_err(LogStoreError::io("write back", self.path()))
+                self.rewrite_recovered(chunk.end)?;
+                open.file.write_back(chunk).map_err(LogStoreError::io("write back", self.path()))
             }),
             Err(error) if is_missing(&error) => Ok(()),
             Err(error) => Err(error),
@@ -145,92 +146,93 @@ impl Segment {
     }
 
     /// Marks batches that recovery found in the file as unsynced.
-    pub(crate) fn mark_found(&self, bytes: Range<u64>) {
+    pub(crate) fn mark_recovered(&self, bytes: Range<u64>) {
         *lock(&self.unsynced) = bytes.clone();
         *lock(&self.found) = bytes;
-        self.names.store(true, Ordering::SeqCst);
+        self.dir_dirty.store(true, Ordering::SeqCst);
         self.make_dirty();
     }
 
-    /// Whether there are batches from recovery that still have to be written again before a sync.
-    pub fn has_found(&self) -> bool {
+    /// Whether recovered batches still need to be rewritten before a sync.
+    pub fn needs_rewrite(&self) -> bool {
         !lock(&self.found).is_empty()
     }
 
-    /// Drops the batches that recovery found: they are no longer promised, and another segment may get the file's name.
-    pub(crate) fn give_up_found(&self) {
+    /// Cancels the rewrite of recovered batches: they are no longer part of the log, and another segment may reuse the
+    /// file name.
+    pub(crate) fn cancel_rewrite(&self) {
         *lock(&self.found) = 0..0;
     }
 
-    /// Writes all batches that recovery found again. The caller then syncs the file system.
+    /// Rewrites all recovered batches. The caller then syncs the file system.
     ///
     /// # Errors
-    /// The system's, and [`LogStoreError::Corrupt`] where a batch is no longer there: final (durability rule 6).
-    pub(crate) fn write_all_found(&self) -> Result<(), LogStoreError> {
-        self.write_found(u64::MAX)
+    /// I/O errors, or `LogStoreError::Corrupt` if a batch has disappeared. Both are fatal (durability rule 6).
+    pub(crate) fn rewrite_all_recovered(&self) -> Result<(), LogStoreError> {
+        self.rewrite_recovered(u64::MAX)
     }
 
-    /// Writes the batches again that recovery found and that begin before `end`.
-    fn write_found(&self, end: u64) -> Result<(), LogStoreError> {
-        while self.write_found_piece(end)? {}
+    /// Rewrites the recovered batches that start before position `end`.
+    fn rewrite_recovered(&self, end: u64) -> Result<(), LogStoreError> {
+        while self.rewrite_recovered_chunk(end)? {}
         Ok(())
     }
 
-    /// Writes some of the batches again that recovery found; `false` if there were none left that begin before `end`.
-    fn write_found_piece(&self, end: u64) -> Result<bool, LogStoreError> {
+    /// Rewrites the next chunk of recovered batches. Returns `false` if none remain that start before `end`.
+    fn rewrite_recovered_chunk(&self, end: u64) -> Result<bool, LogStoreError> {
         let mut found = lock(&self.found);
         if found.start >= found.end.min(end) || planted!(self.pool.mutation(), EqualBytesSkipped) {
             return Ok(false);
         }
         let path = self.path();
-        // Also where the files are being removed, as in `sync`. If another segment has the name by now, its own bytes are
-        // written to it again, which changes nothing.
+        // As in `sync`, do this even if the segment is being deleted. If another segment has reused the file name, this
+        // harmlessly rewrites that segment's own bytes.
         let file = match self.pool.disk.open(&path, Access::Existing) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(LogStoreError::io("open", &path)(error)),
         };
         let open = OpenSegment::new(Arc::clone(&file));
-        // the page cache may have dropped pages since recovery, and the disk may return other bytes for them: check every
-        // batch
-        let mut walk = HeaderWalk::new(path.clone(), &open, found.start, 0, found.end).reading(FOUND_PIECE);
-        let mut piece = Vec::new();
-        while piece.len() < FOUND_PIECE {
+        // Verify every batch: pages may have been evicted since recovery, and the disk may return different bytes.
+        let mut walk =
+            HeaderWalk::new(path.clone(), &open, found.start, 0, found.end).reading(REWRITE_CHUNK_BYTES);
+        let mut chunk = Vec::new();
+        while chunk.len() < REWRITE_CHUNK_BYTES {
             let batch = match walk.next_waiting() {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
-                // the file is another segment's by now
+                // The file now belongs to another segment.
                 Err(_) if self.is_gone() => return Ok(false),
                 Err(error) => return Err(error),
             };
             match walk.body(&batch) {
-                Ok(bytes) => piece.extend_from_slice(bytes),
+                Ok(bytes) => chunk.extend_from_slice(bytes),
                 Err(_) if self.is_gone() => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
-        if piece.is_empty() {
+        if chunk.is_empty() {
             return Err(LogStoreError::Corrupt {
                 path,
                 position: found.start,
-                reason: format!("no batch, although there were some up to {}", found.end),
+                reason: format!("no batch found, but batches were expected up to byte {}", found.end),
             });
         }
-        file.write_all_at(&[IoSlice::new(&piece)], found.start).map_err(LogStoreError::io("write", &path))?;
-        found.start += piece.len() as u64;
+        file.write_all_at(&[IoSlice::new(&chunk)], found.start).map_err(LogStoreError::io("write", &path))?;
+        found.start += chunk.len() as u64;
         Ok(true)
     }
 
     /// Marks the segment as clean. The caller then syncs the whole file system, which covers everything written before this
     /// call.
     pub(crate) fn mark_clean(&self) {
-        // cleared before that sync, as in `sync`: bytes that are written meanwhile make the segment dirty again
+        // Clear the flags before the file system sync, so that a concurrent write marks the segment dirty again.
         self.dirty.store(false, Ordering::SeqCst);
-        self.names.store(false, Ordering::SeqCst);
+        self.dir_dirty.store(false, Ordering::SeqCst);
         std::mem::take(&mut *lock(&self.unsynced));
     }
 
-    /// Marks it as unsynced; returns whether it was clean before.
+    /// Marks the segment as unsynced; returns whether it was clean before.
     pub(crate) fn make_dirty(&self) -> bool {
         self.changed.store(true, Ordering::SeqCst);
         !self.dirty.swap(true, Ordering::SeqCst)

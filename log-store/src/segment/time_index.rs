@@ -2,24 +2,23 @@
 //!
 //! ```text
 //! .timeindex   0 timestamp       int64  largest of the segment up to some batch
-//!              8 relativeOffset  int32  last offset of the batch that holds it, less the segment's base offset
+//!              8 relativeOffset  int32  last offset of the batch that holds it, minus the segment's base offset
 //! ```
-//! Timestamps rise strictly and offsets never fall. An entry (T, o) says: no batch up to o has a timestamp above T. So a
+//! Timestamps strictly increase and offsets never decrease. An entry (T, o) says: no batch up to o has a timestamp above T. So a
 //! search for timestamp t begins after the batch of the last entry with T < t.
 
-/// An entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeIndexEntry {
     /// Largest timestamp so far, milliseconds.
     pub timestamp: i64,
-    /// Last offset of the batch that holds it, less the segment's base offset.
+    /// Last offset of the batch with that timestamp, relative to the segment's base offset.
     pub relative_offset: u32,
 }
 
-/// Bytes of an entry in the `.timeindex` file.
+/// Size of an entry in the `.timeindex` file.
 pub const TIME_ENTRY_BYTES: usize = 12;
 
-/// The entries of one segment.
+/// The in-memory time index of one segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TimeIndex {
     entries: Vec<TimeIndexEntry>,
@@ -29,11 +28,11 @@ impl TimeIndex {
     /// Reads the content of a `.timeindex` file.
     ///
     /// # Errors
-    /// What does not hold, where the content cannot be a time index.
+    /// Describes why the data is not a valid time index.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let (chunks, rest) = bytes.as_chunks::<TIME_ENTRY_BYTES>();
         if !rest.is_empty() {
-            return Err("its length is not that of whole entries");
+            return Err("its length is not a whole number of entries");
         }
         let entries: Vec<_> = chunks
             .iter()
@@ -51,7 +50,7 @@ impl TimeIndex {
         Ok(Self { entries })
     }
 
-    /// The bytes of the entries from number `first` on.
+    /// Encodes the entries from `first` onwards.
     pub fn encode_from(&self, first: usize) -> Vec<u8> {
         let entries = self.entries.get(first..).unwrap_or_default();
         let mut bytes = Vec::with_capacity(entries.len() * TIME_ENTRY_BYTES);
@@ -70,12 +69,10 @@ impl TimeIndex {
         }
     }
 
-    /// Number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -118,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_kafkas() {
+    fn encoding_matches_kafka() {
         let bytes = three().encode_from(0);
         assert_eq!(bytes[..12], [0, 0, 0, 0, 0, 0, 0, 100, 0, 0, 0, 4]);
         assert_eq!(TimeIndex::decode(&bytes), Ok(three()));
@@ -126,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_begins_behind_everything_older() {
+    fn a_search_starts_after_all_older_batches() {
         let index = three();
         assert_eq!(index.last_before(100), None);
         assert_eq!(index.last_before(101).map(|entry| entry.relative_offset), Some(4));
@@ -135,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_content_is_refused() {
+    fn invalid_content_is_rejected() {
         let bytes = three().encode_from(0);
         assert!(TimeIndex::decode(&bytes[..13]).is_err());
         assert!(TimeIndex::decode(&[0; 24]).is_err());

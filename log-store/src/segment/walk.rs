@@ -9,17 +9,17 @@ use crate::{
     disk::Waiting,
 };
 
-/// A batch that a walk has reached.
+/// A batch yielded by `HeaderWalk`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ScannedBatch {
     pub(crate) position: u64,
-    /// Entries of the segment before it.
+    /// Number of Raft entries in the segment before this batch.
     pub(crate) ordinal: u32,
     pub(crate) head: [u8; HEADER_BYTES],
     pub(crate) header: BatchHeader,
 }
 
-/// Why a walk stopped.
+/// Why a `HeaderWalk` stopped.
 #[derive(Debug)]
 pub(crate) enum WalkError {
     /// The next header is not in the page cache.
@@ -33,8 +33,7 @@ impl From<LogStoreError> for WalkError {
     }
 }
 
-/// Reads the headers of a segment one after another. It reads pieces that are large enough for many small batches, and
-/// skips the contents of large ones.
+/// Scans a segment's batch headers. Reads in chunks that cover many small batches, and skips the bodies of large ones.
 #[derive(Debug)]
 pub(crate) struct HeaderWalk<'a> {
     path: PathBuf,
@@ -43,14 +42,14 @@ pub(crate) struct HeaderWalk<'a> {
     ordinal: u32,
     end: u64,
     expected_offset: Option<i64>,
-    piece: usize,
+    chunk: usize,
     buffer: Vec<u8>,
     buffer_at: u64,
     waiting: Waiting,
 }
 
 impl<'a> HeaderWalk<'a> {
-    /// A walk from the batch at `position`, which is number `ordinal` of its segment, up to `end`.
+    /// Scans from the batch at `position`, which has the given `ordinal`, up to byte `end`.
     pub(crate) fn new(path: PathBuf, open: &'a OpenSegment, position: u64, ordinal: u32, end: u64) -> Self {
         Self {
             path,
@@ -59,7 +58,7 @@ impl<'a> HeaderWalk<'a> {
             ordinal,
             end,
             expected_offset: None,
-            piece: 4096,
+            chunk: 4096,
             buffer: Vec::new(),
             buffer_at: 0,
             waiting: Waiting::ForDisk,
@@ -73,8 +72,8 @@ impl<'a> HeaderWalk<'a> {
     }
 
     /// Sets the number of bytes to read at a time.
-    pub(crate) fn reading(mut self, piece: usize) -> Self {
-        self.piece = piece;
+    pub(crate) fn reading(mut self, chunk: usize) -> Self {
+        self.chunk = chunk;
         self
     }
 
@@ -88,7 +87,7 @@ impl<'a> HeaderWalk<'a> {
     }
 
     /// The next batch, `None` at the end.
-    pub(crate) fn next(&mut self) -> Result<Option<Found>, WalkError> {
+    pub(crate) fn next(&mut self) -> Result<Option<ScannedBatch>, WalkError> {
         if self.position >= self.end {
             return Ok(None);
         }
@@ -102,29 +101,29 @@ impl<'a> HeaderWalk<'a> {
             && header.base_offset != expected
         {
             return Err(self
-                .damaged(&format!("a batch begins at offset {}, expected was {expected}", header.base_offset))
+                .damaged(&format!("a batch begins at offset {}, expected {expected}", header.base_offset))
                 .into());
         }
         if header.last_offset_delta < 0 || self.position + header.size() as u64 > self.end {
-            return Err(self.damaged("its last batch is not whole").into());
+            return Err(self.damaged("its last batch is incomplete").into());
         }
-        let found = Found { position: self.position, ordinal: self.ordinal, head, header };
+        let found = ScannedBatch { position: self.position, ordinal: self.ordinal, head, header };
         self.position += header.size() as u64;
         self.ordinal += header.entries();
         self.expected_offset = Some(header.next_offset());
         Ok(Some(found))
     }
 
-    /// [`HeaderWalk::next`] for a walk that may wait for the disk.
-    pub(crate) fn next_waiting(&mut self) -> Result<Option<Found>, LogStoreError> {
+    /// `HeaderWalk::next` for a scan that may block on disk I/O.
+    pub(crate) fn next_waiting(&mut self) -> Result<Option<ScannedBatch>, LogStoreError> {
         self.next().map_err(|error| match error {
             WalkError::Failed(error) => error,
-            WalkError::WouldWait => self.damaged("a walk that may wait would not"),
+            WalkError::WouldWait => self.damaged("a blocking header scan returned WouldWait"),
         })
     }
 
-    /// The bytes of the batch that was found last; checks its CRC.
-    pub(crate) fn body(&mut self, found: &Found) -> Result<&[u8], LogStoreError> {
+    /// Reads the batch most recently returned by `next` and verifies its CRC.
+    pub(crate) fn body(&mut self, found: &ScannedBatch) -> Result<&[u8], LogStoreError> {
         let after = self.position;
         self.position = found.position;
         let size = found.header.size();
@@ -134,7 +133,7 @@ impl<'a> HeaderWalk<'a> {
             Err(WalkError::WouldWait) => false,
         };
         let error = (!checked).then(|| self.damaged("the checksum of a batch does not match"));
-        // also after an error, so that the walk can go on with the next batch
+        // Restore the position even on error, so the scan can continue with the next batch.
         self.position = after;
         if let Some(error) = error {
             return Err(error);
@@ -147,7 +146,7 @@ impl<'a> HeaderWalk<'a> {
     pub(super) fn slice(&mut self, len: usize) -> Result<&[u8], WalkError> {
         let (start, end) = (self.position, self.position + len as u64);
         if start < self.buffer_at || end > self.buffer_at + self.buffer.len() as u64 {
-            let wanted = (self.end - start).min(self.piece.max(len) as u64) as usize;
+            let wanted = (self.end - start).min(self.chunk.max(len) as u64) as usize;
             self.buffer.resize(wanted, 0);
             self.buffer_at = start;
             let read = match self.waiting {
@@ -164,7 +163,7 @@ impl<'a> HeaderWalk<'a> {
             let read = read.map_err(LogStoreError::io("read", &self.path))?;
             self.buffer.truncate(read);
             if read < len {
-                return Err(self.damaged("bytes that were promised are missing").into());
+                return Err(self.damaged("durably written bytes are missing").into());
             }
         }
         let at = (start - self.buffer_at) as usize;

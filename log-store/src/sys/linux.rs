@@ -60,7 +60,7 @@ pub(crate) fn write_back(file: &File, range: &Range<u64>, waits: bool) -> io::Re
     let len = libc::off64_t::try_from(range.end - range.start).map_err(io::Error::other)?;
     let waiting = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let flags = libc::SYNC_FILE_RANGE_WRITE | if waits { waiting } else { 0 };
-    // SAFETY: the call takes numbers alone, and the descriptor is open for as long as `file` is borrowed.
+    // SAFETY: the call takes no pointers, and the descriptor is open for as long as `file` is borrowed.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
         return Ok(());
     }
@@ -127,7 +127,8 @@ pub fn send_file(
     rustix::fs::sendfile(socket, file, Some(position), len)
 }
 
-/// Appends bytes that may be mapped to others. Where a byte is no longer in its file this fails; to read it would end the process.
+/// Appends possibly memory-mapped bytes to `to`. Returns an error if the file was truncated, where a plain copy would
+/// raise SIGBUS.
 ///
 /// # Errors
 /// A byte cannot be read.
@@ -135,17 +136,18 @@ pub fn copy_mapped(from: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     to.reserve(from.len());
     let room = libc::iovec { iov_base: to.spare_capacity_mut().as_mut_ptr().cast(), iov_len: from.len() };
     let bytes = libc::iovec { iov_base: from.as_ptr().cast_mut().cast(), iov_len: from.len() };
-    // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into reserved room that nobody else refers to.
+    // SAFETY: the kernel reads `from`, which is borrowed, and writes as many bytes into the spare capacity of `to`,
+    // which is exclusively borrowed.
     let copied = unsafe { libc::process_vm_readv(libc::getpid(), &room, 1, &bytes, 1, 0) };
     match usize::try_from(copied) {
         Ok(copied) if copied == from.len() => {
-            // SAFETY: the kernel has written this many bytes behind the old length.
+            // SAFETY: the kernel has written this many bytes past the old length.
             unsafe { to.set_len(to.len() + copied) };
             Ok(())
         }
         Ok(_) => Err(Errno::FAULT.into()),
         Err(_) => match io::Error::last_os_error() {
-            // some sandboxes refuse this call
+            // some sandboxes block this call
             error if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
                 to.extend_from_slice(from);
                 Ok(())
@@ -160,10 +162,11 @@ pub(super) fn use_huge_pages(pages: &MmapMut) {
     _ = pages.advise(memmap2::Advice::HugePage);
 }
 
-/// Has the heap keep some free memory. Else glibc returns the buffers of one request, and the next request faults them in again.
+/// Makes the allocator retain some free memory. Otherwise glibc returns each request's buffers to the OS, and the next
+/// request faults them in again.
 pub fn keep_free_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: the calls take numbers alone, and lock the heap.
+    // SAFETY: the calls take no pointers and lock the heap.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
@@ -173,13 +176,13 @@ pub fn keep_free_memory() {
 /// Gives the free pages of the heap back to the system. By itself glibc returns only those at the heap's end.
 pub fn return_free_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: the call takes a number alone, and any thread may make it at any time.
+    // SAFETY: the call takes no pointers and is thread-safe.
     unsafe {
         libc::malloc_trim(0);
     }
 }
 
-/// Sets the niceness of the calling thread alone. A failure only costs latency.
+/// Sets the niceness of the calling thread only. A failure only costs latency.
 pub fn lower_thread_priority(nice: i32) {
     _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);
 }
@@ -252,7 +255,7 @@ mod tests {
     use crate::sys::map;
 
     #[test]
-    fn a_byte_that_is_no_longer_in_its_file_is_an_error_to_copy() {
+    fn copying_from_a_truncated_mapping_fails() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 10_000]).unwrap();
         let bytes = map(&file, 0..10_000).unwrap();

@@ -104,7 +104,7 @@ pub fn send_file(
     Ok(sent)
 }
 
-/// Appends bytes that may be mapped.
+/// Appends possibly memory-mapped bytes to `to`.
 ///
 /// # Errors
 /// Never: a byte that is no longer in its file raises SIGBUS, which aborts the process.
@@ -129,12 +129,12 @@ pub fn descriptor_ceiling(limit: Rlimit) -> Option<u64> {
     Some(limit.current.unwrap_or(0).max(OPEN_MAX).min(limit.maximum.unwrap_or(u64::MAX)))
 }
 
-/// Unknown.
+/// Not available on this platform.
 pub fn max_map_count() -> Option<u64> {
     None
 }
 
-/// Unknown.
+/// Not available on this platform.
 pub fn disk_bytes() -> Option<(u64, u64)> {
     None
 }
@@ -144,7 +144,7 @@ pub fn has_ipv6() -> bool {
     UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok()
 }
 
-/// Finds nothing.
+/// Not supported: always returns 0.
 pub(super) fn mapping_of(_address: usize, _line: &mut [u8; 512]) -> usize {
     0
 }

@@ -1,5 +1,5 @@
-//! The checkpoint: the state of every replica of the node as of one round of the write-ahead log. Recovery then reads only
-//! the rounds after it, and the files of earlier rounds can be used again.
+//! A checkpoint holds the state of every local replica as of one WAL round (group commit). Recovery replays only later
+//! rounds, so WAL files with earlier rounds can be reused.
 //!
 //! ```text
 //!   <data>/checkpoint, <data>/checkpoint.copy
@@ -11,7 +11,7 @@
 //!   30 position   8  }                       crc      4  CRC-32 of all     floor: 0 | 1, id 16, offset 8
 //!   38 groups     4                                   bytes before         end: segment 8, position 8, last, offset 8
 //!                                                                          log start 8, committed, snapshot
-//!   names and payloads have their length in front (2 or 4 bytes); log ids are term 8, index 8; big-endian
+//!   names and payloads are length-prefixed (2 or 4 bytes); log ids are term 8, index 8; big-endian
 //! ```
 //! Each group has its own CRC, and there is a copy of the whole file. So a damaged page affects only one group, which is
 //! then read from the copy. If both are damaged, this group stays offline and all others start.
@@ -34,7 +34,7 @@ use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
 use super::{
-    WalPosition, last_round::NotedRound, put_log_id, put_optional, take, take_log_id, take_optional,
+    WalPosition, last_round::RecordedRound, put_log_id, put_optional, take, take_log_id, take_optional,
     take_sized,
 };
 use crate::{
@@ -49,34 +49,33 @@ const MAGIC: [u8; 8] = *b"ALVMCKPT";
 const VERSION: u16 = 1;
 const HEADER: usize = 42;
 const TABLE_ROW: usize = 16;
-/// Up to so many segments are synced one by one at a checkpoint; more are synced by one sync of the file system, where there is one.
-const SYNCED_ALONE: usize = 256;
+/// A checkpoint syncs up to this many segments individually. Above that, it syncs the whole file system if the platform
+/// supports it.
+const MAX_INDIVIDUAL_SYNCS: usize = 256;
 
-/// The file's name.
+/// File name of the checkpoint.
 pub const CHECKPOINT: &str = "checkpoint";
-/// The name of its copy.
+/// File name of the checkpoint's redundant copy.
 pub const CHECKPOINT_COPY: &str = "checkpoint.copy";
 
-/// The state of all replicas of a node as of a round.
+/// The state of all local replicas as of one WAL round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Salt of the rounds after it.
+    /// Salt of the WAL rounds that follow the checkpoint.
     pub salt: u64,
-    /// The last round that the states include, and where it ended.
+    /// The last WAL round included in the checkpoint, and its end position.
     pub position: WalPosition,
-    /// The states.
     pub groups: GroupStates,
-    /// Groups whose bytes were damaged in both files. Later checkpoints keep these bytes, so that none of the groups' files
-    /// are removed.
+    /// Raft groups whose state is corrupt in both files. Later checkpoints carry the bytes forward so that the groups'
+    /// files are not deleted.
     pub damaged: Vec<DamagedGroup>,
 }
 
-/// A group of a checkpoint whose bytes do not match their CRC.
+/// A Raft group whose checkpointed state fails its CRC check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedGroup {
-    /// Which replica.
     pub replica: ReplicaId,
-    /// The checksum it should have.
+    /// The expected checksum.
     crc: u32,
     bytes: Bytes,
 }
@@ -85,7 +84,8 @@ impl Checkpoint {
     /// Writes the checkpoint and then its copy; both are durable when it returns.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`], final for the running node. Each file then has either the old or the new state, complete.
+    /// [`LogStoreError::Io`], fatal for the running node. Each file then has either the complete old state or the
+    /// complete new state.
     pub fn write(&self, disk: &dyn Disk, data: &Path) -> Result<(), LogStoreError> {
         let bytes = self.encode();
         for name in [CHECKPOINT, CHECKPOINT_COPY] {
@@ -95,26 +95,32 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Loads the checkpoint. Takes damaged groups, or everything, from the copy. `None` if neither file exists.
+    /// Loads the checkpoint, falling back to the copy for corrupt groups or a corrupt file. Returns `None` if neither
+    /// file exists.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::Refused`] where no file can be used, or a newer version wrote it.
+    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if neither file is usable, or a newer version wrote it.
     pub fn load(disk: &dyn Disk, data: &Path) -> Result<Option<Self>, LogStoreError> {
-        Self::load_fitting(disk, data, None)
+        Self::load_matching(disk, data, None)
     }
 
-    /// [`Checkpoint::load`] for recovery. After a crash the two files may differ, and either is valid, because rounds are
-    /// freed only when both are written. But one of them may also be an older copy or another node's: then the one that
-    /// fits `noted`, the last round that the node noted, is used.
+    /// `Checkpoint::load` for recovery. After a crash the two files may differ; either is valid, because WAL rounds are
+    /// released only after both are written. One file may also be stale or from another node, so prefer the one that
+    /// matches `recorded_round`, the last round this node recorded.
     ///
     /// # Errors
     /// As [`Checkpoint::load`].
-    pub(crate) fn load_fitting(
+    pub(crate) fn load_matching(
         disk: &dyn Disk,
         data: &Path,
-        noted: Option<NotedRound>,
+        recorded_round: Option<RecordedRound>,
     ) -> Result<Option<Self>, LogStoreError> {
-        let fits = |file: &Parsed| (noted.is_some_and(|noted| noted.salt == file.salt), file.position.round);
+        let fits = |file: &Parsed| {
+            (
+                recorded_round.is_some_and(|recorded_round| recorded_round.salt == file.salt),
+                file.position.round,
+            )
+        };
         let main = File::load(disk, &data.join(CHECKPOINT))?;
         let copy = File::load(disk, &data.join(CHECKPOINT_COPY))?;
         let (main, copy) = match (main, copy) {
@@ -122,17 +128,18 @@ impl Checkpoint {
             (File::Whole(main), File::Whole(copy)) if fits(&copy) > fits(&main) => (copy, Some(main)),
             (File::Whole(main), File::Whole(copy)) => (main, Some(copy)),
             (File::Whole(main), _) => (main, None),
-            // rounds are freed only once the copy is durable, too: all rounds after the copy's are still in the log
+            // Rounds are released only after the copy is durable too, so the WAL still has every round after the copy's
+            // position.
             (_, File::Whole(copy)) => (copy, None),
             _ => {
-                return Err(LogStoreError::Refused(format!(
+                return Err(LogStoreError::Rejected(format!(
                     "{} and its copy are both damaged. Nothing was changed: restore them from a backup. {}",
                     data.join(CHECKPOINT).display(),
                     doctor(data)
                 )));
             }
         };
-        // a group cannot be taken from a copy as of another round: the rounds between may have been overwritten
+        // A copy from a different round cannot supply a group's state: the rounds in between may have been overwritten.
         let copy = copy.filter(|copy| (copy.salt, copy.position) == (main.salt, main.position));
         let mut loaded = Self {
             salt: main.salt,
@@ -155,7 +162,7 @@ impl Checkpoint {
 
     /// Whether the checkpoint and its copy are equal. They differ after a crash between the two writes, or if one is
     /// damaged.
-    pub(crate) fn is_twofold(disk: &dyn Disk, data: &Path) -> Result<bool, LogStoreError> {
+    pub(crate) fn matches_its_copy(disk: &dyn Disk, data: &Path) -> Result<bool, LogStoreError> {
         let read = |name| {
             let path = data.join(name);
             let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
@@ -201,22 +208,23 @@ impl Checkpoint {
     }
 }
 
-/// Syncs the segments with batches of rounds up to the captured one, and the names of partition directories in the data
-/// directory. This must be done before a checkpoint is written. `before_sync` is called for each segment before it is
-/// synced.
+/// Syncs the segments written up to the checkpoint's WAL round, and the data directory that lists the partition
+/// directories. Must be called before writing a checkpoint. Calls `before_sync` on each segment first.
 ///
 /// # Errors
-/// [`LogStoreError::Io`], final (durability rule 6).
+/// [`LogStoreError::Io`], fatal (durability rule 6).
 pub fn sync_segments(
     disk: &dyn Disk,
     data: &Path,
     dirty: &[Arc<Segment>],
     before_sync: impl Fn(&Segment) -> Result<(), LogStoreError>,
 ) -> Result<(), LogStoreError> {
-    if dirty.len() > SYNCED_ALONE && !crate::sys::IS_PORTABLE {
-        dirty.iter().try_for_each(|segment| before_sync(segment).and_then(|()| segment.write_all_found()))?;
-        // use one sync of the file system: even syncing a clean file flushes the disk's cache, and 1,000 of them took five
-        // seconds
+    if dirty.len() > MAX_INDIVIDUAL_SYNCS && !crate::sys::IS_PORTABLE {
+        dirty
+            .iter()
+            .try_for_each(|segment| before_sync(segment).and_then(|()| segment.rewrite_all_recovered()))?;
+        // Sync the file system once: even an fsync of a clean file flushes the disk cache, and 1,000 of them took five
+        // seconds.
         dirty.iter().for_each(|segment| segment.mark_clean());
         return disk.sync_file_system(data).map_err(LogStoreError::io("sync", data));
     }
@@ -263,9 +271,8 @@ impl File {
         let bytes = Bytes::from(file.read_all().map_err(LogStoreError::io("read", path))?);
         match Parsed::from_bytes(&bytes) {
             Some((VERSION, parsed)) => Ok(Self::Whole(parsed)),
-            Some((version, _)) => Err(LogStoreError::Refused(format!(
-                "{} has format {version}, this version of Alluvium knows format {VERSION}: start the version that \
-                 wrote it",
+            Some((version, _)) => Err(LogStoreError::Rejected(format!(
+                "{} has format {version}, but this version of Alluvium supports format {VERSION}: start the version that wrote it",
                 path.display()
             ))),
             None => Ok(Self::Damaged),
@@ -274,7 +281,7 @@ impl File {
 }
 
 impl Parsed {
-    /// The version, and the content, which is only valid if the version is this one's.
+    /// Returns the format version and the contents. The contents are meaningful only if the version is `VERSION`.
     fn from_bytes(whole: &Bytes) -> Option<(u16, Self)> {
         let mut bytes = whole.clone();
         let magic = take(&mut bytes, 8)?;
@@ -295,7 +302,7 @@ impl Parsed {
             let replica = ReplicaId(rows.get_u64());
             let len = usize::try_from(rows.get_u32()).ok()?;
             table.push(Row { replica, len, crc: rows.get_u32() });
-            // if the end of the file is missing, only the groups there are lost
+            // If the file is truncated, only the groups in the missing part are lost.
             groups.push(bytes.split_to(len.min(bytes.len())));
         }
         Some((version, Self { salt, position: WalPosition { round, file, position }, table, groups }))

@@ -1,4 +1,4 @@
-//! The number of the last durable round, stored outside of the write-ahead log.
+//! Stores the number of the last durable WAL round (group commit) outside the WAL.
 //!
 //! Recovery reads rounds until there are no more. The rounds alone do not show whether the log really ended there or
 //! whether its next file is missing, empty, or an old copy; in that case acknowledged records would be lost silently. So
@@ -10,13 +10,13 @@
 //!   0  magic         8  "ALVMLAST"
 //!   8  version       2  1
 //!   10 directory id 16  as in meta.toml: recovery ignores the file of another directory
-//!   26 salt          8  of the ring that the round is in
+//!   26 salt          8  of the WAL ring that holds the round
 //!   34 round         8
 //!   42 crc           4  CRC-32 of all bytes before
 //! ```
-//! The file is written through the page cache and never synced, so it costs a round next to nothing. After a kill -9 it is
+//! The file is written through the page cache and never synced, so it adds almost no latency to a round. After a kill -9 it is
 //! exact. After a power cut it may be old, missing or garbled, and then recovery may miss a loss. It never names a round
-//! that was not durable, so recovery never refuses to start without reason.
+//! that was not durable, so recovery never reports a loss that did not happen.
 
 use std::{io::IoSlice, path::Path, sync::Arc};
 
@@ -28,28 +28,26 @@ use crate::{
     disk::{Access, Disk, DiskFile},
 };
 
-/// The file's name.
+/// File name within the data directory.
 pub const LAST_ROUND: &str = "last-round";
 
 const MAGIC: [u8; 8] = *b"ALVMLAST";
 const VERSION: u16 = 1;
-const SUMMED: usize = 42;
+const CHECKSUMMED_BYTES: usize = 42;
 
-/// A durable round.
+/// A WAL round recorded as durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotedRound {
-    /// Salt of its ring.
+pub struct RecordedRound {
+    /// Salt of the WAL ring that holds the round.
     pub salt: u64,
-    /// Its number.
     pub round: u64,
 }
 
-impl NotedRound {
-    /// The last round that the node noted in its data directory; `None` where the file is missing, damaged or belongs to
-    /// another directory.
+impl RecordedRound {
+    /// Reads the last recorded round; `None` if the file is missing, corrupt or belongs to another data directory.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::Refused`] where a newer version wrote the file.
+    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a newer version wrote the file.
     pub fn read(disk: &dyn Disk, data: &Path, directory_id: Uuid) -> Result<Option<Self>, LogStoreError> {
         let path = data.join(LAST_ROUND);
         if !disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
@@ -58,9 +56,9 @@ impl NotedRound {
         let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
         let bytes = file.read_all().map_err(LogStoreError::io("read", &path))?;
         match decode(&bytes) {
-            Some((VERSION, id, noted)) => Ok((id == directory_id).then_some(noted)),
-            Some((version, ..)) => Err(LogStoreError::Refused(format!(
-                "{} has format {version}, this version of Alluvium knows format {VERSION}: start the version that wrote it",
+            Some((VERSION, id, recorded_round)) => Ok((id == directory_id).then_some(recorded_round)),
+            Some((version, ..)) => Err(LogStoreError::Rejected(format!(
+                "{} has format {version}, but this version of Alluvium supports format {VERSION}: start the version that wrote it",
                 path.display()
             ))),
             None => Ok(None),
@@ -68,7 +66,7 @@ impl NotedRound {
     }
 }
 
-/// Writes the number of each durable round of a ring to the file.
+/// Records each durable WAL round in the `last-round` file.
 #[derive(Debug)]
 pub struct LastRound {
     file: Arc<dyn DiskFile>,
@@ -77,7 +75,7 @@ pub struct LastRound {
 }
 
 impl LastRound {
-    /// Opens the file, making it where it is missing.
+    /// Opens the file, creating it if missing.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -87,37 +85,37 @@ impl LastRound {
         Ok(Self { file, directory_id, salt })
     }
 
-    /// Notes that a round is durable.
+    /// Records that `round` is durable.
     pub fn note(&self, round: u64) {
-        let bytes = encode(self.directory_id, NotedRound { salt: self.salt, round });
-        // if this fails, the old number stays: recovery may miss a loss, but never refuses to start without reason
+        let bytes = encode(self.directory_id, RecordedRound { salt: self.salt, round });
+        // On failure the old number remains: recovery may then miss a loss, but never reports a false one.
         let _ = self.file.write_all_at(&[IoSlice::new(&bytes)], 0);
     }
 }
 
-fn encode(directory_id: Uuid, noted: NotedRound) -> [u8; SUMMED + 4] {
-    let mut bytes = [0; SUMMED + 4];
-    let mut fields = &mut bytes[..SUMMED];
+fn encode(directory_id: Uuid, recorded_round: RecordedRound) -> [u8; CHECKSUMMED_BYTES + 4] {
+    let mut bytes = [0; CHECKSUMMED_BYTES + 4];
+    let mut fields = &mut bytes[..CHECKSUMMED_BYTES];
     fields.put_slice(&MAGIC);
     fields.put_u16(VERSION);
     fields.put_slice(directory_id.as_bytes());
-    fields.put_u64(noted.salt);
-    fields.put_u64(noted.round);
-    let crc = crc32fast::hash(&bytes[..SUMMED]);
-    bytes[SUMMED..].copy_from_slice(&crc.to_be_bytes());
+    fields.put_u64(recorded_round.salt);
+    fields.put_u64(recorded_round.round);
+    let crc = crc32fast::hash(&bytes[..CHECKSUMMED_BYTES]);
+    bytes[CHECKSUMMED_BYTES..].copy_from_slice(&crc.to_be_bytes());
     bytes
 }
 
-/// The version, the directory's id, and the round.
-fn decode(bytes: &[u8]) -> Option<(u16, Uuid, NotedRound)> {
-    let (summed, mut crc) = bytes.get(..SUMMED + 4)?.split_at(SUMMED);
+/// Returns (format version, directory ID, round).
+fn decode(bytes: &[u8]) -> Option<(u16, Uuid, RecordedRound)> {
+    let (summed, mut crc) = bytes.get(..CHECKSUMMED_BYTES + 4)?.split_at(CHECKSUMMED_BYTES);
     let mut fields = summed.strip_prefix(&MAGIC)?;
     if crc.get_u32() != crc32fast::hash(summed) {
         return None;
     }
     let version = fields.get_u16();
     let directory_id = Uuid::from_u128(fields.get_u128());
-    Some((version, directory_id, NotedRound { salt: fields.get_u64(), round: fields.get_u64() }))
+    Some((version, directory_id, RecordedRound { salt: fields.get_u64(), round: fields.get_u64() }))
 }
 
 #[cfg(test)]
@@ -126,23 +124,23 @@ mod tests {
     use crate::disk::RealDisk;
 
     #[test]
-    fn a_note_comes_back_to_its_directory_alone() {
+    fn a_recorded_round_is_read_only_for_its_own_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (id, read) = (Uuid::from_u128(7), |id| NotedRound::read(&RealDisk, dir.path(), id).unwrap());
+        let (id, read) = (Uuid::from_u128(7), |id| RecordedRound::read(&RealDisk, dir.path(), id).unwrap());
         assert_eq!(read(id), None, "no file");
         let notes = LastRound::open(&RealDisk, dir.path(), id, 5).unwrap();
         assert_eq!(read(id), None, "an empty one");
         for round in [41, 42] {
             notes.note(round);
-            assert_eq!(read(id), Some(NotedRound { salt: 5, round }));
+            assert_eq!(read(id), Some(RecordedRound { salt: 5, round }));
         }
         assert_eq!(read(Uuid::from_u128(8)), None, "of another directory");
     }
 
     #[test]
-    fn damage_says_nothing_and_a_newer_version_is_named() {
-        let noted = NotedRound { salt: 5, round: 42 };
-        let bytes = encode(Uuid::from_u128(7), noted);
+    fn corruption_is_ignored_and_a_newer_version_is_reported() {
+        let recorded_round = RecordedRound { salt: 5, round: 42 };
+        let bytes = encode(Uuid::from_u128(7), recorded_round);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes;
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -152,10 +150,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut newer = bytes;
         newer[9] = 2;
-        let crc = crc32fast::hash(&newer[..SUMMED]);
-        newer[SUMMED..].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32fast::hash(&newer[..CHECKSUMMED_BYTES]);
+        newer[CHECKSUMMED_BYTES..].copy_from_slice(&crc.to_be_bytes());
         std::fs::write(dir.path().join(LAST_ROUND), newer).unwrap();
-        let error = NotedRound::read(&RealDisk, dir.path(), Uuid::from_u128(7)).unwrap_err();
+        let error = RecordedRound::read(&RealDisk, dir.path(), Uuid::from_u128(7)).unwrap_err();
         assert!(error.to_string().contains("format 2"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Reads back the rounds after a checkpoint, up to the last one that was durable.
+//! Reads the WAL rounds after a checkpoint, up to the last durable one.
 
 use std::{
     ops::Range,
@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BLOCK, MAGIC, ROUND_HEADER, RoundHeader, SUMMED_HEADER, Salt, WalPosition, WalRecord, file_name,
+    BLOCK, CHECKSUMMED_HEADER, MAGIC, ROUND_HEADER, RoundHeader, Salt, WalPosition, WalRecord, file_name,
     file_number, is_of_other_version, salted,
 };
 use crate::{
@@ -18,34 +18,33 @@ use crate::{
     mutation::{Mutation, planted},
 };
 
-/// A round as it was read: its records, and the place of its payload in the file.
+/// A round (one group commit) read from the WAL: its records and the location of its batch payloads.
 #[derive(Clone, Debug)]
 pub struct Round {
-    /// Its number.
     pub number: u64,
-    /// Where it ended.
+    /// The position just past the round.
     pub end: WalPosition,
-    /// Bytes it takes in the file.
+    /// Size in the file, including padding.
     pub padded_len: u64,
-    /// Its records, encoded.
+    /// The encoded WAL records.
     pub(super) records: Bytes,
     pub(super) crc: u32,
-    /// Index of its file in the reader's list, and the bytes of the payload there.
+    /// Index into the reader's file list. `payload` is a byte range in that file.
     pub(super) file: usize,
     pub(super) payload: Range<u64>,
 }
 
 impl Round {
-    /// Whether this is the mark that recovery writes when it continues a ring.
+    /// Whether this is the empty marker round that recovery writes when it resumes the WAL.
     pub(crate) fn marks_recovery(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Decodes every record. A batch whose payload is in the round comes as [`WalRecord::Placed`], together with the place
-    /// of that payload for [`WalReader::payload`].
+    /// Decodes every record. A batch whose payload is in the round is returned as [`WalRecord::Placed`], together with
+    /// the location of that payload for [`WalReader::payload`].
     ///
     /// # Errors
-    /// [`LogStoreError::Refused`]: the round's checksum is right, so a record that does not decode was written by another
+    /// [`LogStoreError::Rejected`]: the round's checksum is right, so a record that does not decode was written by another
     /// version.
     pub fn records(
         &self,
@@ -68,8 +67,8 @@ impl Round {
                 records.clear();
             }
             Some(record.ok_or_else(|| {
-                LogStoreError::Refused(format!(
-                    "round {number} of the write-ahead log is whole but holds a record that this version does not \
+                LogStoreError::Rejected(format!(
+                    "round {number} of the write-ahead log is intact but holds a record that this version does not \
                      know: start the version that wrote it"
                 ))
             }))
@@ -77,7 +76,7 @@ impl Round {
     }
 }
 
-/// Where in a round the payload of a batch is.
+/// The location of a batch's payload in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Payload {
     file: usize,
@@ -88,8 +87,8 @@ pub struct Payload {
 const WINDOW: usize = 4 << 20;
 /// Bytes to read first, before it is known whether the reads are sequential.
 const FIRST_WINDOW: usize = 16 << 10;
-/// A gap of up to so many bytes is read rather than skipped.
-const PASSED_OVER: u64 = 128 << 10;
+/// Forward gaps up to this size still count as sequential reading.
+const MAX_SEQUENTIAL_GAP: u64 = 128 << 10;
 
 #[derive(Debug)]
 struct ReadFile {
@@ -114,7 +113,7 @@ impl Window {
     }
 }
 
-/// Reads the rounds of one salt back.
+/// Reads the WAL rounds that were written with a given salt.
 #[derive(Debug)]
 pub struct WalReader {
     dir: PathBuf,
@@ -126,26 +125,26 @@ pub struct WalReader {
     /// CRC of the round before the expected one; `None` for the first round after the checkpoint, whose predecessor was not
     /// read.
     pub(super) before: Option<u32>,
-    /// Index of the file and the byte where the expected round begins, unless it is at the start of another file.
+    /// (file index, byte position) of the next round, unless that round starts a new file.
     at: (usize, u64),
-    /// Where the expected round began when the reader was opened, for [`WalReader::rewind`].
+    /// The initial values of `at` and `expected`, for `WalReader::rewind`.
     start: ((usize, u64), u64),
-    /// Where each round was found. A second pass reads only these places.
+    /// The location of each round found in the first pass. Later passes read only these.
     found: Vec<(usize, u64)>,
     /// The first pass has reached the end.
     is_read: bool,
-    /// Bytes of the last round in its file.
+    /// Padded size of the last round.
     last_len: u64,
-    /// Numbers of the files in which rounds are, with the last one in each.
+    /// (file number, last round number) for each file that contains rounds.
     pub(super) written: Vec<(u32, u64)>,
 }
 
 impl WalReader {
-    /// Opens the ring's directory. The files and the directory are synced first: after a kill -9 a round or the name of a
-    /// file may be in the page cache only, and a power cut may follow.
+    /// Opens the WAL directory. Syncs the files and the directory first: after kill -9, a round or a directory entry
+    /// may exist only in the page cache, and a power failure may follow.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::Refused`] where the file in which the next round began is missing.
+    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if the file that `after` points to is missing.
     pub fn open(
         disk: &dyn Disk,
         dir: &Path,
@@ -153,13 +152,13 @@ impl WalReader {
         after: WalPosition,
         mutation: Mutation,
     ) -> Result<Self, LogStoreError> {
-        let believed_unsynced = planted!(mutation, LogBelievedUnsynced);
+        let skip_sync = planted!(mutation, UnsyncedLogTrusted);
         let mut files = Vec::new();
         for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
             let Some(number) = file_number(&entry.name).filter(|_| !entry.is_dir) else { continue };
             let path = dir.join(&entry.name);
             let file = disk.open(&path, Access::Write).map_err(LogStoreError::io("open", &path))?;
-            if !believed_unsynced {
+            if !skip_sync {
                 file.sync().map_err(LogStoreError::io("sync", &path))?;
             }
             let len = file.len().map_err(LogStoreError::io("measure", &path))?;
@@ -168,11 +167,11 @@ impl WalReader {
             first.truncate(read);
             files.push(ReadFile { number, file, len, first: first.into() });
         }
-        if !believed_unsynced {
+        if !skip_sync {
             disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))?;
         }
         let Some(index) = files.iter().position(|file| file.number == after.file) else {
-            return Err(LogStoreError::Refused(format!(
+            return Err(LogStoreError::Rejected(format!(
                 "{} of the write-ahead log is not in {}: put back the directory (or the setting wal.dir) that this data \
                  directory was last used with",
                 file_name(after.file),
@@ -186,15 +185,14 @@ impl WalReader {
         next.truncate(read);
         let begins = files.iter().map(|file| file.first.as_ref()).chain([next.as_slice()]);
         if begins.into_iter().any(|head| is_of_other_version(head, salt, after.round)) {
-            return Err(LogStoreError::Refused(format!(
-                "another version wrote what is in the write-ahead log in {}: start that version and stop it with SIGTERM, then \
-                 this one",
+            return Err(LogStoreError::Rejected(format!(
+                "another version wrote the write-ahead log in {}: start that version and stop it with SIGTERM, then start this version",
                 dir.display()
             )));
         }
         Ok(Self {
             dir: dir.to_owned(),
-            salt: Salt { value: salt, any: planted!(mutation, OldSaltBelieved) },
+            salt: Salt { value: salt, any: planted!(mutation, OldSaltTrusted) },
             mutation,
             files,
             window: None,
@@ -220,13 +218,13 @@ impl WalReader {
         self.written.iter().map(|(number, _)| *number).chain([self.end().file])
     }
 
-    /// The file in which the checkpoint ends.
+    /// The number of the WAL file that the checkpoint points to.
     pub(super) fn begins_in(&self) -> u32 {
         let ((file, _), _) = self.start;
         self.files[file].number
     }
 
-    /// Where the last round ended that was read.
+    /// The end position of the last round read.
     pub(crate) fn end(&self) -> WalPosition {
         let (index, position) = self.at;
         WalPosition { round: self.expected - 1, file: self.files[index].number, position }
@@ -235,16 +233,16 @@ impl WalReader {
     /// The next round, or `None` after the last one.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::Refused`] if a later round exists beyond one that does not check.
+    /// [`LogStoreError::Io`]; [`LogStoreError::Rejected`] if a later round exists after a corrupt or missing one.
     pub fn next_round(&mut self) -> Result<Option<Round>, LogStoreError> {
         if self.is_read {
-            return self.next_again();
+            return self.reread_next();
         }
-        for at in self.places(self.at, self.expected) {
+        for at in self.candidate_locations(self.at, self.expected) {
             if let Some(round) = self.round_at(at)?
                 && self.is_durable(&round)?
             {
-                self.pass(&round);
+                self.advance_past(&round);
                 self.last_len = round.padded_len;
                 self.found.push(at);
                 match self.written.last_mut().filter(|(file, _)| *file == round.end.file) {
@@ -261,30 +259,30 @@ impl WalReader {
         Ok(None)
     }
 
-    /// The next round, read again.
-    fn next_again(&mut self) -> Result<Option<Round>, LogStoreError> {
+    /// Reads the next round after a rewind.
+    fn reread_next(&mut self) -> Result<Option<Round>, LogStoreError> {
         let number = usize::try_from(self.expected - self.start.1).unwrap_or(usize::MAX);
         let Some(at) = self.found.get(number).copied() else { return Ok(None) };
         let Some(round) = self.round_at(at)? else {
-            return Err(LogStoreError::Refused(format!(
-                "round {} of the write-ahead log in {} was whole and is not so when it is read again: the disk does not keep \
-                 its word. Nothing was given up: start again, from another disk with a copy of the directory",
+            return Err(LogStoreError::Rejected(format!(
+                "round {} of the write-ahead log in {} was intact but is corrupt when read again: the disk is \
+                 unreliable. Nothing was discarded: copy the directory to another disk and start from there",
                 self.expected,
                 self.dir.display()
             )));
         };
-        self.pass(&round);
+        self.advance_past(&round);
         Ok(Some(round))
     }
 
-    fn pass(&mut self, round: &Round) {
+    fn advance_past(&mut self, round: &Round) {
         self.expected += 1;
         self.before = Some(round.crc);
         self.at = (round.file, round.end.position);
     }
 
-    /// Where a round of this number may begin: after the one before, or at the start of another file.
-    fn places(&self, here: (usize, u64), number: u64) -> Vec<(usize, u64)> {
+    /// Candidate locations of round `number`: right after the previous round, or at the start of another file.
+    fn candidate_locations(&self, here: (usize, u64), number: u64) -> Vec<(usize, u64)> {
         let begins = |file: &ReadFile| {
             RoundHeader::decode(&file.first, self.salt).is_some_and(|header| header.number == number)
         };
@@ -293,7 +291,7 @@ impl WalReader {
         std::iter::once(here).chain(elsewhere).collect()
     }
 
-    /// The expected round, if it is at this place and its records are whole. Its payload is not checked.
+    /// Reads the expected round at this location, if its header and records are intact. The payload is not verified.
     fn round_at(&mut self, (file, position): (usize, u64)) -> Result<Option<Round>, LogStoreError> {
         let head = self.read(file, position, ROUND_HEADER)?;
         let Some(header) = RoundHeader::decode(&head, self.salt) else { return Ok(None) };
@@ -309,7 +307,7 @@ impl WalReader {
         }
         let mut crc = salted(header.salt);
         crc.update(&records);
-        crc.update(&head[..SUMMED_HEADER]);
+        crc.update(&head[..CHECKSUMMED_HEADER]);
         if crc.finalize() != header.crc {
             return Ok(None);
         }
@@ -322,9 +320,9 @@ impl WalReader {
         Ok(Some(Round { number: header.number, end, padded_len, records, crc: header.crc, file, payload }))
     }
 
-    /// Whether the round was durable: the next one follows it, or its payload is whole.
+    /// Whether the round was completely written: either its successor exists or its payload is intact.
     fn is_durable(&mut self, round: &Round) -> Result<bool, LogStoreError> {
-        for (file, position) in self.places((round.file, round.end.position), round.number + 1) {
+        for (file, position) in self.candidate_locations((round.file, round.end.position), round.number + 1) {
             let head = self.read(file, position, ROUND_HEADER)?;
             let next = RoundHeader::decode(&head, self.salt);
             if next.is_some_and(|next| next.number == round.number + 1 && next.before == round.crc) {
@@ -333,7 +331,7 @@ impl WalReader {
         }
         let mut bytes = 0;
         for record in round.records() {
-            // A record that does not decode is reported by the caller that folds the records.
+            // A record that does not decode is reported by the caller that applies the records.
             let Ok((record, payload)) = record else { return Ok(true) };
             if let Some(payload) = payload {
                 bytes += payload.bytes.end - payload.bytes.start;
@@ -345,7 +343,7 @@ impl WalReader {
         Ok(bytes == round.payload.end - round.payload.start)
     }
 
-    /// Reads the batch whose payload is in a round; `None` if the payload is damaged.
+    /// Reads a batch from the WAL; `None` if its payload is corrupt.
     ///
     /// # Errors
     /// [`LogStoreError::Io`].
@@ -358,10 +356,10 @@ impl WalReader {
         let Ok(len) = usize::try_from(payload.bytes.end - payload.bytes.start) else { return Ok(None) };
         let records = self.read(payload.file, payload.bytes.start, len)?;
         let batch = RecordBatch { head: *head, records };
-        Ok((batch.records.len() == len && batch.crc_holds()).then_some(batch))
+        Ok((batch.records.len() == len && batch.is_crc_valid()).then_some(batch))
     }
 
-    /// Where the last round begins, and its bytes.
+    /// The start position and raw bytes of the last round.
     pub(super) fn last_round(&mut self) -> Result<Option<(u64, Bytes)>, LogStoreError> {
         let (file, end) = self.at;
         let Ok(len) = usize::try_from(self.last_len) else { return Ok(None) };
@@ -372,7 +370,7 @@ impl WalReader {
         Ok(Some((begin, self.read(file, begin, len)?)))
     }
 
-    /// Up to `len` bytes at `position`; fewer where the file ends.
+    /// Up to `len` bytes at `position`; fewer at the end of the file.
     fn read(&mut self, index: usize, position: u64, len: usize) -> Result<Bytes, LogStoreError> {
         let file = &self.files[index];
         let rest = usize::try_from(file.len.saturating_sub(position)).unwrap_or(usize::MAX);
@@ -383,7 +381,7 @@ impl WalReader {
                 let from = (position - window.start) as usize;
                 return Ok(window.bytes.slice(from..from + len));
             }
-            if (window.start..window.end() + PASSED_OVER).contains(&position) {
+            if (window.start..window.end() + MAX_SEQUENTIAL_GAP).contains(&position) {
                 ahead = (2 * window.bytes.len()).clamp(FIRST_WINDOW, WINDOW);
             }
         }
@@ -400,9 +398,9 @@ impl WalReader {
         Ok(part)
     }
 
-    /// Refuses to start if a round of this salt exists after the last whole one. Such a round was written only after the
-    /// missing one was durable, so the missing round was acknowledged and is damaged. Its header is proof enough: no client
-    /// knows the salt, and a header cannot tear.
+    /// Fails if a later round with this salt exists beyond the last intact one. It could only have been written after
+    /// the missing round was durable, so acknowledged data is corrupt. Its header is sufficient evidence: clients do
+    /// not know the salt, and a header cannot tear.
     fn check_nothing_later(&mut self) -> Result<(), LogStoreError> {
         for index in 0..self.files.len() {
             let mut position = 0;
@@ -426,10 +424,10 @@ impl WalReader {
                     && header.number > self.expected
                 {
                     let file = self.dir.join(file_name(self.files[index].number));
-                    return Err(LogStoreError::Refused(format!(
+                    return Err(LogStoreError::Rejected(format!(
                         "round {} of the write-ahead log is damaged or missing, but round {} is there ({} at byte \
-                         {position}): acknowledged records would be lost. Restore the files of {} from a copy, or start \
-                         from an empty data directory and let the other replicas fill it",
+                         {position}): acknowledged records would be lost. Restore the files of {} from a backup, or \
+                         start from an empty data directory and let the other replicas fill it",
                         self.expected,
                         header.number,
                         file.display(),

@@ -1,4 +1,4 @@
-//! The records of a round: which change each one makes to a replica, and its encoding.
+//! WAL record types and their encoding.
 
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
@@ -13,33 +13,14 @@ use crate::{
 #[derive(Clone, Debug)]
 pub enum WalRecord {
     /// The replica was created, with an empty log.
-    Created {
-        /// The replica.
-        replica: ReplicaId,
-        /// Its topic's id.
-        topic_id: Uuid,
-        /// Its topic's name.
-        topic: String,
-        /// Its partition.
-        partition: i32,
-    },
+    Created { replica: ReplicaId, topic_id: Uuid, topic: String, partition: i32 },
     /// The replica was deleted, with all its files.
-    Dropped {
-        /// The replica.
-        replica: ReplicaId,
-    },
+    Dropped { replica: ReplicaId },
     /// The replica voted.
-    Vote {
-        /// The replica.
-        replica: ReplicaId,
-        /// The vote.
-        vote: Vote,
-    },
+    Vote { replica: ReplicaId, vote: Vote },
     /// An entry without records was appended.
     Control {
-        /// The replica.
         replica: ReplicaId,
-        /// Which entry.
         log_id: LogId,
         /// The log's end offset when the entry was appended.
         offset: i64,
@@ -48,34 +29,30 @@ pub enum WalRecord {
     },
     /// A batch was appended; the leader epoch in its header is the entry's term.
     Batch {
-        /// The replica.
         replica: ReplicaId,
         /// Raft index.
         index: u64,
-        /// Base offset of the segment it went into.
+        /// Base offset of the batch's segment.
         segment: i64,
-        /// Byte in the segment.
+        /// Byte position in the segment.
         position: u64,
-        /// The batch.
         batch: RecordBatch,
     },
-    /// A batch was appended that is already durable in its segment. Only its position and header are stored here: a large
-    /// batch then goes to the disk once instead of twice.
+    /// An appended batch that is already durable in its segment. The WAL stores only its position and header, so a
+    /// large batch is written to disk once instead of twice.
     Placed {
-        /// The replica.
         replica: ReplicaId,
         /// Raft index.
         index: u64,
-        /// Base offset of the segment that contains it.
+        /// Base offset of the batch's segment.
         segment: i64,
-        /// Byte in the segment.
+        /// Byte position in the segment.
         position: u64,
         /// The batch's header; the CRC in it covers the records.
         head: [u8; HEADER_BYTES],
     },
-    /// All entries after `after` were cut off.
+    /// All entries after `after` were truncated.
     Cut {
-        /// The replica.
         replica: ReplicaId,
         /// The last entry kept.
         after: Option<LogId>,
@@ -84,28 +61,25 @@ pub enum WalRecord {
     },
     /// All entries up to `floor` were purged.
     Purge {
-        /// The replica.
         replica: ReplicaId,
         /// The last entry purged.
         floor: LogId,
-        /// Offset of the first record after it.
+        /// Offset of the first record after `floor`.
         offset: i64,
     },
     /// A snapshot replaced all entries up to `log_id`.
     Installed {
-        /// The replica.
         replica: ReplicaId,
         /// The last entry that the snapshot covers.
         log_id: LogId,
         /// The snapshot's bytes; this crate does not interpret them.
         snapshot: Bytes,
-        /// Offset of the first record after it.
+        /// Offset of the first record after the snapshot.
         next_offset: i64,
     },
-    /// A snapshot was taken of entries that are still in the log. It preserves what purging them would lose: the
-    /// membership.
+    /// A snapshot was taken of entries that are still in the log. It preserves the Raft membership, which purging them
+    /// would lose.
     Snapshot {
-        /// The replica.
         replica: ReplicaId,
         /// The snapshot's bytes; this crate does not interpret them.
         snapshot: Bytes,
@@ -113,7 +87,6 @@ pub enum WalRecord {
 }
 
 impl WalRecord {
-    /// The replica it concerns.
     pub fn replica(&self) -> ReplicaId {
         match self {
             Self::Created { replica, .. }
@@ -129,7 +102,7 @@ impl WalRecord {
         }
     }
 
-    /// Bytes of the record in a round.
+    /// Encoded size in bytes, including any batch payload.
     pub fn encoded_len(&self) -> usize {
         let optional = |log_id: &Option<LogId>| if log_id.is_some() { 17 } else { 1 };
         9 + match self {
@@ -244,8 +217,8 @@ impl WalRecord {
         }
     }
 
-    /// Takes one record, followed by its payload, off the front of `bytes`; payloads are slices of `bytes`. `None` where
-    /// the bytes are not a valid record.
+    /// Decodes one record and its inline payload from the front of `bytes`, without copying the payload. Returns `None`
+    /// if the record is invalid.
     pub fn decode(bytes: &mut Bytes) -> Option<Self> {
         Some(match Self::decode_head(bytes)? {
             (Self::Placed { replica, index, segment, position, head }, Some(length)) => {
@@ -256,8 +229,8 @@ impl WalRecord {
         })
     }
 
-    /// Takes one record off the front of a round's records. A batch comes as [`WalRecord::Placed`], with the length of its
-    /// contents, which are in the round's payload.
+    /// Decodes one record without its payload. A batch is returned as `WalRecord::Placed`, with its payload length if
+    /// the round stores the payload.
     pub(super) fn decode_head(bytes: &mut Bytes) -> Option<(Self, Option<u32>)> {
         let kind = bytes.try_get_u8().ok()?;
         let replica = ReplicaId(bytes.try_get_u64().ok()?);

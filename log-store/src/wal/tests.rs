@@ -16,14 +16,14 @@ fn options(dir: &Path) -> WalOptions {
     WalOptions { dir: dir.to_owned(), file_bytes: 64 << 10, files: 3 }
 }
 
-/// Files of the ring bypass the page cache, and only whole blocks can be zeroed that way.
+/// WAL files use direct I/O, which can only zero whole blocks.
 #[test]
 fn files_of_the_ring_are_whole_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    for (asked, bytes) in
+    for (requested, bytes) in
         [(0, 8 << 10), (1, 8 << 10), (65_535, 60 << 10), (65_536, 64 << 10), (65_537, 64 << 10)]
     {
-        let options = WalOptions::new(dir.path().to_owned(), asked, u64::MAX);
+        let options = WalOptions::new(dir.path().to_owned(), requested, u64::MAX);
         assert_eq!(options.file_bytes, bytes);
         assert!(options.round_bytes() > 0);
         let file = NewWalFile::new(&options, 3).make(&RealDisk, &|| true).unwrap();
@@ -32,9 +32,9 @@ fn files_of_the_ring_are_whole_blocks() {
     assert_eq!(WalOptions::new(dir.path().to_owned(), u64::MAX, 0).file_bytes, u64::MAX - 4095);
 }
 
-/// A ring that could not get another file asks for a checkpoint sooner, and grows again when it can.
+/// A WAL ring that failed to allocate a file requests checkpoints sooner, and resumes growing when it can.
 #[test]
-fn a_stunted_ring_wants_its_checkpoints_sooner() {
+fn a_ring_that_cannot_grow_checkpoints_sooner() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = writer(dir.path(), SALT, 0);
     assert!(writer.next_file(false).is_some() && writer.next_file(false).is_none());
@@ -200,7 +200,7 @@ proptest! {
             };
             prop_assert_eq!(format!("{read:?}"), format!("{record:?}"));
         }
-        // the same with each record followed by its payload
+        // Repeat with the encoding that stores each payload inline.
         let mut bytes = Vec::new();
         records.iter().for_each(|record| record.encode(&mut bytes));
         let mut bytes = Bytes::from(bytes);
@@ -210,9 +210,9 @@ proptest! {
         prop_assert!(bytes.is_empty());
     }
 
-    /// Proves: fault I09 (the log's records).
+    /// Proves: fault I09 (malformed WAL records).
     #[test]
-    fn hostile_bytes_are_no_records(bytes in prop::collection::vec(any::<u8>(), 0..400), kind in 0u8..12) {
+    fn arbitrary_bytes_decode_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), kind in 0u8..12) {
         let mut bytes = bytes;
         if let Some(first) = bytes.first_mut() {
             *first = kind;
@@ -221,12 +221,12 @@ proptest! {
         let mut bytes = Bytes::from(bytes);
         while let Some(record) = WalRecord::decode(&mut bytes) {
             prop_assert!(record.encoded_len() <= len - bytes.len());
-            // folding any record returns a result and does not panic
+            // Applying an arbitrary record must not panic.
             _ = GroupStates::default().fold(&record);
         }
     }
 
-    /// Proves: fault I09 (the log's files).
+    /// Proves: fault I09 (malformed WAL files).
     #[test]
     fn hostile_files_end_the_log(bytes in prop::collection::vec(any::<u8>(), 0..20_000), header in any::<bool>()) {
         let dir = tempfile::tempdir().unwrap();
@@ -286,8 +286,8 @@ fn a_full_ring_waits_for_a_checkpoint() {
     assert_eq!(writer.write_round(&mut round).unwrap(), 4);
 }
 
-/// A ring that was shrunk after a checkpoint is read back from that checkpoint on, whether new files were added since or
-/// not, and also where the checkpoint ends with the last round of a free file.
+/// A WAL ring that shrank after a checkpoint is still readable from that checkpoint, with or without new files, even if
+/// the checkpoint points to the end of a free file.
 #[test]
 fn a_ring_that_shrank_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -322,7 +322,7 @@ fn a_ring_that_shrank_is_read_back() {
     }
 }
 
-/// A ring grows as far as the last load needed, not to its largest size.
+/// The WAL ring grows only as much as the last write burst needed, not to its maximum size.
 #[test]
 fn a_ring_is_as_large_as_the_load_that_is_expected() {
     let dir = tempfile::tempdir().unwrap();
@@ -338,7 +338,7 @@ fn a_ring_is_as_large_as_the_load_that_is_expected() {
     assert_eq!(writer.wanted, 40);
 }
 
-/// A torn last round is the end of the log; a torn round before others is damage.
+/// A torn last round is the end of the log; a torn round before others is corruption.
 /// Proves: fault P04.
 #[test]
 fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
@@ -362,8 +362,8 @@ fn a_torn_round_ends_the_log_unless_a_later_one_is_there() {
         if round == 2 {
             assert_eq!(found.unwrap(), [(11, 1), (12, 1)], "sector {sector}");
         } else {
-            let Err(LogStoreError::Refused(why)) = found else { panic!("sector {sector}: {found:?}") };
-            assert!(why.starts_with(&format!("round {} ", 11 + round)), "{why}");
+            let Err(LogStoreError::Rejected(reason)) = found else { panic!("sector {sector}: {found:?}") };
+            assert!(reason.starts_with(&format!("round {} ", 11 + round)), "{reason}");
         }
     }
 }
@@ -376,14 +376,16 @@ fn a_lost_file_in_the_middle_is_damage() {
         write(&mut writer, &[control(50_000)]);
     }
     fs::remove_file(dir.path().join("1.wal")).unwrap();
-    assert!(matches!(read(dir.path(), SALT, start(0)), Err(LogStoreError::Refused(_))));
+    assert!(matches!(read(dir.path(), SALT, start(0)), Err(LogStoreError::Rejected(_))));
     fs::remove_file(dir.path().join("0.wal")).unwrap();
-    let Err(LogStoreError::Refused(why)) = read(dir.path(), SALT, start(0)) else { panic!("not refused") };
-    assert!(why.contains("wal.dir"), "{why}");
+    let Err(LogStoreError::Rejected(reason)) = read(dir.path(), SALT, start(0)) else {
+        panic!("not refused")
+    };
+    assert!(reason.contains("wal.dir"), "{reason}");
 }
 
 #[test]
-fn an_old_salt_is_not_believed() {
+fn rounds_with_an_old_salt_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let mut old = writer(dir.path(), SALT, 0);
     for term in 0..4 {
@@ -448,10 +450,10 @@ fn held(bytes: usize) -> WalRecord {
     WalRecord::Batch { replica: ReplicaId(7), index: 0, segment: 0, position: 0, batch }
 }
 
-/// The last round's payload is torn, and the round that gets its number begins in the next file: the remains of the torn
-/// one are never read as a round again, not even when the rounds are read a second time.
+/// The last round is torn, and the round that reuses its number starts in the next file. The torn round must never be
+/// read as valid again, even after a rewind.
 #[test]
-fn a_torn_round_is_not_believed_when_another_one_has_its_number() {
+fn a_torn_round_is_ignored_after_its_number_is_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = writer(dir.path(), SALT, 0);
     write(&mut first, &[control(64_000)]);
@@ -487,9 +489,9 @@ fn a_torn_round_is_not_believed_when_another_one_has_its_number() {
     }
 }
 
-/// A round that another version wrote after the checkpoint is refused, not skipped.
+/// A round that another version wrote after the checkpoint is rejected, not skipped.
 #[test]
-fn rounds_of_another_version_are_refused() {
+fn rounds_of_another_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = writer(dir.path(), SALT, 0);
     write(&mut writer, &[vote(1)]);
@@ -501,8 +503,8 @@ fn rounds_of_another_version_are_refused() {
         bytes[begin + 7] = 1;
     }
     fs::write(&path, &bytes).unwrap();
-    let Err(LogStoreError::Refused(why)) = read(dir.path(), SALT, covered) else { panic!("not refused") };
-    assert!(why.contains("another version"), "{why}");
+    let Err(LogStoreError::Rejected(reason)) = read(dir.path(), SALT, covered) else { panic!("not refused") };
+    assert!(reason.contains("another version"), "{reason}");
     // a round of another version that the checkpoint covers does no harm
     bytes[BLOCK..2 * BLOCK].fill(0);
     fs::write(&path, &bytes).unwrap();

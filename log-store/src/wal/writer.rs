@@ -1,4 +1,4 @@
-//! Writes rounds, syncs them, and manages the files of the ring: makes new ones and reuses old ones.
+//! Writes and syncs WAL rounds (group commits), and creates and reuses WAL files.
 
 mod zeroing;
 
@@ -14,8 +14,8 @@ use bytes::BufMut;
 use memmap2::MmapMut;
 
 use super::{
-    BLOCK, MAGIC, RING_FILES, ROUND_BYTES, ROUND_HEADER, SUMMED_HEADER, WalOptions, WalPosition, WalReader,
-    WalRecord, file_name, last_round::LastRound, salted,
+    BLOCK, CHECKSUMMED_HEADER, MAGIC, RING_FILES, ROUND_BYTES, ROUND_HEADER, WalOptions, WalPosition,
+    WalReader, WalRecord, file_name, last_round::LastRound, salted,
 };
 use crate::{
     BatchHeader, LogStoreError,
@@ -24,17 +24,17 @@ use crate::{
     sys,
 };
 
-/// A round under construction. The contents of batches are copied once, into the aligned buffer that is written to the
-/// file. The builder is reused for round after round.
+/// Builds a WAL round (one group commit). Batch data is copied once, into the aligned buffer that is written to the
+/// file. The builder is reused across rounds.
 pub struct RoundBuilder {
     salt: u64,
-    /// Memory aligned to pages, as direct writes need it.
+    /// Page-aligned, as direct I/O requires.
     pub(super) buffer: MmapMut,
     /// Bytes used by the header and the payload.
     pub(super) len: usize,
     /// The encoded records, which are written after the payload.
     records: Vec<u8>,
-    /// Bytes of batches that the round refers to by position instead of containing them.
+    /// Total size of the batches that this WAL round refers to by segment position instead of containing them.
     placed: u64,
 }
 
@@ -48,7 +48,7 @@ impl RoundBuilder {
     /// Initial memory of a builder: small, because most nodes have little to write.
     const INITIAL: usize = 256 << 10;
 
-    /// An empty round of the writer with this salt.
+    /// Creates an empty round. `salt` must match the writer's.
     pub fn new(salt: u64) -> Self {
         Self { salt, buffer: sys::pages(Self::INITIAL), len: ROUND_HEADER, records: Vec::new(), placed: 0 }
     }
@@ -58,17 +58,17 @@ impl RoundBuilder {
         self.records.is_empty()
     }
 
-    /// Bytes of the round so far, header included.
+    /// Current size in bytes, including the header.
     pub fn len(&self) -> usize {
         self.len + self.records.len()
     }
 
-    /// Bytes it takes in the file, padding included.
+    /// Size in the file, including padding.
     pub fn padded_len(&self) -> usize {
         self.len().next_multiple_of(BLOCK)
     }
 
-    /// Bytes of batches that the round refers to by position instead of containing them.
+    /// Total size of the batches that this WAL round refers to by segment position instead of containing them.
     pub fn placed_bytes(&self) -> u64 {
         self.placed
     }
@@ -114,7 +114,7 @@ impl RoundBuilder {
         let round = &mut self.buffer[..padded];
         round[self.len..len].copy_from_slice(&self.records);
         round[len..].fill(0);
-        let mut header = &mut round[..SUMMED_HEADER];
+        let mut header = &mut round[..CHECKSUMMED_HEADER];
         header.put_slice(&MAGIC);
         header.put_u64(self.salt);
         header.put_u64(number);
@@ -123,14 +123,14 @@ impl RoundBuilder {
         header.put_u32(before);
         let mut crc = salted(self.salt);
         crc.update(&self.records);
-        crc.update(&round[..SUMMED_HEADER]);
+        crc.update(&round[..CHECKSUMMED_HEADER]);
         let crc = crc.finalize();
-        (&mut round[SUMMED_HEADER..ROUND_HEADER]).put_u32(crc);
+        (&mut round[CHECKSUMMED_HEADER..ROUND_HEADER]).put_u32(crc);
         (crc, &self.buffer[..padded])
     }
 }
 
-/// A file of the ring that is to be made. A worker makes it, at its own pace.
+/// A request for a background worker to create a WAL file.
 #[derive(Debug)]
 pub struct NewWalFile {
     number: u32,
@@ -147,14 +147,14 @@ impl NewWalFile {
         &self.path
     }
 
-    /// Makes the file: durable, its name included. See [`DiskFile::preallocate`] for `wants_zeros`.
+    /// Creates the file and syncs it and its directory. See [`DiskFile::preallocate`] for `wants_zeros`.
     ///
     /// # Errors
     /// [`LogStoreError::Io`]; the ring continues without the file until another one is requested.
     pub fn make(self, disk: &dyn Disk, wants_zeros: &dyn Fn() -> bool) -> Result<WalFile, LogStoreError> {
         let temporary = temporary_name(&self.path);
         if let Err(error) = self.make_as(disk, &temporary, wants_zeros) {
-            // A full disk has no room for half a file. If the removal fails too, the next start removes it.
+            // Do not leave a partial file on a full disk. If deleting it fails too, the next startup deletes it.
             let _ = disk.remove_file(&temporary);
             return Err(error);
         }
@@ -170,7 +170,8 @@ impl NewWalFile {
         wants_zeros: &dyn Fn() -> bool,
     ) -> Result<(), LogStoreError> {
         let made = disk.open(temporary, Access::Replace).map_err(LogStoreError::io("open", temporary))?;
-        // Zeros written through the page cache would reach the disk all at once, and a round would wait 30 ms for them.
+        // Use direct I/O: zeros written through the page cache would be flushed all at once and stall a group commit
+        // for 30 ms.
         let file = disk.open(temporary, Access::Direct).map_err(LogStoreError::io("open", temporary))?;
         drop(made);
         file.preallocate(self.bytes, wants_zeros).map_err(LogStoreError::io("preallocate", temporary))?;
@@ -179,13 +180,13 @@ impl NewWalFile {
     }
 }
 
-/// A file of the ring, ready to be written.
+/// An open WAL file, ready for writing.
 #[derive(Debug)]
 pub struct WalFile {
     number: u32,
     pub(super) path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// No records are outside of this range.
+    /// The byte range that may contain records.
     used: Range<u64>,
 }
 
@@ -200,7 +201,7 @@ impl WalFile {
     }
 }
 
-/// What happened last to the current round.
+/// The state of the most recent WAL round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Durable,
@@ -208,7 +209,7 @@ enum Phase {
     Failed,
 }
 
-/// Writes rounds into the ring.
+/// Writes rounds (group commits) to the WAL ring.
 ///
 /// ```text
 ///   write(round k) -> sync -> callbacks of round k -> write(round k + 1) ...
@@ -230,34 +231,34 @@ pub struct WalWriter {
     full: VecDeque<(WalFile, u64)>,
     /// Files that may be overwritten from their start.
     free: VecDeque<WalFile>,
-    /// Number of the next file to make, while the ring may still grow.
+    /// Number of the next WAL file to create.
     next_number: u32,
-    making: bool,
-    /// The last attempt to make a file failed.
-    stunted: bool,
-    /// Number of files that the ring needs to take another load like the last one.
+    creating_file: bool,
+    /// The last attempt to create a file failed.
+    growth_failed: bool,
+    /// Number of files needed to absorb another write burst like the last one.
     pub(super) wanted: usize,
-    /// The free file in which the newest checkpoint's last round ended. Recovery begins to read there, so the file may be
-    /// overwritten but not removed.
+    /// The free file that the latest checkpoint points to. Recovery starts reading there, so it may be overwritten but
+    /// not deleted.
     named_by_checkpoint: Option<u32>,
-    /// Bytes that recovery would have to read, for each round that no checkpoint covers: the round, and the batches that it
-    /// refers to.
+    /// (round number, bytes) for each round since the last checkpoint. The bytes are what recovery would read: the
+    /// round and the batches it refers to.
     uncovered: VecDeque<(u64, u64)>,
     uncovered_bytes: u64,
     /// Writes the number of each durable round to the file `last-round`.
     last_round: Option<LastRound>,
-    /// Bytes at the start of the current file whose rounds a checkpoint covers.
+    /// Length of the current file's prefix that a checkpoint covers.
     covered: u64,
-    /// Files that were begun since [`WalWriter::needs_wiping`] was called.
+    /// Number of files started since the last call to `WalWriter::needs_wiping`.
     files_begun: usize,
 }
 
 impl WalWriter {
-    /// A writer whose first round follows `round`. `files` are free, and there is at least one; the files and their names
-    /// are already durable.
+    /// Creates a writer that starts after round `round`. `files` must be free and durable, including their directory
+    /// entries.
     ///
     /// # Panics
-    /// Without a file.
+    /// If `files` is empty.
     pub fn new(options: WalOptions, salt: u64, round: u64, files: Vec<WalFile>) -> Self {
         let next_number = files.iter().map(|file| file.number + 1).max().unwrap_or(0);
         let mut free = VecDeque::from(files);
@@ -273,8 +274,8 @@ impl WalWriter {
             full: VecDeque::new(),
             free,
             next_number,
-            making: false,
-            stunted: false,
+            creating_file: false,
+            growth_failed: false,
             wanted: 0,
             named_by_checkpoint: None,
             uncovered: VecDeque::new(),
@@ -285,16 +286,15 @@ impl WalWriter {
         }
     }
 
-    /// A writer that continues after the rounds that recovery read. `files` are all files of the ring. It writes the last
-    /// round again: the earlier ones must be durable, or the last one would not have been written, but some bytes of the
-    /// last one may be in the page cache and not on the disk. Then it writes a round without records, which tells the next
-    /// recovery that this one continued the ring.
+    /// Creates a writer that continues after the rounds that recovery read. `files` are all files of the ring. Rewrites
+    /// the last round, because part of it may exist only in the page cache; earlier rounds were durable before it was
+    /// written. Then writes an empty marker round, which tells the next recovery that the ring was resumed.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`]; [`LogStoreError::WalFull`] without room for the mark.
+    /// [`LogStoreError::Io`]; [`LogStoreError::WalFull`] if the marker round does not fit.
     ///
     /// # Panics
-    /// Where a file that contains rounds is not in `files`.
+    /// If a file that contains rounds is not in `files`.
     pub(crate) fn resume(
         options: WalOptions,
         reader: &mut WalReader,
@@ -336,7 +336,7 @@ impl WalWriter {
             writer.full.iter().map(|(file, _)| file.number + 1).fold(writer.next_number, u32::max);
         writer.uncovered_bytes = uncovered.iter().map(|(_, bytes)| bytes).sum();
         writer.uncovered = uncovered;
-        // without uncovered rounds the next recovery needs no mark
+        // No marker is needed if the checkpoint covers every round.
         if writer.uncovered_bytes > 0 {
             let mut mark = writer.builder();
             writer.write_round(&mut mark)?;
@@ -344,30 +344,29 @@ impl WalWriter {
         Ok(writer)
     }
 
-    /// Writes the number of the last round, which is durable or covered by the checkpoint, to `last_round`, and from now on
-    /// the number of each round that becomes durable.
-    pub(crate) fn note_rounds(&mut self, last_round: LastRound) {
+    /// Starts recording each durable round in `last_round`, beginning with the current one, which is durable or covered
+    /// by the checkpoint.
+    pub(crate) fn record_rounds(&mut self, last_round: LastRound) {
         last_round.note(self.round);
         self.last_round = Some(last_round);
     }
 
-    /// An empty round for this writer.
+    /// Creates an empty round with this writer's salt.
     pub fn builder(&self) -> RoundBuilder {
         RoundBuilder::new(self.salt)
     }
 
-    /// The salt of the ring.
+    /// The random salt that identifies rounds of this WAL ring.
     pub fn salt(&self) -> u64 {
         self.salt
     }
 
-    /// The layout.
     pub fn options(&self) -> &WalOptions {
         &self.options
     }
 
-    /// Where the last round ended. A checkpoint stores it together with the groups' states as of that round; capture both
-    /// at once.
+    /// The end of the last WAL round. A checkpoint must capture this atomically with the replica states as of that
+    /// round.
     pub fn position(&self) -> WalPosition {
         WalPosition { round: self.round, file: self.current.number, position: self.position }
     }
@@ -381,43 +380,43 @@ impl WalWriter {
         self.position + padded_len as u64 <= self.options.file_bytes
     }
 
-    /// Whether a checkpoint should be written: when two thirds of the ring's bytes would have to be read by recovery, or
-    /// two thirds of its files are in use. The last third takes the rounds that are written during the checkpoint, when the
-    /// disk writes two bytes for each byte of the log. A ring that failed to grow counts only the files it has.
+    /// A checkpoint is due when recovery would have to read two thirds of the ring's capacity, or two thirds of its
+    /// files are in use. The last third absorbs writes during the checkpoint, when each byte goes to both the WAL and a
+    /// segment. A ring that failed to grow counts only its existing files.
     pub fn checkpoint_due(&self) -> bool {
-        let files = if self.stunted { self.files() } else { self.files().max(self.fewest_files()) };
+        let files = if self.growth_failed { self.files() } else { self.files().max(self.baseline_files()) };
         let used = 1 + self.full.len();
         3 * self.uncovered_bytes >= 2 * self.options.file_bytes * files as u64 || 3 * used > 2 * files.max(2)
     }
 
-    /// Number of files to which the ring grows as rounds are written.
-    fn fewest_files(&self) -> usize {
+    /// Baseline number of files that the WAL ring grows to on demand.
+    fn baseline_files(&self) -> usize {
         self.options.files.min(RING_FILES)
     }
 
-    /// Bytes of each file.
+    /// Size of each WAL file.
     pub fn file_bytes(&self) -> u64 {
         self.options.file_bytes
     }
 
-    /// Bytes that a ring of that size takes before a checkpoint is due.
-    pub fn fewest_bytes(&self) -> u64 {
-        self.options.file_bytes * self.fewest_files() as u64 / 3 * 2
+    /// Bytes that a baseline-size WAL ring can absorb before a checkpoint is due.
+    pub fn baseline_bytes(&self) -> u64 {
+        self.options.file_bytes * self.baseline_files() as u64 / 3 * 2
     }
 
-    /// Files of the ring.
+    /// Current number of WAL files.
     pub fn files(&self) -> usize {
         1 + self.full.len() + self.free.len()
     }
 
-    /// Prepares for another load of `bytes`: [`WalWriter::is_whole`] is true once the ring can take that much before a
-    /// checkpoint is due.
+    /// Sets the ring's target size so that it can absorb a burst of `bytes` before a checkpoint is due.
+    /// `WalWriter::is_whole` reports when that size is reached.
     pub fn expect_load(&mut self, bytes: u64) {
         let files = bytes.saturating_add(bytes / 2).div_ceil(self.options.file_bytes) + 1;
         self.wanted = usize::try_from(files).unwrap_or(usize::MAX).min(self.options.files);
     }
 
-    /// Whether the ring has all files that the expected load needs.
+    /// Whether the WAL ring has reached the size set by `expect_load`.
     pub fn is_whole(&self) -> bool {
         self.files() >= self.wanted
     }
@@ -427,9 +426,9 @@ impl WalWriter {
         self.free.is_empty() && self.position * 100 >= self.options.file_bytes * percent
     }
 
-    /// Whether a file is being made.
+    /// Whether a WAL file is being created.
     pub fn is_growing(&self) -> bool {
-        self.making
+        self.creating_file
     }
 
     /// Whether there are full files, which a checkpoint could free.
@@ -437,27 +436,26 @@ impl WalWriter {
         !self.full.is_empty()
     }
 
-    /// Bytes that recovery would have to read: of the rounds that no checkpoint covers, and of the batches that they refer
-    /// to.
+    /// Bytes that recovery would have to read: the rounds since the last checkpoint and the batches they refer to.
     pub fn uncovered_bytes(&self) -> u64 {
         self.uncovered_bytes
     }
 
-    /// The next file to make, if one is needed: while the ring is small and has no free file, or with `whole` until it has
-    /// all files that the expected load needs.
+    /// The next WAL file to create, if any. Normally the ring grows only while it is below its baseline size and has no
+    /// free file; with `whole`, it grows to the size set by `expect_load`.
     pub fn next_file(&mut self, whole: bool) -> Option<NewWalFile> {
-        let files = if whole { self.wanted } else { self.fewest_files() };
-        if self.making || self.files() >= files || !(whole || self.free.is_empty()) {
+        let files = if whole { self.wanted } else { self.baseline_files() };
+        if self.creating_file || self.files() >= files || !(whole || self.free.is_empty()) {
             return None;
         }
-        self.making = true;
+        self.creating_file = true;
         Some(NewWalFile::new(&self.options, self.next_number))
     }
 
-    /// Adds a file that was made; `None` if it could not be made.
+    /// Adds a newly created file to the ring; `None` reports that creation failed.
     pub fn add(&mut self, file: Option<WalFile>) {
-        self.making = false;
-        self.stunted = file.is_none();
+        self.creating_file = false;
+        self.growth_failed = file.is_none();
         if let Some(file) = file {
             self.next_number = self.next_number.max(file.number + 1);
             self.free.push_back(file);
@@ -467,8 +465,8 @@ impl WalWriter {
     /// Writes the round and resets the builder; [`WalWriter::sync`] makes it durable. Returns the round's number.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`], final. [`LogStoreError::WalFull`] if [`WalWriter::has_room`] is false; then nothing was
-    /// changed.
+    /// [`LogStoreError::Io`], which is fatal. [`LogStoreError::WalFull`] if [`WalWriter::has_room`] is false; then
+    /// nothing was changed.
     ///
     /// # Panics
     /// If the previous round is not durable yet (durability rule 1).
@@ -478,7 +476,7 @@ impl WalWriter {
         self.write_now(round)
     }
 
-    /// A planted bug: [`WalWriter::write`] although the previous round is not durable.
+    /// For mutation testing: `WalWriter::write` without checking that the previous round is durable.
     ///
     /// # Errors
     /// As [`WalWriter::write`].
@@ -520,7 +518,7 @@ impl WalWriter {
     /// Makes the round just written durable.
     ///
     /// # Errors
-    /// [`LogStoreError::Io`], final.
+    /// [`LogStoreError::Io`], which is fatal.
     pub fn sync(&mut self) -> Result<(), LogStoreError> {
         self.check_alive()?;
         if let Err(source) = self.current.file.sync() {
@@ -535,16 +533,14 @@ impl WalWriter {
     }
 
     /// [`WalWriter::write`] and [`WalWriter::sync`].
-    ///
-    /// # Errors
-    /// As theirs.
     pub fn write_round(&mut self, round: &mut RoundBuilder) -> Result<u64, LogStoreError> {
         let number = self.write(round)?;
         self.sync()?;
         Ok(number)
     }
 
-    /// Frees the files whose rounds are all covered, after a checkpoint as of `round` and its copy are durable.
+    /// Frees the files that contain no round after `round`. Call only once both copies of the checkpoint at `round` are
+    /// durable.
     pub fn release(&mut self, round: u64) {
         self.named_by_checkpoint = None;
         while let Some((_, last)) = self.full.front()
@@ -564,9 +560,9 @@ impl WalWriter {
         }
     }
 
-    /// Takes free files out of the ring until it has only `files` left, or no free one. Returns their paths; the caller may
-    /// remove them at any time, because neither the checkpoint that freed them nor a later one needs their rounds. If a
-    /// power cut brings a removed name back, the file counts as free again.
+    /// Removes free files from the ring until only `files` remain or none is free. Returns their paths; the caller may
+    /// delete them at any time, since no checkpoint needs them. A deleted file that reappears after a power failure
+    /// simply counts as free.
     pub fn shrink_to(&mut self, files: usize) -> Vec<PathBuf> {
         let mut removed = Vec::new();
         while self.files() > files

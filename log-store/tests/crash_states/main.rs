@@ -8,7 +8,7 @@
 //!                                          |  power cut: choices of pages,       } model, and stopped again inside recovery,
 //!                                          '  lengths and names                  } two levels deep
 //! ```
-//! A recovered node must show what was promised, or that and the complete round in flight; nothing else.
+//! A recovered node must hold exactly the acknowledged state, possibly plus the whole in-flight WAL round.
 //! `ALLUVIUM_CRASH_STATES` sets the number of distinct states (default 4,000; the full run is 100,000),
 //! `ALLUVIUM_CRASH_SEED` the first seed:
 //! ```text
@@ -33,7 +33,7 @@ use log_store::{
 };
 
 use crate::{
-    model::{Allowed, ModelGroup, World},
+    model::{Allowed, ModelGroup, ModelState},
     node::{Bug, DATA, INDEXED, Node, OTHER_WAL_FILE_BYTES, Started, WAL_FILE_BYTES, start_with},
     recording::{Files, Point, RecordingDisk},
 };
@@ -58,34 +58,34 @@ impl Random {
     }
 }
 
-/// A step of a script. Groups are numbered among those that exist.
+/// A step of a test script. Raft groups are referred to by their index among the existing groups.
 #[derive(Clone, Debug)]
 enum Step {
     Create(&'static str),
     Delete(usize),
-    /// (group, sizes of the batches where 0 is a control entry, whether a new term begins)
+    /// (group, batch sizes with 0 for a control entry, whether to start a new term)
     Append(Vec<(usize, Vec<usize>, bool)>),
     Vote(usize),
     Commit(usize),
     Cut(usize, usize),
     Purge(usize, usize),
-    /// The same, while a checkpoint is being finished.
+    /// Like `Purge`, while a checkpoint is completing.
     PurgeAmidCheckpoint(usize, usize),
-    /// Moves the log's start to that entry, and removes whole segments below it.
+    /// Advances the log start offset to the given entry, and removes whole segments below it.
     Trim(usize, usize),
     Install(usize, u64),
     Worker,
     BeginCheckpoint,
     Proceed,
     Checkpoint,
-    /// A batch whose bytes look like a later round of the write-ahead log, at a place where a block of the file begins.
+    /// Appends a batch whose payload imitates a later WAL round header, aligned to a WAL block boundary.
     Forged(usize),
-    /// A sync of the checkpoint fails, the process aborts and is started again: the page cache has pages that count as
-    /// clean but are not on the disk.
+    /// A sync fails during a checkpoint, and the process aborts and restarts. The page cache then holds pages that are
+    /// marked clean but are not on disk.
     FailedSync(usize),
-    /// The same with the sync of a round that appends a batch of this size.
+    /// Like `FailedSync`, but for the sync of a WAL round that appends a batch of this size.
     FailedRound(usize, usize),
-    /// A batch of this size becomes durable in its segment, and the process is killed before the round is written.
+    /// A batch of this size becomes durable in its segment, and the process is killed before its WAL round is written.
     NoRound(usize, usize),
     Kill,
     PowerCut,
@@ -98,13 +98,13 @@ fn focused() -> Vec<Vec<Step>> {
     let a = |sizes: &[usize]| Append(vec![(0, sizes.to_vec(), false)]);
     let term = |sizes: &[usize]| Append(vec![(0, sizes.to_vec(), true)]);
     vec![
-        // entry acknowledged and checkpointed, then cut
+        // An entry is acknowledged and checkpointed, then truncated.
         vec![Create("a"), a(&[0, 500, 700]), a(&[900]), Checkpoint, Cut(0, 2), a(&[300]), Vote(0)],
-        // a cut that only the page cache knows after a kill -9, executed by recovery
+        // After a kill -9, a truncation exists only in the page cache, and recovery applies it.
         vec![Create("a"), a(&[1200, 1300]), a(&[2500, 600]), Checkpoint, Cut(0, 1)],
-        // batch 1 in a segment, roll, 2 and 3 in the next, cut after 2
+        // Batch 1 in one segment, batches 2 and 3 in the next, then truncate after batch 2.
         vec![Create("a"), a(&[2500]), a(&[900, 800]), Cut(0, 2), term(&[700]), Kill, a(&[400])],
-        // cut into an earlier segment, and append where it was
+        // Truncate into an earlier segment, then append at that position.
         vec![
             Create("a"),
             a(&[1500]),
@@ -115,7 +115,7 @@ fn focused() -> Vec<Vec<Step>> {
             Checkpoint,
             a(&[1300]),
         ],
-        // a snapshot whose next offset is the base of an existing segment, while the worker is slow
+        // Install a snapshot whose next offset is an existing segment's base offset, while background deletion lags.
         vec![
             Create("a"),
             a(&[2000]),
@@ -137,7 +137,7 @@ fn focused() -> Vec<Vec<Step>> {
             Worker,
             a(&[50]),
         ],
-        // a purge in the middle of a checkpoint that still promises the purged entries
+        // Purge during a checkpoint that still lists the purged entries as durable.
         vec![
             Create("a"),
             a(&[2500]),
@@ -165,8 +165,8 @@ fn focused() -> Vec<Vec<Step>> {
             Kill,
             Worker,
         ],
-        // the log's start moves into a segment, over two segments, and to the end; the worker removes the segments below it
-        // later
+        // The log start offset advances into a segment, past two segments, and to the log end. The background worker
+        // deletes the old segments later.
         vec![
             Create("a"),
             a(&[1200, 1300]),
@@ -184,7 +184,8 @@ fn focused() -> Vec<Vec<Step>> {
             a(&[70]),
             Worker,
         ],
-        // a trim entry that is itself purged, and one that is in the checkpoint before its segments are removed
+        // A trim entry (which advances the log start offset) is itself purged; another is checkpointed before its
+        // segments are deleted.
         vec![
             Create("a"),
             a(&[2500]),
@@ -204,7 +205,7 @@ fn focused() -> Vec<Vec<Step>> {
             Checkpoint,
             Worker,
         ],
-        // dropped and created again under its name
+        // A topic is deleted and recreated with the same name.
         vec![
             Create("a"),
             a(&[500, 600]),
@@ -221,7 +222,7 @@ fn focused() -> Vec<Vec<Step>> {
             Create("a"),
             Append(vec![(0, vec![100], false), (1, vec![0, 300], false)]),
         ],
-        // kill -9, recovery, power cut; then the ring wraps, with old rounds beyond
+        // kill -9, recovery, power cut. Then the WAL ring wraps around, leaving stale rounds past the write position.
         vec![Create("a"), a(&[800]), Kill, a(&[900]), PowerCut, a(&[700]), Vote(0), Kill, PowerCut, a(&[10])],
         vec![
             Create("a"),
@@ -243,7 +244,7 @@ fn focused() -> Vec<Vec<Step>> {
             Kill,
             a(&[5]),
         ],
-        // rounds between the steps of a checkpoint
+        // WAL writes interleaved with the steps of a checkpoint.
         vec![
             Create("a"),
             Create("b"),
@@ -261,7 +262,7 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(0),
             Checkpoint,
         ],
-        // a cut whose file change is lost by the restart, and then the next segment
+        // A restart loses a file truncation, then the log rolls to the next segment.
         vec![
             Create("a"),
             a(&[2000, 700]),
@@ -285,7 +286,7 @@ fn focused() -> Vec<Vec<Step>> {
             Checkpoint,
             a(&[0]),
         ],
-        // a cut segment that reappears after its removal was lost would be between two promised ones
+        // If the deletion of a truncated segment is lost, the segment reappears between two acknowledged ones.
         vec![
             Create("a"),
             a(&[2000]),
@@ -298,7 +299,7 @@ fn focused() -> Vec<Vec<Step>> {
             Kill,
             a(&[0]),
         ],
-        // the ring is used again, around a checkpoint
+        // WAL files are reused while a checkpoint is in progress.
         vec![
             Create("a"),
             a(&[2900, 2900, 2900]),
@@ -317,7 +318,7 @@ fn focused() -> Vec<Vec<Step>> {
             Proceed,
             a(&[2000, 2000, 2000]),
         ],
-        // write-back fails without an error for the process
+        // Page write-back fails, and the restarted process sees no error.
         vec![Create("a"), a(&[800, 900]), FailedSync(0), a(&[900]), FailedSync(1), a(&[70]), Kill, a(&[60])],
         vec![
             Create("a"),
@@ -329,11 +330,11 @@ fn focused() -> Vec<Vec<Step>> {
             Vote(0),
             PowerCut,
         ],
-        // a batch that was never promised is at the place where another batch with the same entry id is promised later;
-        // short scripts, because only few of their many states show the bug
+        // An unacknowledged batch sits at the position where another batch with the same log ID is later acknowledged.
+        // These scripts are short because few of their many crash states expose the bug.
         vec![Create("a"), NoRound(0, 600), a(&[600])],
         vec![Create("a"), a(&[500]), NoRound(0, 900), a(&[900])],
-        // indexes with entries, cut off and written again
+        // Non-empty indexes are truncated and rewritten.
         vec![
             Create(INDEXED),
             a(&[9000]),
@@ -351,9 +352,9 @@ fn focused() -> Vec<Vec<Step>> {
             Kill,
             a(&[90]),
         ],
-        // records of a client that look like rounds
+        // Client records that look like WAL round headers.
         vec![Create("a"), Forged(0), a(&[900]), Forged(0), Kill, Forged(0)],
-        // votes and appends of two groups in one round
+        // Votes and appends of two Raft groups in one group commit.
         vec![
             Create("a"),
             Create("b"),
@@ -368,7 +369,7 @@ fn focused() -> Vec<Vec<Step>> {
             Commit(1),
             Checkpoint,
         ],
-        // a checkpoint promises batches that recovery found in the page cache, and that no append has touched since
+        // A checkpoint declares batches durable that recovery found only in the page cache, with no append since.
         vec![Create("a"), a(&[800, 900]), Kill, Checkpoint, Vote(0)],
     ]
 }
@@ -416,20 +417,20 @@ fn random_script(random: &mut Random) -> Vec<Step> {
 struct Enumeration {
     bug: Bug,
     mutation: Mutation,
-    /// Distinct states to recover.
+    /// Number of distinct crash states to test.
     wanted: usize,
     distinct: HashSet<u64>,
-    judged: HashSet<u64>,
+    checked_states: HashSet<u64>,
     random: Random,
-    /// Whether some rounds refer to their batches instead of containing them. Not in every script, because the syncs for
-    /// that hide other bugs.
-    places: bool,
+    /// Whether some WAL rounds reference batches in segments instead of containing them. Off for some scripts, because
+    /// the extra segment syncs hide other bugs.
+    references_batches: bool,
     salt: u64,
     /// The first illegal outcome.
     failure: Option<String>,
 }
 
-/// How many levels of crashes inside recoveries are tried.
+/// Maximum nesting depth of crashes during recovery.
 const DEPTH: usize = 2;
 
 impl Enumeration {
@@ -439,9 +440,9 @@ impl Enumeration {
             mutation,
             wanted,
             distinct: HashSet::new(),
-            judged: HashSet::new(),
+            checked_states: HashSet::new(),
             random: Random::new(seed),
-            places: false,
+            references_batches: false,
             salt: seed << 20,
             failure: None,
         }
@@ -451,18 +452,22 @@ impl Enumeration {
         self.failure.is_some() || self.distinct.len() >= self.wanted
     }
 
-    /// Recovers, and compares the result with the allowed worlds; returns the one that was found.
-    fn recover(&mut self, disk: &RecordingDisk, allowed: &Allowed) -> Result<(Started, Arc<World>), String> {
-        // salts count up, so that a bug which confuses salts can show, but never repeat
+    /// Runs recovery and compares the result with the allowed model states. Returns the one that matches.
+    fn recover(
+        &mut self,
+        disk: &RecordingDisk,
+        allowed: &Allowed,
+    ) -> Result<(Started, Arc<ModelState>), String> {
+        // WAL salts are sequential, to expose bugs that confuse them, and never repeat.
         self.salt += 1;
-        // a changed setting makes recovery begin a new ring
+        // Changing the WAL file size makes recovery start a new WAL ring.
         let wal_file_bytes = if self.random.one_in(4) { OTHER_WAL_FILE_BYTES } else { WAL_FILE_BYTES };
         let mut started = start_with(disk, wal_file_bytes, self.salt, self.mutation)
             .map_err(|error| format!("recovery: {error}"))?;
         let mut differences = Vec::new();
-        for world in &allowed.0 {
-            match compare(disk, &mut started, world) {
-                Ok(()) => return Ok((started, Arc::clone(world))),
+        for model_state in &allowed.0 {
+            match compare(disk, &mut started, model_state) {
+                Ok(()) => return Ok((started, Arc::clone(model_state))),
                 Err(difference) => differences.push(difference),
             }
         }
@@ -481,7 +486,7 @@ impl Enumeration {
                 return Ok(());
             }
         };
-        let mut node = Node::new(&disk, started, World::default(), self.bug);
+        let mut node = Node::new(&disk, started, ModelState::default(), self.bug);
         let mut points = Vec::new();
         for (at, step) in script.iter().enumerate() {
             match step {
@@ -515,14 +520,14 @@ impl Enumeration {
                             files.image(&choices, &chosen)
                         }
                     };
-                    let worlds = std::iter::once(&node.world).chain(&node.in_flight);
-                    let allowed = Allowed(worlds.map(|world| Arc::new(world.clone())).collect());
+                    let worlds = std::iter::once(&node.model_state).chain(&node.in_flight);
+                    let allowed = Allowed(worlds.map(|model_state| Arc::new(model_state.clone())).collect());
                     let next_replica = node.next_replica();
                     disk = RecordingDisk::new(Some(files), allowed.clone());
                     disk.record();
                     match self.recover(&disk, &allowed) {
-                        Ok((started, world)) => {
-                            node = Node::new(&disk, started, (*world).clone(), self.bug);
+                        Ok((started, model_state)) => {
+                            node = Node::new(&disk, started, (*model_state).clone(), self.bug);
                             node.skip_replicas(next_replica);
                         }
                         Err(failure) => {
@@ -533,20 +538,20 @@ impl Enumeration {
                 }
                 _ => {
                     let fill = self.random.below(256) as u8;
-                    apply(&mut node, step, if self.places { fill } else { fill & 0x7f })?;
+                    apply(&mut node, step, if self.references_batches { fill } else { fill & 0x7f })?;
                 }
             }
         }
         points.extend(disk.take_points());
-        // in random order, so that no part of a long script crowds out the rest
+        // Shuffle the crash points, so that the state budget is spread over the whole script.
         for at in (1..points.len()).rev() {
             points.swap(at, self.random.below(at + 1));
         }
-        // try a kill -9 at each point first, before random choice decides which points are explored further
+        // Test a kill -9 at every crash point first, then sample points for deeper exploration.
         for point in &points {
-            self.judge(point.files.clone(), point, DEPTH, "kill -9");
+            self.check_recovery(point.files.clone(), point, DEPTH, "kill -9");
         }
-        self.judged.clear();
+        self.checked_states.clear();
         self.explore(points, 0);
         Ok(())
     }
@@ -558,26 +563,26 @@ impl Enumeration {
             if self.done() {
                 return;
             }
-            // at deeper levels only some points of some recoveries: there are too many
+            // There are too many nested crash points, so test only a sample.
             if depth > 0 && !self.random.one_in(if depth == 1 { 3 } else { 6 }) {
                 continue;
             }
-            self.judge(point.files.clone(), &point, depth, "kill -9");
+            self.check_recovery(point.files.clone(), &point, depth, "kill -9");
             for page_bytes in [4096, 512] {
                 let choices = point.files.choices(page_bytes);
                 for chosen in self.choose(&choices.arities(), images) {
-                    self.judge(point.files.image(&choices, &chosen), &point, depth, "power cut");
+                    self.check_recovery(point.files.image(&choices, &chosen), &point, depth, "power cut");
                 }
             }
         }
     }
 
-    /// Which choices to try: all of them if they are few. Otherwise nothing, everything, each one alone, everything but
-    /// one, and random ones.
-    fn choose(&mut self, arities: &[usize], most: usize) -> Vec<Vec<usize>> {
-        let product = arities.iter().try_fold(1usize, |product, arity| {
-            product.checked_mul(*arity).filter(|product| *product <= most)
-        });
+    /// Selects which combinations of unsynced changes survive. Tries every combination if there are few; otherwise
+    /// none, all, each change alone, all but one, and random combinations.
+    fn choose(&mut self, arities: &[usize], max: usize) -> Vec<Vec<usize>> {
+        let product = arities
+            .iter()
+            .try_fold(1usize, |product, arity| product.checked_mul(*arity).filter(|product| *product <= max));
         let mut chosen = Vec::new();
         if let Some(product) = product {
             for number in 0..product {
@@ -589,8 +594,8 @@ impl Enumeration {
         let none = vec![0; arities.len()];
         let all: Vec<_> = arities.iter().map(|arity| arity - 1).collect();
         let mut singles: Vec<usize> = (0..arities.len()).collect();
-        if singles.len() > most / 4 {
-            singles = (0..most / 4).map(|_| self.random.below(arities.len())).collect();
+        if singles.len() > max / 4 {
+            singles = (0..max / 4).map(|_| self.random.below(arities.len())).collect();
         }
         for single in singles {
             let mut alone = none.clone();
@@ -600,20 +605,20 @@ impl Enumeration {
             chosen.extend([alone, without]);
         }
         chosen.extend([none, all]);
-        while chosen.len() < most {
+        while chosen.len() < max {
             chosen.push(arities.iter().map(|arity| self.random.below(*arity)).collect());
         }
         chosen
     }
 
-    fn judge(&mut self, files: Files, point: &Point, depth: usize, how: &str) {
+    fn check_recovery(&mut self, files: Files, point: &Point, depth: usize, how: &str) {
         if self.done() {
             return;
         }
         let fingerprint = files.fingerprint();
         let mut hasher = std::hash::DefaultHasher::new();
         (fingerprint, &point.allowed.0, how).hash(&mut hasher);
-        if !self.judged.insert(std::hash::Hasher::finish(&hasher)) {
+        if !self.checked_states.insert(std::hash::Hasher::finish(&hasher)) {
             return;
         }
         self.distinct.insert(fingerprint);
@@ -630,10 +635,10 @@ impl Enumeration {
                     point.before
                 ));
             }
-            Ok((started, world)) if deeper => {
+            Ok((started, model_state)) if deeper => {
                 drop(started);
-                // what the recovered node shows is promised from now on
-                disk.allow(Allowed(vec![world]));
+                // The recovered state counts as acknowledged from now on.
+                disk.allow(Allowed(vec![model_state]));
                 self.explore(disk.take_points(), depth + 1);
             }
             Ok(_) => {}
@@ -684,17 +689,17 @@ fn apply(node: &mut Node, step: &Step, fill: u8) -> Result<(), LogStoreError> {
     }
 }
 
-/// Compares the recovered node with the model's world, in memory and on the disk.
-fn compare(disk: &RecordingDisk, started: &mut Started, world: &World) -> Result<(), String> {
+/// Compares the recovered node with the model, in memory and on disk.
+fn compare(disk: &RecordingDisk, started: &mut Started, model_state: &ModelState) -> Result<(), String> {
     let groups = &started.recovered.groups;
     let found: Vec<_> = groups.iter().map(|group| group.state.replica).collect();
-    let expected: Vec<_> = world.groups.keys().copied().collect();
+    let expected: Vec<_> = model_state.groups.keys().copied().collect();
     if found != expected {
         return Err(format!("replicas {found:?} instead of {expected:?}"));
     }
     for group in groups {
         let state = &group.state;
-        let model = &world.groups[&state.replica];
+        let model = &model_state.groups[&state.replica];
         let name = state.directory();
         let log = group.log.as_ref().map_err(|error| format!("{name} is offline: {error}"))?;
         if state.vote != model.vote {
@@ -704,9 +709,9 @@ fn compare(disk: &RecordingDisk, started: &mut Started, world: &World) -> Result
             return Err(format!("{name}: snapshot {:?} instead of {:?}", state.snapshot, model.snapshot));
         }
         let ends = (log.floor(), log.last_log_id(), log.next_offset());
-        let promised = (model.floor, model.last(), model.next_offset());
-        if ends != promised {
-            return Err(format!("{name}: floor, last, next {ends:?} instead of {promised:?}"));
+        let acked = (model.floor, model.last(), model.next_offset());
+        if ends != acked {
+            return Err(format!("{name}: floor, last, next {ends:?} instead of {acked:?}"));
         }
         if log.end() != state.end {
             return Err(format!("{name}: the log ends at {:?}, its state at {:?}", log.end(), state.end));
@@ -723,7 +728,7 @@ fn compare(disk: &RecordingDisk, started: &mut Started, world: &World) -> Result
     }
     for entry in disk.list(Path::new(DATA)).map_err(|error| error.to_string())? {
         let name = entry.name.to_string_lossy().into_owned();
-        // an unacknowledged segment that lost its `.raft` file is set aside, but no partition may be
+        // Recovery may set aside an unacknowledged segment that lost its `.raft` file, but never a whole partition.
         let has_only_segments = name == UNCLAIMED && unclaimed(disk, Path::new(DATA)).is_empty();
         let known =
             groups.iter().any(|group| group.state.directory() == name) || name == "wal" || has_only_segments;
@@ -750,12 +755,14 @@ fn compare_entries(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
         .into_iter()
         .map(|entry| match entry {
             Entry::Control { log_id, payload } => (log_id, None, payload),
-            Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => {
-                (log_id, Some((batch.base_offset(), batch.next_offset(), batch.crc_holds())), batch.records)
-            }
+            Entry::Batch { log_id, batch } | Entry::Copy { log_id, batch, .. } => (
+                log_id,
+                Some((batch.base_offset(), batch.next_offset(), batch.is_crc_valid())),
+                batch.records,
+            ),
         })
         .collect();
-    let promised: Vec<_> = model
+    let acked: Vec<_> = model
         .entries
         .iter()
         .map(|entry| {
@@ -763,10 +770,10 @@ fn compare_entries(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
             (entry.log_id, (entry.records > 0).then_some(offsets), entry.bytes.clone())
         })
         .collect();
-    if found == promised {
-        return compare_alone(log, model);
+    if found == acked {
+        return compare_lookups(log, model);
     }
-    let at = found.iter().zip(&promised).position(|(found, promised)| found != promised);
+    let at = found.iter().zip(&acked).position(|(found, acked)| found != acked);
     let brief = |entries: &[(log_store::LogId, _, bytes::Bytes)]| -> Vec<_> {
         entries
             .iter()
@@ -775,15 +782,11 @@ fn compare_entries(log: &log_store::Log, model: &ModelGroup) -> Result<(), Strin
             })
             .collect()
     };
-    Err(format!(
-        "entries differ from number {at:?} on: {:?} instead of {:?}",
-        brief(&found),
-        brief(&promised)
-    ))
+    Err(format!("entries differ from number {at:?} on: {:?} instead of {:?}", brief(&found), brief(&acked)))
 }
 
 /// Checks that each entry is found by its index, and each batch by its offset, even if the index files are wrong.
-fn compare_alone(log: &log_store::Log, model: &ModelGroup) -> Result<(), String> {
+fn compare_lookups(log: &log_store::Log, model: &ModelGroup) -> Result<(), String> {
     let failed = |error: LogStoreError| error.to_string();
     for entry in &model.entries {
         let index = entry.log_id.index;
@@ -820,8 +823,8 @@ fn compare_alone(log: &log_store::Log, model: &ModelGroup) -> Result<(), String>
     Ok(())
 }
 
-/// The log starts where the last trim moved it. The checkpoint's start may be lower, as long as the trim entry or a
-/// snapshot is there, but never higher. A purge alone does not say how much below it is readable.
+/// Checks that the log start offset is that of the last trim. The checkpointed start may be lower while the trim entry
+/// or a snapshot exists, but never higher. A purge alone leaves unspecified how much below it stays readable.
 fn compare_start(
     log: &log_store::Log,
     state: &log_store::GroupState,
@@ -830,17 +833,17 @@ fn compare_start(
     let trims = state.controls.iter().filter_map(|control| model::trim_of(&control.payload));
     let known = trims.chain(model::trim_of(&state.snapshot)).max().unwrap_or(0);
     let start = log.log_start();
-    let promised = model.log_start();
-    if known != promised || start > promised.max(model.floor_offset) || state.log_start > start {
+    let acked = model.log_start();
+    if known != acked || start > acked.max(model.floor_offset) || state.log_start > start {
         return Err(format!(
-            "the log starts at {start} ({} in its state, {known} by its entries) instead of {promised}, floor {}",
+            "the log starts at {start} ({} in its state, {known} by its entries) instead of {acked}, floor {}",
             state.log_start, model.floor_offset
         ));
     }
     Ok(())
 }
 
-/// Checks that there is no segment after the end, none without an entry, and no byte after the end.
+/// Checks that no segment is empty, and that no segment or byte lies beyond the log end.
 fn compare_files(disk: &RecordingDisk, name: &str, state: &log_store::GroupState) -> Result<(), String> {
     let dir = Path::new(DATA).join(name);
     let mut bases: Vec<i64> = disk
@@ -895,7 +898,7 @@ fn misses(bug: Bug, mutation: Mutation) -> bool {
 /// Runs scripts until enough distinct states are recovered or an illegal one is found.
 fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<usize, String> {
     let mut scripts = focused();
-    // each focused script gets a share of the states, and so do a few random ones
+    // Split the state budget among the focused scripts and a few random ones.
     let turn = wanted / (scripts.len() + 4) + 50;
     let mut total = Enumeration::new(seed, 0, bug, mutation);
     let mut number = 0;
@@ -906,9 +909,9 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
             random_script(&mut Random::new(seed * 1_000_003 + number as u64))
         };
         total.wanted = wanted.min(total.distinct.len() + turn);
-        total.judged.clear();
-        // half of the scripts with one seed, the other half with the next one
-        total.places = (seed as usize + number).is_multiple_of(2);
+        total.checked_states.clear();
+        // Enabled for every other script; the next seed covers the other half.
+        total.references_batches = (seed as usize + number).is_multiple_of(2);
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| total.run(&script)));
         let failure = match run {
             Ok(Ok(())) => total.failure.take(),
@@ -926,9 +929,9 @@ fn enumerate(seed: u64, wanted: usize, bug: Bug, mutation: Mutation) -> Result<u
     Ok(total.distinct.len())
 }
 
-/// Every crash point of append, roll, cut, purge, snapshot, vote, checkpoint, reuse of the log's files, creation and
-/// deletion of topics, and of recovery itself; kill -9 followed by a power cut; torn at 512 bytes and at 4 KiB; names
-/// lost and reordered.
+/// Crashes at every point of append, segment roll, truncation, purge, snapshot, vote, checkpoint, WAL file reuse, topic
+/// creation and deletion, and recovery itself. Covers kill -9 followed by a power cut, writes torn at 512 bytes and 4
+/// KiB, and lost or reordered directory updates.
 ///
 /// Proves: fault K07, fault P03, fault P04, fault P05.
 #[test]
@@ -943,7 +946,7 @@ fn every_crash_state_recovers_legally() {
     }
 }
 
-/// Each broken rule of durability and of the checkpoint is found.
+/// The suite detects every planted violation of the durability and checkpoint rules.
 ///
 /// Proves: fault C02 (at the disk).
 #[test]
@@ -967,7 +970,8 @@ fn every_planted_bug_of_the_node_is_found() {
     let missed: Vec<_> = bugs
         .into_iter()
         .filter(|bug| {
-            // disable recovery's own limit, which would hide the bug: each of the two rules must work alone
+            // Disable recovery's clamp on the commit index, which would hide this bug. Each safeguard must work on its
+            // own.
             let mutation =
                 if *bug == Bug::CommittedAboveLog { Mutation::ClampForgotten } else { Mutation::None };
             misses(*bug, mutation)
@@ -976,8 +980,7 @@ fn every_planted_bug_of_the_node_is_found() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// Each broken rule of recovery is found. The rules that only matter for a disk which does not behave as promised are
-/// tested in `faults`.
+/// The suite detects every planted recovery bug. Rules that matter only on a faulty disk are tested in `faults`.
 ///
 /// Proves: fault C02 (in recovery).
 #[test]
@@ -985,15 +988,15 @@ fn every_planted_bug_of_the_node_is_found() {
 fn every_planted_bug_of_recovery_is_found() {
     let bugs = [
         Mutation::EqualBytesSkipped,
-        Mutation::OldSaltBelieved,
-        Mutation::LogBelievedUnsynced,
+        Mutation::OldSaltTrusted,
+        Mutation::UnsyncedLogTrusted,
         Mutation::LastRoundNotRewritten,
         Mutation::MarkedSynced,
         Mutation::CheckpointBeforeSegments,
         Mutation::OnlyAfterTheLastCut,
         Mutation::CutTailsKept,
-        // `CutNotSynced` is missing here: opening a log cuts closed segments as well as the active one, so a lost cut is
-        // always repeated
+        // `CutNotSynced` is omitted: opening a log truncates closed segments as well as the active one, so a lost
+        // truncation is always redone.
         Mutation::ForeignDirectoriesKept,
         Mutation::NewDirectoriesKept,
         Mutation::DirectoriesNotSynced,

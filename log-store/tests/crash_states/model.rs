@@ -1,4 +1,4 @@
-//! A model of what was promised: the node's replicas, without any knowledge of files, rounds or folds.
+//! A model of the acknowledged state of a node's replicas, independent of files and the WAL.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -17,32 +17,32 @@ pub(crate) struct ModelEntry {
 }
 
 impl ModelEntry {
-    /// The new start of the log, if the entry is a trim.
+    /// The new log start offset, if this entry advances it.
     pub(crate) fn trim(&self) -> Option<i64> {
         (self.records == 0).then(|| trim_of(&self.bytes)).flatten()
     }
 }
 
-/// The content of an entry, or of a snapshot, that moves the log's start.
+/// Builds the payload of an entry or snapshot that advances the log start offset.
 pub(crate) fn trim_to(log_start: i64) -> Bytes {
     Bytes::from(format!("{TRIM}{log_start}"))
 }
 
-/// The log start that [`trim_to`] wrote.
+/// Parses the log start offset from a `trim_to` payload.
 pub(crate) fn trim_of(bytes: &[u8]) -> Option<i64> {
     str::from_utf8(bytes).ok()?.strip_prefix(TRIM)?.parse().ok()
 }
 
 const TRIM: &str = "the log starts at ";
 
-/// A replica.
+/// The expected state of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ModelGroup {
     pub(crate) topic: String,
     pub(crate) vote: Option<Vote>,
     pub(crate) floor: Option<LogId>,
     pub(crate) entries: Vec<ModelEntry>,
-    /// Offset after the floor.
+    /// The first offset after `floor`, the last purged entry.
     pub(crate) floor_offset: i64,
     pub(crate) snapshot: Bytes,
 }
@@ -52,7 +52,8 @@ impl ModelGroup {
         self.entries.last().map(|entry| entry.log_id).or(self.floor)
     }
 
-    /// First readable offset: the highest one in the remaining trims and the snapshot. No checkpoint may have a higher one.
+    /// The log start offset: the highest set by the remaining trim entries or the snapshot. No checkpoint may record a
+    /// higher one.
     pub(crate) fn log_start(&self) -> i64 {
         let trims = self.entries.iter().filter_map(ModelEntry::trim);
         trims.chain(trim_of(&self.snapshot)).max().unwrap_or(0)
@@ -65,13 +66,13 @@ impl ModelGroup {
 
 /// All replicas of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct World {
+pub(crate) struct ModelState {
     pub(crate) groups: BTreeMap<ReplicaId, ModelGroup>,
 }
 
-/// The worlds that a recovery may show: what was promised, or that and the round in flight.
+/// The states that recovery may produce: the acknowledged state, with or without the in-flight WAL round.
 #[derive(Clone, Default)]
-pub(crate) struct Allowed(pub(crate) Vec<Arc<World>>);
+pub(crate) struct Allowed(pub(crate) Vec<Arc<ModelState>>);
 
 impl fmt::Debug for Allowed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,5 @@
-//! A node on a recording disk. It performs the steps of the flusher and of its worker one after another, and updates the
-//! model in parallel. Each bug of [`Bug`] breaks one rule of durability or of the checkpoint here; those of
-//! `recovery::Mutation` break recovery.
+//! A simulated node on a `RecordingDisk`. It runs the steps of the flusher and its background worker sequentially, and
+//! keeps the model in step. Each `Bug` breaks one durability or checkpoint rule here; each `Mutation` breaks recovery.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,47 +25,48 @@ use log_store::{
 use uuid::Uuid;
 
 use crate::{
-    model::{Allowed, ModelEntry, ModelGroup, World, trim_to},
+    model::{Allowed, ModelEntry, ModelGroup, ModelState, trim_to},
     recording::RecordingDisk,
 };
 
 pub(crate) const DATA: &str = "/data";
-/// Small, so that scripts wrap around the ring.
+/// Small, so that scripts wrap around the WAL ring.
 pub(crate) const WAL_FILE_BYTES: u64 = 16 << 10;
-/// The changed value of that setting.
+/// A second WAL file size, for restarts with a changed setting.
 pub(crate) const OTHER_WAL_FILE_BYTES: u64 = 20 << 10;
 const SEGMENT_BYTES: u64 = 3000;
 
-/// A broken rule.
+/// A planted bug that breaks one durability or checkpoint rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Bug {
     #[default]
     None,
     /// Durability rule 1: callbacks run before the sync.
     AckBeforeSync,
-    /// Durability rule 1: the bytes of round k+1 are written before round k is durable.
+    /// Durability rule 1: the bytes of WAL round k+1 are written before round k is durable.
     RoundBeforeRound,
-    /// Durability rule 1: a round refers to batches in segments that are not synced.
+    /// Durability rule 1: a WAL round refers to batches in segments that are not synced.
     RoundBeforeItsSegments,
-    /// Durability rule 2: a vote is promised although it is only queued.
+    /// Durability rule 2: a vote is acknowledged although it is only queued.
     VotePastTheQueue,
-    /// Durability rule 3: the file is cut, and that may become durable, before its record.
+    /// Durability rule 3: a segment file is truncated before the WAL record of the truncation is durable.
     FileCutBeforeCut,
-    /// Durability rule 4: more is checkpointed as committed than is durable.
+    /// Durability rule 4: the checkpointed commit index is beyond the durable log end.
     CommittedAboveLog,
-    /// Durability rule 5: purged segments are unlinked before the record is durable.
+    /// Durability rule 5: purged segments are unlinked before the purge's WAL record is durable.
     UnlinkBeforePurge,
-    /// Durability rule 5: a deleted replica's directory gets another name before the record is durable.
+    /// Durability rule 5: a deleted replica's directory is renamed before the deletion's WAL record is durable.
     MovedAsideBeforeDropped,
-    /// Durability rule 5: after an `Installed`, the worker unlinks the names that the log's files have by then.
+    /// Durability rule 5: after a snapshot install, the worker unlinks old files by name, although new files may have
+    /// those names by then.
     InstalledFilesByName,
     /// Checkpoint: the checkpoint is written before its segments are synced.
     CheckpointBeforeSegments,
-    /// Checkpoint: the names in the directories are not synced before the checkpoint.
+    /// Checkpoint: directories are not synced before the checkpoint is written.
     CheckpointBeforeNames,
-    /// Checkpoint: files of the ring are used again before the checkpoint is durable.
+    /// Checkpoint: WAL files are reused before the checkpoint is durable.
     ReleaseBeforeCheckpoint,
-    /// Durability rule 4: the log's start moves, and is checkpointed, while the entry that says so is only queued.
+    /// Durability rule 4: the log start offset advances and is checkpointed while its trim entry is still queued.
     TrimBeforeItsEntry,
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn batch(bytes: Bytes, records: i32) -> RecordBatch {
     batch
 }
 
-/// The topic whose segments are large enough for entries in their indexes.
+/// A topic whose segments are large enough to have index entries.
 pub(crate) const INDEXED: &str = "indexed";
 
 fn config(topic: &str) -> LogConfig {
@@ -112,22 +112,22 @@ pub(crate) fn start(disk: &RecordingDisk, salt: u64, mutation: Mutation) -> Resu
     start_with(disk, WAL_FILE_BYTES, salt, mutation)
 }
 
-/// [`start`], with that many bytes to a file of the write-ahead log.
+/// Like `start`, with the given WAL file size.
 pub(crate) fn start_with(
     disk: &RecordingDisk,
     wal_file_bytes: u64,
     salt: u64,
     mutation: Mutation,
 ) -> Result<Started, LogStoreError> {
-    let seam: Arc<dyn Disk> = Arc::new(disk.clone());
+    let dyn_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let opener = Opener {
         node_id: 1,
         new_cluster_id: "cluster".to_owned(),
         new_directory_id: Uuid::from_u128(77),
         wal_dir: None,
     };
-    let mut directory = DataDirectory::open(Arc::clone(&seam), Path::new(DATA), &opener)?;
-    let pool = SegmentPool::new(seam, PoolLimits::default());
+    let mut directory = DataDirectory::open(Arc::clone(&dyn_disk), Path::new(DATA), &opener)?;
+    let pool = SegmentPool::new(dyn_disk, PoolLimits::default());
     let options = RecoveryOptions {
         wal_file_bytes,
         salt,
@@ -141,15 +141,15 @@ pub(crate) fn start_with(
     Ok(Started { directory, recovered, pool })
 }
 
-/// A round before it is written.
+/// A WAL round that has not been written yet.
 struct Pending {
     records: Vec<WalRecord>,
-    /// Logs to notify when the round is durable, and up to which entry.
+    /// Logs to notify when the WAL round is durable, and up to which entry.
     durable: Vec<(ReplicaId, LogId)>,
-    next: World,
+    next: ModelState,
 }
 
-/// A checkpoint in progress: rounds are written between its steps.
+/// A checkpoint in progress. WAL writes can occur between its steps.
 struct Checkpointing {
     states: GroupStates,
     position: WalPosition,
@@ -159,7 +159,7 @@ struct Checkpointing {
 
 pub(crate) struct Node {
     disk: RecordingDisk,
-    seam: Arc<dyn Disk>,
+    dyn_disk: Arc<dyn Disk>,
     pool: Arc<SegmentPool>,
     _directory: DataDirectory,
     wal: WalWriter,
@@ -168,20 +168,20 @@ pub(crate) struct Node {
     logs: BTreeMap<ReplicaId, Arc<Log>>,
     committed: HashMap<ReplicaId, LogId>,
     dirty: Vec<Arc<Segment>>,
-    /// What the worker still has to unlink: files, or a directory that was renamed.
+    /// Files and renamed directories that the background worker has yet to delete.
     unlinks: Vec<Vec<PathBuf>>,
     dying: Vec<PathBuf>,
-    pub(crate) world: World,
-    /// The promised world if the round that is being written becomes durable.
-    pub(crate) in_flight: Option<World>,
+    pub(crate) model_state: ModelState,
+    /// The model state if the in-flight WAL round becomes durable.
+    pub(crate) in_flight: Option<ModelState>,
     pub(crate) bug: Bug,
     checkpointing: Option<Checkpointing>,
     next_replica: u64,
 }
 
 impl Node {
-    /// A node that serves the recovered logs; `world` is the same state in the model.
-    pub(crate) fn new(disk: &RecordingDisk, started: Started, world: World, bug: Bug) -> Self {
+    /// A node that serves the recovered logs; `model_state` is the same state in the model.
+    pub(crate) fn new(disk: &RecordingDisk, started: Started, model_state: ModelState, bug: Bug) -> Self {
         let Started { directory, recovered, pool } = started;
         let logs: BTreeMap<_, _> = recovered
             .groups
@@ -193,10 +193,10 @@ impl Node {
             .iter()
             .filter_map(|group| Some((group.state.replica, group.state.committed?)))
             .collect();
-        disk.allow(Allowed(vec![Arc::new(world.clone())]));
+        disk.allow(Allowed(vec![Arc::new(model_state.clone())]));
         Self {
             disk: disk.clone(),
-            seam: Arc::new(disk.clone()),
+            dyn_disk: Arc::new(disk.clone()),
             pool,
             _directory: directory,
             builder: recovered.wal.builder(),
@@ -208,7 +208,7 @@ impl Node {
             dirty: recovered.dirty,
             unlinks: Vec::new(),
             dying: Vec::new(),
-            world,
+            model_state,
             in_flight: None,
             bug,
             checkpointing: None,
@@ -219,7 +219,7 @@ impl Node {
         self.logs.keys().copied().collect()
     }
 
-    /// Ids of replicas are never used again, even after restarts.
+    /// Ensures that replica IDs below `next` are not reused after a restart.
     pub(crate) fn skip_replicas(&mut self, next: u64) {
         self.next_replica = self.next_replica.max(next);
     }
@@ -233,23 +233,23 @@ impl Node {
     }
 
     fn pending(&self) -> Pending {
-        Pending { records: Vec::new(), durable: Vec::new(), next: self.world.clone() }
+        Pending { records: Vec::new(), durable: Vec::new(), next: self.model_state.clone() }
     }
 
-    fn promise(&mut self, next: World) {
+    fn acknowledge(&mut self, next: ModelState) {
         self.disk.allow(Allowed(vec![Arc::new(next.clone())]));
-        self.world = next;
+        self.model_state = next;
         self.in_flight = None;
     }
 
-    /// Writes a round, makes it durable, and adds it to the promised world.
+    /// Writes and syncs a WAL round, then records it as acknowledged in the model.
     fn round(&mut self, pending: Pending) -> Result<(), LogStoreError> {
         for record in &pending.records {
             self.builder.push(record);
         }
         self.make_room()?;
-        // from the first byte on, a recovery may find the round
-        self.disk.allow(Allowed(vec![Arc::new(self.world.clone()), Arc::new(pending.next.clone())]));
+        // Once the write starts, recovery may find this WAL round.
+        self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.in_flight = Some(pending.next.clone());
         self.wal.write(&mut self.builder)?;
         if self.bug == Bug::AckBeforeSync {
@@ -262,7 +262,7 @@ impl Node {
         for (replica, last) in pending.durable {
             self.logs[&replica].durable(last);
         }
-        self.promise(pending.next);
+        self.acknowledge(pending.next);
         Ok(())
     }
 
@@ -270,7 +270,7 @@ impl Node {
         while !self.wal.has_room(self.builder.padded_len()) {
             match self.wal.next_file(false) {
                 Some(file) => {
-                    let file = file.make(&*self.seam, &|| true)?;
+                    let file = file.make(&*self.dyn_disk, &|| true)?;
                     self.wal.add(Some(file));
                 }
                 None => {
@@ -284,9 +284,9 @@ impl Node {
         Ok(())
     }
 
-    /// Appends to several logs in one round: batches of that many bytes, or control entries (0 bytes). The last `bool` says
-    /// whether a new term begins. The upper half of `fill` says which batches the round only refers to: none, those of the
-    /// first log, or all.
+    /// Appends to several logs in one WAL round. Each item is (replica, batch sizes with 0 for a control entry, whether
+    /// to start a new term). The high bits of `fill` select which batches the WAL references instead of containing:
+    /// none, the first log's, or all.
     pub(crate) fn append(
         &mut self,
         appends: &[(ReplicaId, Vec<usize>, bool)],
@@ -337,7 +337,7 @@ impl Node {
         self.round(pending)
     }
 
-    /// Appends a batch that becomes durable in its segment, but is in no round.
+    /// Appends a batch that is synced in its segment but never recorded in the WAL.
     pub(crate) fn append_without_round(
         &mut self,
         replica: ReplicaId,
@@ -359,13 +359,13 @@ impl Node {
         Ok(())
     }
 
-    /// Appends a batch that contains the header of a later round, at a place where a block of the write-ahead log begins.
+    /// Appends a batch whose payload imitates a later WAL round header, aligned to a WAL block boundary.
     pub(crate) fn append_forged(&mut self, replica: ReplicaId) -> Result<(), LogStoreError> {
         let log = Arc::clone(&self.logs[&replica]);
         let last = log.last_log_id();
         let log_id =
             LogId { term: last.map_or(1, |last| last.term), index: last.map_or(0, |last| last.index + 1) };
-        // the round's header is 40 bytes
+        // A WAL round header is 40 bytes.
         let mut bytes = vec![0; 4096 - 40];
         bytes.extend_from_slice(b"ALVMWAL\x02");
         bytes.extend_from_slice(&7u64.to_be_bytes());
@@ -388,26 +388,26 @@ impl Node {
         self.round(pending)
     }
 
-    /// The bug: two rounds of one append each, the second one written before the first is durable. After a power cut only
-    /// the second may be there.
+    /// Planted bug: writes a second WAL round before the first is durable, each with one append. A power cut may then
+    /// keep only the second.
     fn overtaken_round(&mut self, pending: Pending) -> Result<(), LogStoreError> {
         for record in &pending.records {
             self.builder.push(record);
         }
         self.make_room()?;
-        self.disk.allow(Allowed(vec![Arc::new(self.world.clone()), Arc::new(pending.next.clone())]));
+        self.disk.allow(Allowed(vec![Arc::new(self.model_state.clone()), Arc::new(pending.next.clone())]));
         self.wal.write(&mut self.builder)?;
         for record in &pending.records {
             self.shadow.fold(record)?;
         }
         let replica = *self.logs.keys().next().expect("a replica");
-        let vote = next_vote(self.world.groups[&replica].vote, replica);
+        let vote = next_vote(self.model_state.groups[&replica].vote, replica);
         let record = WalRecord::Vote { replica, vote };
         let mut next = pending.next.clone();
         next.groups.get_mut(&replica).expect("a replica").vote = Some(vote);
         self.builder.push(&record);
-        let worlds = [&self.world, &pending.next, &next];
-        self.disk.allow(Allowed(worlds.map(|world| Arc::new(world.clone())).to_vec()));
+        let worlds = [&self.model_state, &pending.next, &next];
+        self.disk.allow(Allowed(worlds.map(|model_state| Arc::new(model_state.clone())).to_vec()));
         if !self.wal.has_room(self.builder.padded_len()) {
             self.wal.sync()?;
             self.make_room()?;
@@ -418,24 +418,24 @@ impl Node {
         for (replica, last) in pending.durable {
             self.logs[&replica].durable(last);
         }
-        self.promise(next);
+        self.acknowledge(next);
         Ok(())
     }
 
     pub(crate) fn vote(&mut self, replica: ReplicaId) -> Result<(), LogStoreError> {
         let mut pending = self.pending();
-        let vote = next_vote(self.world.groups[&replica].vote, replica);
+        let vote = next_vote(self.model_state.groups[&replica].vote, replica);
         pending.records.push(WalRecord::Vote { replica, vote });
         pending.next.groups.get_mut(&replica).expect("a replica").vote = Some(vote);
         if self.bug == Bug::VotePastTheQueue {
-            self.world = pending.next.clone();
+            self.model_state = pending.next.clone();
         }
         self.round(pending)
     }
 
-    /// Removes everything after entry number `keep` from the log, unless it is committed.
+    /// Truncates the log to its first `keep` entries, unless that would remove committed entries.
     pub(crate) fn cut(&mut self, replica: ReplicaId, keep: usize) -> Result<(), LogStoreError> {
-        let group = &self.world.groups[&replica];
+        let group = &self.model_state.groups[&replica];
         let after = match keep.min(group.entries.len()) {
             0 => group.floor,
             keep => Some(group.entries[keep - 1].log_id),
@@ -452,11 +452,11 @@ impl Node {
         let model = pending.next.groups.get_mut(&replica).expect("a replica");
         model.entries.retain(|entry| after.is_some_and(|after| entry.log_id.index <= after.index));
         if self.bug == Bug::FileCutBeforeCut {
-            log.cut_files(&mut self.dirty)?;
+            log.truncate_files(&mut self.dirty)?;
             self.dirty.iter().try_for_each(|segment| segment.sync())?;
         }
         self.round(pending)?;
-        log.cut_files(&mut self.dirty)
+        log.truncate_files(&mut self.dirty)
     }
 
     /// Marks all entries of the log as committed and applied.
@@ -464,14 +464,14 @@ impl Node {
         if let Some(last) = self.last(replica) {
             self.committed.insert(replica, last);
             self.logs[&replica].applied(last);
-            self.logs[&replica].set_log_start(self.world.groups[&replica].log_start());
+            self.logs[&replica].set_log_start(self.model_state.groups[&replica].log_start());
         }
     }
 
-    /// Moves the log's start to entry number `keep` (to the end if there is none). This is an entry of its own. Once it is
-    /// applied, a snapshot and a purge remove the whole segments below the start.
+    /// Appends a trim entry that advances the log start offset to entry number `keep`, or to the log end if there is
+    /// none. Once it is applied, a snapshot and a purge remove the whole segments below the new start.
     pub(crate) fn trim(&mut self, replica: ReplicaId, keep: usize) -> Result<(), LogStoreError> {
-        let group = &self.world.groups[&replica];
+        let group = &self.model_state.groups[&replica];
         let log_start = group.entries.get(keep).map_or(group.next_offset(), |entry| entry.offset);
         let log = Arc::clone(&self.logs[&replica]);
         if log_start <= log.log_start() {
@@ -501,14 +501,14 @@ impl Node {
         self.release(replica)
     }
 
-    /// Removes the whole segments below the log's start.
+    /// Removes the segments that lie entirely below the log start offset.
     fn release(&mut self, replica: ReplicaId) -> Result<(), LogStoreError> {
         let log = &self.logs[&replica];
         let segments = log.segments();
         let start = log.log_start();
         let kept = segments.iter().position(|segment| segment.active || segment.end_offset > start);
         let Some(kept) = kept.filter(|kept| *kept > 0) else { return Ok(()) };
-        let group = &self.world.groups[&replica];
+        let group = &self.model_state.groups[&replica];
         let behind = segments[kept].first_index.unwrap_or(u64::MAX);
         let Some(keep) = group.entries.iter().rposition(|entry| entry.log_id.index < behind) else {
             return Ok(());
@@ -516,26 +516,26 @@ impl Node {
         self.purge_to(replica, keep, Some(trim_to(start)), false)
     }
 
-    /// Raises the floor to just below entry number `keep`, as far as that is committed. `amid_checkpoint`: a checkpoint in
-    /// progress ends between the purge and its record.
+    /// Purges the log up to entry number `keep`, if that entry is committed. With `amid_checkpoint`, a running
+    /// checkpoint completes between the purge and its WAL record.
     pub(crate) fn purge(
         &mut self,
         replica: ReplicaId,
         keep: usize,
         amid_checkpoint: bool,
     ) -> Result<(), LogStoreError> {
-        let group = &self.world.groups[&replica];
+        let group = &self.model_state.groups[&replica];
         let Some(floor) = group.entries.get(keep).map(|entry| entry.log_id) else { return Ok(()) };
         if self.committed.get(&replica).is_none_or(|committed| *committed < floor) {
             return Ok(());
         }
-        // a purged trim must be in a snapshot
+        // If a trim entry is purged, a snapshot must preserve its log start offset.
         let trimmed = group.entries[..=keep].iter().any(|entry| entry.trim().is_some());
         let snapshot = trimmed.then(|| trim_to(group.log_start()));
         self.purge_to(replica, keep, snapshot, amid_checkpoint)
     }
 
-    /// Raises the floor to entry number `keep`.
+    /// Purges the log up to and including entry number `keep`.
     fn purge_to(
         &mut self,
         replica: ReplicaId,
@@ -543,13 +543,13 @@ impl Node {
         snapshot: Option<Bytes>,
         amid_checkpoint: bool,
     ) -> Result<(), LogStoreError> {
-        let floor = self.world.groups[&replica].entries[keep].log_id;
+        let floor = self.model_state.groups[&replica].entries[keep].log_id;
         let (offset, files) = self.logs[&replica].purge(floor)?;
         if self.bug == Bug::UnlinkBeforePurge {
             self.unlink(&files)?;
         }
         if amid_checkpoint {
-            // the checkpoint ends before the record is durable, and still promises the purged entries
+            // The checkpoint completes before the purge's WAL record is durable, so it still lists the purged entries.
             while !self.checkpoint_step()? {}
         }
         let mut pending = self.pending();
@@ -568,10 +568,10 @@ impl Node {
         Ok(())
     }
 
-    /// A snapshot from a leader replaces the log: `gap` entries after the end, or (0) where its next offset is the base of
-    /// an existing segment, if there is one above the committed entries.
+    /// Installs a leader's snapshot, replacing the log. The snapshot ends `gap` entries past the log end. With `gap` 0,
+    /// its next offset is the base offset of an existing segment above the committed entries, if there is one.
     pub(crate) fn install(&mut self, replica: ReplicaId, gap: u64) -> Result<(), LogStoreError> {
-        let group = &self.world.groups[&replica];
+        let group = &self.model_state.groups[&replica];
         let last = group.last().unwrap_or(LogId { term: 1, index: 0 });
         let log_id = LogId { term: last.term + 1, index: last.index + 1 + gap };
         let committed = self.committed.get(&replica);
@@ -580,8 +580,8 @@ impl Node {
             .iter()
             .filter(|entry| committed.is_some_and(|it| entry.log_id <= *it))
             .map(|entry| entry.offset + entry.records);
-        let least = committed_offset.max().unwrap_or(group.floor_offset);
-        let base = self.logs[&replica].segments().iter().map(|it| it.base_offset).find(|base| *base >= least);
+        let min = committed_offset.max().unwrap_or(group.floor_offset);
+        let base = self.logs[&replica].segments().iter().map(|it| it.base_offset).find(|base| *base >= min);
         let next_offset = match base {
             Some(base) if gap == 0 => base,
             _ => group.next_offset() + gap as i64,
@@ -613,28 +613,28 @@ impl Node {
         for file in files {
             for suffix in ["log", "index", "timeindex", "txnindex", "snapshot", "raft"] {
                 let path = file.with_extension(suffix);
-                if self.seam.exists(&path).map_err(LogStoreError::io("look for", &path))? {
-                    self.seam.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+                if self.dyn_disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
+                    self.dyn_disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Does one of the worker's pending removals.
+    /// Runs one of the background worker's pending deletions.
     pub(crate) fn worker_step(&mut self) -> Result<(), LogStoreError> {
         if !self.unlinks.is_empty() {
             let files = self.unlinks.remove(0);
             self.unlink(&files)?;
         } else if let Some(dir) = self.dying.pop() {
-            remove_partition_directory(&*self.seam, &dir)?;
+            remove_partition_directory(&*self.dyn_disk, &dir)?;
         }
         Ok(())
     }
 
     pub(crate) fn create(&mut self, topic: &str) -> Result<(), LogStoreError> {
         let taken = |group: &ModelGroup| group.topic == topic;
-        if self.world.groups.values().any(taken) {
+        if self.model_state.groups.values().any(taken) {
             return Ok(());
         }
         let replica = ReplicaId(self.next_replica);
@@ -666,13 +666,13 @@ impl Node {
         let dir = Path::new(DATA).join(format!("{}-0", group.topic));
         let dying = Path::new(DATA).join(format!("{}-0.{}-delete", group.topic, replica.0));
         let move_aside =
-            |seam: &dyn Disk| seam.rename(&dir, &dying).map_err(LogStoreError::io("rename", &dir));
+            |dyn_disk: &dyn Disk| dyn_disk.rename(&dir, &dying).map_err(LogStoreError::io("rename", &dir));
         if self.bug == Bug::MovedAsideBeforeDropped {
-            move_aside(&*self.seam)?;
+            move_aside(&*self.dyn_disk)?;
             self.round(pending)?;
         } else {
             self.round(pending)?;
-            move_aside(&*self.seam)?;
+            move_aside(&*self.dyn_disk)?;
         }
         self.dying.push(dying);
         Ok(())
@@ -707,7 +707,7 @@ impl Node {
         };
         match order[running.step] {
             0 if self.bug == Bug::CheckpointBeforeNames => {}
-            0 => sync_segments(&*self.seam, data, &running.dirty, |segment| {
+            0 => sync_segments(&*self.dyn_disk, data, &running.dirty, |segment| {
                 segment.write_back(4096).map(drop)
             })?,
             1 => {
@@ -725,15 +725,15 @@ impl Node {
                     groups: running.states.clone(),
                     damaged: Vec::new(),
                 };
-                checkpoint.write(&*self.seam, data)?;
+                checkpoint.write(&*self.dyn_disk, data)?;
             }
             _ => {
                 self.wal.release_to(running.position);
-                while running.position.round % 2 == 1 && self.wal.wipe_piece()? {}
+                while running.position.round % 2 == 1 && self.wal.wipe_chunk()? {}
                 if running.position.round % 3 == 0 {
-                    // the node is idle
+                    // Shrink the WAL, as an idle node does.
                     for path in self.wal.shrink_to(1) {
-                        self.seam.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
+                        self.dyn_disk.remove_file(&path).map_err(LogStoreError::io("remove", &path))?;
                     }
                 }
             }
@@ -746,7 +746,7 @@ impl Node {
         Ok(false)
     }
 
-    /// A whole checkpoint.
+    /// Finishes any checkpoint in progress, then runs a complete new one.
     pub(crate) fn checkpoint(&mut self) -> Result<(), LogStoreError> {
         while !self.checkpoint_step()? {}
         self.begin_checkpoint();

@@ -1,13 +1,12 @@
-//! A disk in memory that records which changes are durable, so that tests can make every state in which a power cut may
-//! leave it.
+//! An in-memory disk that tracks which changes are durable, so that tests can generate every state that a power cut
+//! could leave.
 //!
 //! ```text
 //!   every change --> now (what the running system sees)      sync, sync_dir --> durable
 //!                \-> pending: writes, lengths, names
 //!   image = durable + a choice for every page, length and name that is pending
 //! ```
-//! A page takes any version between the durable one and the newest, because write-back may have happened at any moment. A
-//! length takes any value since the last sync. A name is there or not. A torn image chooses per 512 bytes instead of per
+//! A page takes any version between the durable one and the newest, because write-back may have happened at any moment. A file length takes any value since the last sync. A directory change is kept or lost. A torn image chooses per 512 bytes instead of per
 //! page. A [`Point`] is stored before each change and each sync, so that the power can be cut after every prefix of the
 //! operations.
 
@@ -46,7 +45,7 @@ enum DataChange {
 enum NameChange {
     Link(NodeId, OsString, NodeId),
     Unlink(NodeId, OsString),
-    /// Directory and name before, directory and name after, the node that was moved.
+    /// (old directory, old name, new directory, new name, inode).
     Rename(NodeId, OsString, NodeId, OsString, NodeId),
 }
 
@@ -66,7 +65,7 @@ pub(crate) struct Files {
     names: Vec<NameChange>,
 }
 
-/// The state before an operation, and the worlds that a recovery from it may show.
+/// A crash point: the disk before an operation, and the states that recovery from it may produce.
 #[derive(Clone, Debug)]
 pub(crate) struct Point {
     pub(crate) files: Files,
@@ -75,7 +74,7 @@ pub(crate) struct Point {
     pub(crate) before: String,
 }
 
-/// One of the things that an image chooses: how many values it can take.
+/// An unsynced page, file length or directory entry, with the number of versions that a power cut could leave.
 #[derive(Clone, Copy, Debug)]
 enum Unit {
     Page { node: NodeId, page: usize, versions: usize },
@@ -92,7 +91,7 @@ impl Unit {
     }
 }
 
-/// All choices for the unsynced changes at one moment.
+/// The possible outcomes of a power cut for all currently unsynced changes.
 #[derive(Debug)]
 pub(crate) struct Choices {
     page_bytes: usize,
@@ -100,7 +99,7 @@ pub(crate) struct Choices {
 }
 
 impl Choices {
-    /// The number of values of each choice; value 0 is "not on the disk", the last one "all of it".
+    /// The number of versions of each unsynced item. Version 0 loses all its changes, and the last version keeps all.
     pub(crate) fn arities(&self) -> Vec<usize> {
         self.units.iter().map(Unit::versions).collect()
     }
@@ -111,7 +110,7 @@ impl Files {
         Self { nodes: vec![Node::Dir { now: Names::new(), durable: Names::new() }], names: Vec::new() }
     }
 
-    /// The choices, for pages of `page_bytes`.
+    /// Lists the possible outcomes of a power cut, with writes torn at multiples of `page_bytes`.
     pub(crate) fn choices(&self, page_bytes: usize) -> Choices {
         let mut units = vec![Unit::Name; self.names.len()];
         for (id, node) in self.nodes.iter().enumerate() {
@@ -281,7 +280,7 @@ impl Files {
                 NameChange::Rename(from, _, to, ..) => dirs.extend([*from, *to]),
             }
         }
-        // every pending change of the directory is applied now: the names it shows are durable
+        // The sync makes all current entries of these directories durable.
         for id in dirs {
             if let Node::Dir { now, durable } = &mut self.nodes[id] {
                 durable.clone_from(now);
@@ -290,7 +289,8 @@ impl Files {
     }
 
     fn sync_file(&mut self, id: NodeId) {
-        // not simply the current bytes: an earlier failed sync has left pages that no later sync writes again
+        // Apply the pending changes instead of copying the current bytes: pages dropped by an earlier failed sync are
+        // never written back.
         if let Node::File { durable, pending, .. } = &mut self.nodes[id]
             && !pending.is_empty()
         {
@@ -309,7 +309,7 @@ impl Files {
 }
 
 impl DataChange {
-    /// The range of bytes that it changes in a file of `len` bytes, and the file's length afterwards.
+    /// The byte range that this change affects in a file of `len` bytes, and the resulting file length.
     fn range(&self, len: usize) -> (Range<usize>, usize) {
         match self {
             Self::Write(at, bytes) => (*at..at + bytes.len(), len.max(at + bytes.len())),
@@ -358,7 +358,7 @@ struct State {
     garbled: Option<PathBuf>,
 }
 
-/// The disk. Clones are the same disk.
+/// The simulated disk. Clones share its state.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordingDisk {
     state: Arc<Mutex<State>>,
@@ -383,12 +383,12 @@ impl RecordingDisk {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// From now on, stores a point before each operation.
+    /// Starts recording a crash point before each operation.
     pub(crate) fn record(&self) {
         self.state().points = Some(Vec::new());
     }
 
-    /// The points since [`RecordingDisk::record`] or the last call, and the present.
+    /// Returns the crash points since `record` or the last call, plus one for the current state.
     pub(crate) fn take_points(&self) -> Vec<Point> {
         let mut state = self.state();
         state.point("the end".to_owned());
@@ -399,7 +399,7 @@ impl RecordingDisk {
         self.state().files.clone()
     }
 
-    /// Sets the worlds that a recovery may show from now on.
+    /// Sets the states that recovery may produce after a crash from now on.
     pub(crate) fn allow(&self, allowed: Allowed) {
         self.state().allowed = allowed;
     }
@@ -408,8 +408,8 @@ impl RecordingDisk {
         self.state().space = bytes;
     }
 
-    /// Changes bytes on the medium itself, as a failing disk does.
-    pub(crate) fn rot(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    /// Corrupts a file's durable contents, as a failing disk would.
+    pub(crate) fn corrupt_file(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state();
         let id = state.files.find(path).expect("the file to rot");
         let Node::File { now, durable, .. } = &mut state.files.nodes[id] else { panic!("a directory") };
@@ -417,7 +417,7 @@ impl RecordingDisk {
         *durable = Arc::clone(now);
     }
 
-    /// Refuses to open anything under this path from now on.
+    /// Makes opening anything under this path fail from now on.
     pub(crate) fn deny(&self, path: Option<&Path>) {
         self.state().denied = path.map(Path::to_owned);
     }
@@ -427,7 +427,7 @@ impl RecordingDisk {
         self.state().garbled = path.map(Path::to_owned);
     }
 
-    /// Every file with its bytes, for comparing.
+    /// The paths of all files.
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
         fn walk(files: &Files, id: NodeId, at: &Path, out: &mut Vec<PathBuf>) {
             let Node::Dir { now, .. } = &files.nodes[id] else { return };
@@ -634,7 +634,7 @@ impl DiskFile for RecordingFile {
         let mut state = self.disk.state();
         state.point(format!("sync {}", self.path.display()));
         if state.sync_fails() {
-            // as on Linux file systems: the pages count as clean and are visible in memory, but are not on the disk
+            // As on Linux, a failed sync leaves the pages marked clean and readable in memory, but not on disk.
             if let Node::File { pending, .. } = &mut state.files.nodes[self.node] {
                 pending.clear();
             }

@@ -1,4 +1,4 @@
-//! Replaces the crate `base2histogram` (see `[patch.crates-io]` in the workspace's `Cargo.toml`), and stores nothing.
+//! A no-op replacement for the crate `base2histogram` (see `[patch.crates-io]` in the workspace's `Cargo.toml`).
 //!
 //! openraft has fifteen histograms per group, records into a dozen of them with every batch, and cannot be configured not
 //! to. Nothing here reads them: operators use `/metrics`. With 10,000 partitions they took 380 MB of 1.2 GB. So this crate
@@ -12,7 +12,6 @@ use std::{fmt, marker::PhantomData};
 pub struct Histogram<T = ()>(PhantomData<T>);
 
 impl<T> Histogram<T> {
-    /// An empty one.
     #[must_use]
     pub const fn new() -> Self {
         Self(PhantomData)
@@ -24,7 +23,7 @@ impl<T> Histogram<T> {
     /// Does nothing.
     pub const fn record_n(&mut self, _value: u64, _times: u64) {}
 
-    /// No samples, and zero everywhere.
+    /// Returns all zeros.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
@@ -52,18 +51,17 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// A chart of histograms: an empty one.
+/// A chart that renders nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// Without histograms.
     #[must_use]
     pub const fn new() -> Self {
         Self
     }
 
-    /// The same.
+    /// Does nothing.
     #[must_use]
     pub fn add(self, _name: &str, _histogram: Histogram) -> Self {
         self

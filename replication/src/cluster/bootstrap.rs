@@ -1,14 +1,14 @@
 //! Founds a cluster, or finds an existing one through the seeds.
 //!
 //! ```text
-//!  first start   greet the other founders until a majority is there -> metadata group with a replica on each founder
-//!                one of them belongs to a cluster already -> get a number for the own replica of the metadata from its leader
-//!  each start    register with the metadata's leader -> wait until the registration is applied here -> image is complete
-//!  run           each node asks each other one ten times a second for its pulse: is it there, whom does it hear itself; and for
-//!                what it leads, if that changed
+//!  first start   contact the other initial voters until a majority is up -> create the metadata Raft group on them
+//!                if one already belongs to a cluster -> get a metadata replica ID from that cluster's controller
+//!  each start    register with the controller -> wait until the registration is applied locally -> the image is current
+//!  running       request a heartbeat from every other node ten times a second; it lists the nodes that the sender can reach
+//!                fetch the list of partitions that a node leads whenever it changes
 //! ```
-//! The founders are the nodes that `--seeds` names. Each of them begins the metadata group with the same first entry, so
-//! all of them begin the same group, in whatever order they start. The group's first leader gives the cluster its id.
+//! The initial voters are the nodes in `--seeds`. Each initializes the metadata Raft group with the same first entry, so they
+//! form the same group in whatever order they start. The first controller assigns the cluster ID.
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
@@ -18,26 +18,27 @@ use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
     ReplicationError,
-    membership::heartbeat::PULSE,
+    membership::heartbeat::HEARTBEAT_INTERVAL,
     metadata::{BrokerInfo, MetadataRecord},
-    peers::{Failure, PATIENCE, Question, RETRY, Wire, frame::Hello},
+    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire, frame::Hello},
 };
 
-/// How long a node that was here before waits for answers of the seeds. A node that is up answers within milliseconds.
-const GREETING: Duration = Duration::from_millis(300);
+/// How long a restarting node waits for the seeds to respond. A running node responds within milliseconds.
+const SEED_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// With [`Founding::All`]: how long a founder waits for a call from a cluster that it belonged to before it lost its disk.
-const FOUNDING_DELAY: Duration = Duration::from_secs(2);
+/// With `BootstrapQuorum::All`: the minimum wait before bootstrapping, so that a cluster that this node belonged to before
+/// losing its disk has time to contact it.
+const BOOTSTRAP_DELAY: Duration = Duration::from_secs(2);
 
-/// How often a node that waits for the others says so.
-const SAY_AGAIN: Duration = Duration::from_secs(5);
+/// Minimum interval between log messages while waiting for other nodes.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How many of the seeds it takes to found a cluster.
+/// How many seeds must be up to bootstrap a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Founding {
+pub(crate) enum BootstrapQuorum {
     Majority,
     All,
-    /// This node has belonged to a cluster.
+    /// Never bootstrap, because this node has belonged to a cluster before.
     Never,
 }
 
@@ -47,32 +48,38 @@ pub(crate) struct Bootstrap<'a> {
 }
 
 impl Bootstrap<'_> {
-    /// Waits until a seed belongs to a cluster, or `needed` founders are up, this node included.
-    pub(crate) async fn meet(&self, needed: Founding) -> Result<(), ReplicationError> {
-        let Hello { address, founders, .. } = self.wire.book.own();
-        let others: Vec<Arc<str>> =
-            founders.iter().filter(|founder| **founder != address).map(|it| Arc::from(it.as_str())).collect();
-        let (mut said, begun) = (None, Instant::now());
+    /// Waits until a seed belongs to a cluster, or enough initial voters are up, counting this node.
+    pub(crate) async fn meet(&self, needed: BootstrapQuorum) -> Result<(), ReplicationError> {
+        let Hello { address, initial_voters, .. } = self.wire.book.own();
+        let others: Vec<Arc<str>> = initial_voters
+            .iter()
+            .filter(|initial_voter| **initial_voter != address)
+            .map(|it| Arc::from(it.as_str()))
+            .collect();
+        let (mut last_logged, begun) = (None, Instant::now());
         loop {
-            let asked =
-                others.iter().map(|other| self.wire.ask(other, Question::Pulse, Bytes::new(), PATIENCE));
-            let answers = join_all(asked).await;
-            let mut there = 1;
+            let requested = others
+                .iter()
+                .map(|other| self.wire.ask(other, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT));
+            let responses = join_all(requested).await;
+            let mut reachable = 1;
             let mut missing = Vec::new();
-            for (other, answer) in others.iter().zip(answers) {
-                match answer {
-                    Ok(_) => there += 1,
-                    Err(Failure::Refused(reason)) => return Err(ReplicationError::Refused(reason)),
+            for (other, response) in others.iter().zip(responses) {
+                match response {
+                    Ok(_) => reachable += 1,
+                    Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
                     Err(failure) => missing.push(format!("{other}: {failure}")),
                 }
             }
             let (is_enough, awaited) = match needed {
-                Founding::Majority => (there > founders.len() / 2, "a majority of the seeds"),
-                Founding::All => (
-                    missing.is_empty() && begun.elapsed() >= FOUNDING_DELAY,
+                BootstrapQuorum::Majority => {
+                    (reachable > initial_voters.len() / 2, "a majority of the seeds")
+                }
+                BootstrapQuorum::All => (
+                    missing.is_empty() && begun.elapsed() >= BOOTSTRAP_DELAY,
                     "every seed, or one that belongs to a cluster",
                 ),
-                Founding::Never => (
+                BootstrapQuorum::Never => (
                     false,
                     "a seed that has the cluster's metadata, such as the first of 'recover --survivors'",
                 ),
@@ -81,97 +88,105 @@ impl Bootstrap<'_> {
                 return Ok(());
             }
             let missing = missing.join("; ");
-            if !missing.is_empty() || needed == Founding::Never {
-                say(&mut said, || tracing::info!("waiting for {awaited}; missing: {missing}"));
+            if !missing.is_empty() || needed == BootstrapQuorum::Never {
+                log_throttled(&mut last_logged, || {
+                    tracing::info!("waiting for {awaited}; missing: {missing}")
+                });
             }
             tokio::time::sleep(RETRY).await;
         }
     }
 
-    /// Greets the seeds: they may have other addresses than at the last start. If most of them refuse this node, it is not where it
-    /// belongs. A single one may be wrong itself.
-    pub(crate) async fn greet_seeds(&self) -> Result<(), ReplicationError> {
-        let Hello { address, founders, .. } = self.wire.book.own();
+    /// Handshakes with the seeds, whose addresses may have changed since the last start. Fails if most of them reject
+    /// this node. A single rejection is tolerated, since that seed may be the misconfigured one.
+    pub(crate) async fn contact_seeds(&self) -> Result<(), ReplicationError> {
+        let Hello { address, initial_voters, .. } = self.wire.book.own();
         let (first, mut greeted) = mpsc::unbounded_channel();
-        let seeds = founders.iter().filter(|founder| **founder != address).map(|it| Arc::from(it.as_str()));
-        // the seeds may all have left the cluster
+        let seeds = initial_voters
+            .iter()
+            .filter(|initial_voter| **initial_voter != address)
+            .map(|it| Arc::from(it.as_str()));
+        // Include the known peers, in case all seeds have left the cluster.
         let all: BTreeSet<Arc<str>> = seeds.chain(self.wire.book.others()).collect();
         for seed in all {
             let wire = Arc::clone(self.wire);
             let mut first = Some(first.clone());
             tokio::spawn(async move {
                 while !wire.is_stopped() {
-                    let answer = wire.ask(&seed, Question::Pulse, Bytes::new(), PATIENCE).await;
-                    // a node that was recovered apart is a fault for as long as it responds
-                    let is_there = match &answer {
-                        Err(Failure::Refused(_)) => wire.book.split().is_none(),
-                        answer => answer.is_ok(),
+                    let response = wire.ask(&seed, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT).await;
+                    // Keep polling a node that was force-recovered separately (split brain): the fault is reported for
+                    // as long as it responds.
+                    let has_responded = match &response {
+                        Err(Failure::Rejected(_)) => wire.book.split().is_none(),
+                        response => response.is_ok(),
                     };
                     if let Some(first) = first.take() {
-                        // nobody listens any more if the answer took long
-                        let _ = first.send(answer);
+                        // The receiver is gone if the response came late.
+                        let _ = first.send(response);
                     }
-                    if is_there {
+                    if has_responded {
                         return;
                     }
-                    tokio::time::sleep(2 * PULSE).await;
+                    tokio::time::sleep(2 * HEARTBEAT_INTERVAL).await;
                 }
             });
         }
         drop(first);
-        let (mut refusals, mut welcomes) = (0, 0);
-        let end = Instant::now() + GREETING;
-        while let Ok(Some(answer)) = tokio::time::timeout_at(end, greeted.recv()).await {
-            if let Err(Failure::Refused(reason)) = answer {
-                refusals += 1;
-                if self.wire.book.why_disowned().is_some()
-                    || 2 * refusals > founders.len()
-                    || refusals > welcomes + 1
+        let (mut rejections, mut acceptances) = (0, 0);
+        let end = Instant::now() + SEED_HANDSHAKE_TIMEOUT;
+        while let Ok(Some(response)) = tokio::time::timeout_at(end, greeted.recv()).await {
+            if let Err(Failure::Rejected(reason)) = response {
+                rejections += 1;
+                if self.wire.book.reported_loss().is_some()
+                    || 2 * rejections > initial_voters.len()
+                    || rejections > acceptances + 1
                 {
-                    return Err(ReplicationError::Refused(reason));
+                    return Err(ReplicationError::Rejected(reason));
                 }
-                tracing::warn!("a seed does not know this node: {reason}");
-            } else if answer.is_ok() {
-                welcomes += 1;
+                tracing::warn!("a seed rejected this node: {reason}");
+            } else if response.is_ok() {
+                acceptances += 1;
             }
         }
-        // of two nodes that were recovered apart, the one that runs goes on
+        // If two nodes were force-recovered separately, the running one continues and the starting one fails.
         self.wire
             .book
             .split()
-            .filter(|_| welcomes == 0)
-            .map_or(Ok(()), |it| Err(ReplicationError::Refused(it)))
+            .filter(|_| acceptances == 0)
+            .map_or(Ok(()), |it| Err(ReplicationError::Rejected(it)))
     }
 
-    /// Asks the cluster for a replica of the metadata, which this node does not have yet.
-    pub(crate) async fn enlist(&self, own: BrokerInfo) -> Result<ReplicaId, ReplicationError> {
+    /// Registers a new node with the cluster and returns its assigned metadata replica ID.
+    pub(crate) async fn register_new_node(&self, own: BrokerInfo) -> Result<ReplicaId, ReplicationError> {
         let registration = MetadataRecord::Broker(own).encode().freeze();
-        let mut said = None;
+        let mut last_logged = None;
         loop {
             let mut reasons = Vec::new();
             for address in self.wire.book.others() {
-                match self.wire.ask(&address, Question::Register, registration.clone(), PATIENCE).await {
-                    Ok(mut answer) => {
-                        let (_, replica) = (answer.try_get_i64(), answer.try_get_u64());
+                match self.wire.ask(&address, NodeRequest::Register, registration.clone(), TIMEOUT).await {
+                    Ok(mut response) => {
+                        let (_, replica) = (response.try_get_i64(), response.try_get_u64());
                         return replica
                             .map(ReplicaId)
                             .map_err(|error| ReplicationError::Storage(error.to_string()));
                     }
-                    Err(Failure::Refused(reason)) => return Err(ReplicationError::Refused(reason)),
+                    Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
                     Err(failure) => reasons.push(format!("{address}: {failure}")),
                 }
             }
             let reasons = reasons.join("; ");
-            say(&mut said, || tracing::info!("waiting until the cluster takes this node: {reasons}"));
+            log_throttled(&mut last_logged, || {
+                tracing::info!("waiting for the cluster to accept this node: {reasons}")
+            });
             tokio::time::sleep(RETRY).await;
         }
     }
 }
 
-/// Calls `tell` if it was not called for some time.
-pub(super) fn say(said: &mut Option<Instant>, tell: impl FnOnce()) {
-    if said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
-        *said = Some(Instant::now());
+/// Calls the logging closure at most once per `WAIT_LOG_INTERVAL`.
+pub(super) fn log_throttled(last_logged: &mut Option<Instant>, tell: impl FnOnce()) {
+    if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= WAIT_LOG_INTERVAL) {
+        *last_logged = Some(Instant::now());
         tell();
     }
 }

@@ -17,11 +17,11 @@ use crate::{
     context::NodeContext,
     membership::Membership,
     metadata::{MetadataRecord, controller_client::ControllerClient},
-    peers::{Failure, PATIENCE, Question, RequestHandler, unreachable},
+    peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, unreachable},
 };
 
-/// Answers the requests of clients that another node passed on. `None`: only the leader of the metadata can, and this node has
-/// done nothing.
+/// Handles client requests forwarded by another node. Returns `None`, without side effects, if the request needs the
+/// controller and this node is not the controller.
 pub type ClientHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 /// Routes each request from a peer to the component that handles it.
@@ -35,45 +35,46 @@ pub(crate) struct Dispatcher {
     pub(crate) repair: Arc<Repair>,
     pub(crate) registration: Arc<Registration>,
     pub(crate) clients: std::sync::OnceLock<ClientHandler>,
-    /// Locked while this node passes the registration of another one on to the leader of the metadata. Two nodes that take each other for
-    /// the leader end their exchange here.
+    /// Held while forwarding another node's registration to the controller. Prevents a forwarding loop between two
+    /// nodes that each believe the other is the controller.
     pub(crate) registering: tokio::sync::Mutex<()>,
 }
 
 impl Dispatcher {
-    /// Answers another node.
-    pub(crate) async fn answer(&self, question: Question, body: Bytes) -> Result<Bytes, Failure> {
+    /// Handles a request from another node.
+    pub(crate) async fn respond(&self, question: NodeRequest, body: Bytes) -> Result<Bytes, Failure> {
         match question {
-            Question::Pulse => Ok(self.membership.pulse()),
-            Question::TakeOver => {
+            NodeRequest::NodeHeartbeat => Ok(self.membership.node_heartbeat()),
+            NodeRequest::TakeOver => {
                 let replica = ReplicaId((&body[..]).try_get_u64().map_err(unreachable)?);
                 self.elections.take_over(replica).await;
                 Ok(Bytes::new())
             }
-            Question::Leaders => Ok(self.membership.leads()),
-            Question::Survey => Ok(self.membership.holdings(body)),
-            Question::LogEnds => Ok(self.unclean.log_ends(body)),
-            Question::LeadAlone => {
+            NodeRequest::Leaders => Ok(self.membership.leads()),
+            NodeRequest::Survey => Ok(self.membership.encode_replica_stats(body)),
+            NodeRequest::LogEnds => Ok(self.unclean.log_ends(body)),
+            NodeRequest::LeadAlone => {
                 self.unclean.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
             }
-            Question::Register | Question::Rejoin => {
-                // a new node may know only this one
-                if !self.context.leads_metadata()
+            NodeRequest::Register | NodeRequest::Rejoin => {
+                // Forward to the controller: a new node may know only this node's address.
+                if !self.context.is_metadata_leader()
                     && let Some(wire) = &self.context.wire
                     && let Ok(_one_at_a_time) = self.registering.try_lock()
                 {
-                    let leader = self.controller_client.address_of_leader(wire)?;
-                    let response = wire.ask(&leader, question, body, PATIENCE).await;
-                    if matches!(response, Err(Failure::Refused(_))) {
-                        // If the controller rejects this node's connections, that says nothing about the node that asks.
-                        wire.ask(&leader, Question::Pulse, Bytes::new(), PATIENCE)
+                    let leader = self.controller_client.controller_address(wire)?;
+                    let response = wire.ask(&leader, question, body, TIMEOUT).await;
+                    if matches!(response, Err(Failure::Rejected(_))) {
+                        // The controller may have rejected this node's connection rather than the registration. A
+                        // heartbeat request tells the two apart.
+                        wire.ask(&leader, NodeRequest::NodeHeartbeat, Bytes::new(), TIMEOUT)
                             .await
                             .map_err(unreachable)?;
                     }
                     return response;
                 }
-                if question == Question::Rejoin {
-                    return self.registration.let_rejoin(body).await;
+                if question == NodeRequest::Rejoin {
+                    return self.registration.handle_rejoin(body).await;
                 }
                 let MetadataRecord::Broker(broker) = MetadataRecord::decode(&body).map_err(unreachable)?
                 else {
@@ -85,31 +86,31 @@ impl Dispatcher {
                 out.put_u64(replica.0);
                 Ok(out.freeze())
             }
-            Question::ProducerIds => {
+            NodeRequest::ProducerIds => {
                 let first = self.context.store.take_producer_ids().await.map_err(unreachable)?;
                 Ok(Bytes::copy_from_slice(&first.to_be_bytes()))
             }
-            Question::ReadIndex => {
+            NodeRequest::ReadIndex => {
                 self.context.metadata.confirm_leadership().await.map_err(unreachable)?;
                 let committed = self.context.metadata.offsets().map_err(unreachable)?.high_watermark;
                 Ok(Bytes::copy_from_slice(&committed.to_be_bytes()))
             }
-            Question::Settled => {
-                self.reconfiguration.forget_moves(body).await.map_err(unreachable)?;
+            NodeRequest::Settled => {
+                self.reconfiguration.complete_reassignments(body).await.map_err(unreachable)?;
                 Ok(Bytes::new())
             }
-            Question::Renew => {
+            NodeRequest::Renew => {
                 self.repair.renew(body).await.map_err(unreachable)?;
                 Ok(Bytes::new())
             }
-            Question::MoveLeader => {
+            NodeRequest::MoveLeader => {
                 let bytes = &mut &body[..];
                 let topic = Uuid::from_u128(bytes.try_get_u128().map_err(unreachable)?);
                 let partition = bytes.try_get_i32().map_err(unreachable)?;
                 let to = bytes.try_get_i32().map_err(unreachable)?;
                 let known = self.context.metadata().topics_by_id.get(&topic).cloned();
                 let known = known.ok_or_else(|| unreachable("there is no such topic"))?;
-                // not asked for more than once in turn
+                // Forward the request at most once.
                 match self.membership.leader(&known, partition) {
                     Some(leader) if leader.node == self.context.node_id() => {
                         self.elections
@@ -119,16 +120,16 @@ impl Dispatcher {
                             .map_err(unreachable)?;
                         Ok(Bytes::new())
                     }
-                    _ => Err(unreachable("it does not lead the partition")),
+                    _ => Err(unreachable("the node is not the partition leader")),
                 }
             }
-            Question::Client => match self.clients.get() {
+            NodeRequest::Client => match self.clients.get() {
                 Some(handler) => {
-                    let answer =
-                        handler(body).await.ok_or_else(|| unreachable("it does not lead the metadata"))?;
-                    let mut out = BytesMut::with_capacity(8 + answer.len());
+                    let reply =
+                        handler(body).await.ok_or_else(|| unreachable("the node is not the controller"))?;
+                    let mut out = BytesMut::with_capacity(8 + reply.len());
                     out.put_i64(self.context.metadata().next_offset);
-                    out.put_slice(&answer);
+                    out.put_slice(&reply);
                     Ok(out.freeze())
                 }
                 None => Err(Failure::Unreachable("this node is starting".to_owned())),
@@ -136,18 +137,18 @@ impl Dispatcher {
         }
     }
 
-    /// Has requests answered that other nodes pass on because this one leads the metadata.
-    pub(crate) fn answer_clients(&self, handler: ClientHandler) {
+    /// Installs the handler for forwarded client requests.
+    pub(crate) fn set_client_handler(&self, handler: ClientHandler) {
         if self.context.wire.is_some() {
-            // set once
+            // Only the first call takes effect.
             let _ = self.clients.set(handler);
         }
     }
 }
 
 impl RequestHandler for Dispatcher {
-    fn handle(&self, question: Question, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>> {
-        self.answer(question, body).boxed()
+    fn handle(&self, question: NodeRequest, body: Bytes) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        self.respond(question, body).boxed()
     }
 
     fn is_alive(&self, node: i32) -> bool {

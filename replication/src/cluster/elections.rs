@@ -1,18 +1,18 @@
-//! Elections by signs of life, and leaders that move.
+//! Leader elections driven by node heartbeats, and leadership transfers.
 //!
 //! ```text
-//!  leader's node is gone     ┐
-//!  nobody leads              ├─> the first living replica in the order of the placement stands for election, the next one
-//!  the leader is isolated    │   a little later
-//!  the leader no longer leads┘
-//!  this node stops, or no    ──> each of its leaders hands over to a replica in sync
-//!    other node reaches it
-//!  a leader is not the first ──> hands over to the first one, as soon as that is in sync again
-//!    in the placement
+//!  the leader's node is down    ┐
+//!  there is no leader           ├─> the first live replica in assignment order starts an election,
+//!  the leader is isolated       │   the next one a little later
+//!  the leader has stepped down  ┘
+//!  this node is shutting down   ──> each local leader transfers leadership to an in-sync replica
+//!    or is unreachable
+//!  the leader is not the        ──> it transfers leadership as soon as the preferred replica is in sync
+//!    preferred replica
 //! ```
-//! openraft could elect by timers of each group, but then each group would need heartbeats of its own. Here two nodes exchange one
-//! sign of life for all their groups. A node counts as gone for a group if no majority of the group's nodes hears it: one cut
-//! link deposes nobody.
+//! openraft's per-group election timers would need per-group heartbeats. Instead, each pair of nodes shares one heartbeat for all
+//! Raft groups. A node counts as down for a group only if no majority of that group's nodes can reach it, so a single broken link
+//! deposes no leader.
 //!
 //! `candidate` runs one election, and `takeover` tracks the winner's progress. `balance` restores preferred leaders, and
 //! `unclean` recovers partitions that have lost their majority.
@@ -42,60 +42,61 @@ use crate::{
     membership::Membership,
     metadata::{MetadataImage, TopicInfo, controller::Controller},
     partition::Health,
-    peers::Question,
+    peers::NodeRequest,
 };
 
-/// How often groups without a leader are looked for.
-const LOOK: Duration = Duration::from_millis(50);
-/// How much later the next replica stands for election.
-const NEXT_IN_LINE: Duration = Duration::from_millis(150);
-/// How long a group may have no leader although all its nodes are there: an election may be under way.
-const LEADERLESS: Duration = Duration::from_millis(600);
-/// Each term without a leader doubles [`NEXT_IN_LINE`], up to this factor, and from the third on also [`LEADERLESS`]. On slow disks or
-/// overloaded nodes, replicas would otherwise split the vote, or depose each new leader before it shows itself, for ever.
-const MOST_BACKOFF: u32 = 16;
-/// The place in line of a node that no other reaches, if the others can elect a leader without it. It hears of none of their elections, and
-/// would disrupt each. It still stands in the end, because one of their replicas may be offline.
-const UNREACHABLE_PLACE: usize = 40;
-/// Most elections that a node holds at once. Thousands together would run into their timeouts, and begin again.
-const ELECTIONS_AT_ONCE: usize = 256;
-/// How long a leader may take to hand over. After that the other replica takes over by itself.
-const HAND_OVER: Duration = Duration::from_millis(500);
-/// How long a node that stops waits until others lead.
-const LEAVING: Duration = Duration::from_secs(3);
-/// How long it stays after that, so that it can name the new leaders to its clients.
-const FAREWELL: Duration = Duration::from_millis(300);
+/// How often to check for leaderless Raft groups.
+const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay between the candidacies of successive replicas.
+const ELECTION_STAGGER: Duration = Duration::from_millis(150);
+/// How long a Raft group may be leaderless while all its nodes are up, since an election may be in progress.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(600);
+/// Each term without a leader doubles `ELECTION_STAGGER`, up to this factor. From the third such term, `LEADERLESS_TIMEOUT` doubles
+/// too. Without backoff, replicas on slow disks or overloaded nodes could split the vote forever, or depose each new
+/// leader before it is announced.
+const MAX_BACKOFF: u32 = 16;
+/// The election rank of a node that no peer can reach, if the peers can elect a leader without it. It does not see
+/// their elections and would disrupt them. It still campaigns eventually, because one of their replicas may be offline.
+const UNREACHABLE_RANK: usize = 40;
+/// Maximum concurrent elections per node. Thousands at once would time out and restart.
+const MAX_CONCURRENT_ELECTIONS: usize = 256;
+/// Timeout for a leadership transfer. After it, the target is asked to start an election.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a shutdown waits for leadership transfers.
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a stopping node stays up after transferring leadership, so that it can point clients to the new leaders.
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(300);
 
 /// Why a leader was not moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotMoved {
-    /// The node leads it.
-    #[error("it leads the partition already")]
-    LeadsAlready,
-    /// The node is not there, or its replica is not in sync.
+    /// The target node is already the leader.
+    #[error("it is already the partition leader")]
+    AlreadyLeader,
+    /// The target node is down, or its replica is not in sync.
     #[error("its replica is not in sync")]
     CannotLead,
 }
 
-/// Why a group needs an election.
+/// Why a Raft group needs an election.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    /// The leader's node is gone.
+enum ElectionReason {
+    /// The leader's node is down.
     Gone,
-    /// No node leads, or the one that does cannot commit.
+    /// There is no leader, or the leader cannot commit.
     Leaderless,
 }
 
-/// A replica's wait for its turn to stand.
+/// A replica's election timer.
 #[derive(Clone, Copy)]
-struct Wait {
+struct ElectionTimer {
     since: Instant,
-    need: Need,
-    /// The replica's vote at the last look.
+    need: ElectionReason,
+    /// The replica's vote at the last check.
     vote: Option<Vote>,
-    /// How far its leader had come then.
+    /// The new leader's progress toward its first commit at the last check.
     step: takeover::Step,
-    /// How often its term has changed since the group last had a leader, or lacked a majority.
+    /// Number of term changes since the Raft group last had a leader or lacked a majority. Drives the backoff.
     terms: u32,
 }
 
@@ -119,69 +120,71 @@ impl Elections {
         })
     }
 
-    /// The replicas of a partition's group that vote, with their nodes, in the order of the placement.
+    /// A partition's voters as (node, replica), in assignment order.
     fn members(&self, image: &MetadataImage, partition: &Partition) -> Vec<(i32, ReplicaId)> {
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return Vec::new() };
         let nodes = usize::try_from(partition.index()).ok().and_then(|at| topic.partitions.get(at));
         let placed = nodes.into_iter().flatten().copied();
         let placed = placed.zip(topic.replicas_of(partition.index()).iter().copied());
-        // replicas that still get the records have no vote, and those that left have none any more
+        // Exclude learners that are still catching up, and removed replicas.
         let voters = partition.voters();
         placed.filter(|(_, replica)| voters.is_empty() || voters.contains(&replica.0)).collect()
     }
 
-    /// Whether a replica here has to look for a new leader.
-    fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<Need> {
+    /// Why a local replica needs an election, if it does.
+    fn needs_election(&self, partition: &Partition, nodes: &[i32]) -> Option<ElectionReason> {
         let own = self.context.node_id();
-        let Some((leader, epoch)) = partition.leader() else { return Some(Need::Leaderless) };
-        // a leader that has left its group may not be placed any more
-        let Some(node) = self.context.place_of(partition, leader) else { return Some(Need::Leaderless) };
+        let Some((leader, epoch)) = partition.leader() else { return Some(ElectionReason::Leaderless) };
+        // A leader that was removed from the Raft group may no longer be in the assignment.
+        let Some(node) = self.context.node_of_replica(partition, leader) else {
+            return Some(ElectionReason::Leaderless);
+        };
         if node == own {
-            // after a restart it does not lead any more, even if nobody else was elected; a replica that was just elected serves
-            // once its first entry is committed
-            return (!partition.is_elected()).then_some(Need::Leaderless);
+            // A restarted replica is no longer leader even if its stored vote says so. A newly elected one needs no
+            // election: it serves once its first entry is committed.
+            return (!partition.is_elected()).then_some(ElectionReason::Leaderless);
         }
         if self.membership.is_gone(node, nodes) {
-            return Some(Need::Gone);
+            return Some(ElectionReason::Gone);
         }
-        let leads =
-            self.membership.is_said_to_lead(node, leader, epoch) && !self.membership.is_isolated(node, nodes);
-        (!leads).then_some(Need::Leaderless)
+        let leads = self.membership.is_reported_leader(node, leader, epoch)
+            && !self.membership.is_isolated(node, nodes);
+        (!leads).then_some(ElectionReason::Leaderless)
     }
 
-    /// This node's place among the living nodes of a group; `None` if these are no majority, or if its disk is stalled.
-    fn place_in_line(&self, nodes: &[i32]) -> Option<u32> {
+    /// This node's election rank among a Raft group's live nodes; lower ranks campaign first. `None` if no majority is
+    /// alive or the local disk is stalled.
+    fn election_rank(&self, nodes: &[i32]) -> Option<u32> {
         let progress = self.context.replicas.progress();
         if progress.is_disk_stalled() {
             return None;
         }
         let image = self.context.metadata();
-        let mut living: Vec<_> =
-            nodes.iter().filter(|node| !self.membership.is_gone(**node, nodes)).collect();
-        // those that are about to stop stand last
-        living.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
-        let place = living.iter().position(|node| **node == self.context.node_id())?;
+        let mut live: Vec<_> = nodes.iter().filter(|node| !self.membership.is_gone(**node, nodes)).collect();
+        // Nodes that are about to stop campaign last.
+        live.sort_by_key(|node| image.node_state(**node) != NodeState::Serves);
+        let place = live.iter().position(|node| **node == self.context.node_id())?;
         let is_unreachable = self.membership.is_unreachable();
         let connected = || {
-            living
-                .iter()
+            live.iter()
                 .filter(|it| {
-                    self.membership.life_signs().contains(it) && !self.membership.is_isolated(***it, nodes)
+                    self.membership.live_peers().contains(it) && !self.membership.is_isolated(***it, nodes)
                 })
                 .count()
         };
         let place = if is_unreachable && 2 * connected() > nodes.len() {
-            UNREACHABLE_PLACE
+            UNREACHABLE_RANK
         } else if progress.is_on_probation() || self.context.space.admit().is_err() || is_unreachable {
-            place + living.len()
+            place + live.len()
         } else {
             place
         };
-        (2 * living.len() > nodes.len()).then_some(place as u32)
+        (2 * live.len() > nodes.len()).then_some(place as u32)
     }
 
-    /// Hands all leaders of this node over to other nodes, the metadata's too, as far as their replicas are in sync. They hand none back.
-    pub(crate) async fn leave_leadership(&self) {
+    /// Controlled shutdown: transfers leadership of all partitions and of the metadata to in-sync replicas where
+    /// possible. Peers do not transfer any back.
+    pub(crate) async fn resign_leadership(&self) {
         if self.context.wire.is_none() {
             return;
         }
@@ -195,7 +198,8 @@ impl Elections {
             .filter(|it| !it.is_alone() && it.offsets().is_ok());
         let moves = led.filter_map(|partition| {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
-            // Just after a start no heartbeat has shown yet that the others reach this node, and there is no time to wait for one.
+            // Right after startup, no heartbeat has confirmed that peers can reach this node. Fall back to any willing
+            // replica rather than wait.
             let to = self
                 .any_successors(&partition, topic)
                 .chain(self.willing_successors(&partition, topic))
@@ -207,19 +211,21 @@ impl Elections {
         if moves.is_empty() {
             return;
         }
-        self.context
-            .note("leaders move: this node stops", names(moves.iter().map(|(partition, _)| partition)));
+        self.context.note(
+            "transferring leadership: this node is shutting down",
+            names(moves.iter().map(|(partition, _)| partition)),
+        );
         let moved = join_all(moves.into_iter().map(async |(partition, to)| {
             self.hand_over(Arc::clone(&partition), to).await;
             while partition.leader().is_none() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
             }
         }));
-        let _ = tokio::time::timeout(LEAVING, moved).await;
-        tokio::time::sleep(FAREWELL).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, moved).await;
+        tokio::time::sleep(SHUTDOWN_LINGER).await;
     }
 
-    /// The replicas that may take over a partition's leadership, in the order of the placement, each with its node.
+    /// The eligible leadership transfer targets as (node, replica), in assignment order.
     pub(crate) fn successors<'a>(
         &'a self,
         partition: &Partition,
@@ -228,7 +234,8 @@ impl Elections {
         self.in_sync_voters(partition, topic).filter(|(node, _)| self.membership.accepts_leadership(*node))
     }
 
-    /// For a leader that cannot go on: its [`Elections::successors`], and after them those on probation.
+    /// `Node::successors`, followed by replicas whose nodes are on probation after a stall. For a leader that must step
+    /// down.
     pub(crate) fn any_successors<'a>(
         &'a self,
         partition: &Partition,
@@ -271,31 +278,32 @@ impl Elections {
             .map(|(_, placed)| placed)
     }
 
-    /// If this node leads the metadata: the living voter that has most of it, with its node. One that is not about to stop comes first.
+    /// If this node is the controller: the most up-to-date live metadata voter, as (node, replica). Prefers nodes that
+    /// are not about to stop.
     fn metadata_successor(&self) -> Option<(i32, ReplicaId)> {
-        let (progress, _) = self.context.metadata.progress().filter(|_| self.context.leads_metadata())?;
+        let (progress, _) = self.context.metadata.progress().filter(|_| self.context.is_metadata_leader())?;
         let (image, voters) = (self.context.metadata(), self.context.metadata.voters());
         let others = progress
             .into_iter()
             .filter(|(it, _)| *it != self.context.metadata.replica() && voters.contains(&it.0));
-        let living = others.filter_map(|(replica, index)| {
+        let live = others.filter_map(|(replica, index)| {
             let node = self
                 .context
-                .place_of(&self.context.metadata, replica)
+                .node_of_replica(&self.context.metadata, replica)
                 .filter(|node| self.membership.is_alive(*node))?;
             let serves = image.node_state(node) == NodeState::Serves;
             Some((serves, self.membership.accepts_leadership(node), index, (node, replica)))
         });
-        living.max().map(|(.., to)| to)
+        live.max().map(|(.., to)| to)
     }
 
-    /// Moves the leadership of a partition to another replica. Writes are refused until that one leads, and clients send them
-    /// again.
+    /// Transfers a partition's leadership to another replica. Writes are rejected during the transfer, and clients
+    /// retry them.
     pub(crate) async fn hand_over(&self, partition: Arc<Partition>, (node, replica): (i32, ReplicaId)) {
         let Some(core) = partition.core() else { return };
-        // changes that have begun end first, and later ones wait and go to the next leader
+        // Let running metadata changes finish. Later ones wait and are then forwarded to the new controller.
         let _no_decisions = match partition.replica() == self.context.metadata.replica() {
-            true => tokio::time::timeout(HAND_OVER, self.controller.pause_requests()).await.ok(),
+            true => tokio::time::timeout(TRANSFER_TIMEOUT, self.controller.pause_requests()).await.ok(),
             false => None,
         };
         let wire = self.context.wire.clone();
@@ -308,7 +316,7 @@ impl Elections {
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
             };
-            if tokio::time::timeout(HAND_OVER, led_here()).await.is_ok() {
+            if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_ok() {
                 return;
             }
             if let Some(wire) = wire
@@ -320,25 +328,26 @@ impl Elections {
                     "a leader transfer timed out; asking its target to start an election"
                 );
                 let replica = replica.0.to_be_bytes().to_vec().into();
-                let _ = wire.ask(&address, Question::TakeOver, replica, HAND_OVER).await;
+                let _ = wire.ask(&address, NodeRequest::TakeOver, replica, TRANSFER_TIMEOUT).await;
             }
-            if tokio::time::timeout(HAND_OVER, led_here()).await.is_err() {
-                // openraft takes no writes after it tried, until somebody is elected
+            if tokio::time::timeout(TRANSFER_TIMEOUT, led_here()).await.is_err() {
+                // After a transfer attempt, openraft rejects writes until the next election.
                 match is_unreachable {
-                    // the target may have won, and cannot say so
+                    // The target may have won but be unable to reach this node.
                     true => partition.step_down().await,
-                    false => partition.lead_anew().await,
+                    false => partition.step_down_and_campaign().await,
                 }
             }
         };
-        // to its end, even if the caller stops waiting; the node may be stopping
+        // Spawn, so that the transfer completes even if the caller is cancelled. A join error is expected during
+        // shutdown.
         let _ = runtime.spawn(moves).await;
     }
 
-    /// Has another node lead a partition, whichever leads it now.
+    /// Transfers a partition's leadership to node `to`, forwarding the request to the current leader if needed.
     ///
     /// # Errors
-    /// It leads already, or it cannot lead now.
+    /// The target is already the leader or is not eligible.
     pub(crate) async fn move_leader(
         &self,
         topic: &TopicInfo,
@@ -347,13 +356,13 @@ impl Elections {
     ) -> Result<(), NotMoved> {
         let leader = self.membership.leader(topic, partition).ok_or(NotMoved::CannotLead)?;
         if leader.node == to {
-            return Err(NotMoved::LeadsAlready);
+            return Err(NotMoved::AlreadyLeader);
         }
         if leader.node == self.context.node_id() {
             let here = self.context.replicas.partition(topic.id, partition).ok_or(NotMoved::CannotLead)?;
-            let heir =
+            let successor =
                 self.successors(&here, topic).find(|(node, _)| *node == to).ok_or(NotMoved::CannotLead)?;
-            self.hand_over(here, heir).await;
+            self.hand_over(here, successor).await;
             return Ok(());
         }
         let wire = self.context.wire.as_ref().ok_or(NotMoved::CannotLead)?;
@@ -362,27 +371,29 @@ impl Elections {
         body.put_slice(topic.id.as_bytes());
         body.put_i32(partition);
         body.put_i32(to);
-        let moved = wire.ask(&address, Question::MoveLeader, body.freeze(), LEAVING).await;
+        let moved =
+            wire.ask(&address, NodeRequest::MoveLeader, body.freeze(), SHUTDOWN_TRANSFER_TIMEOUT).await;
         moved.map(drop).map_err(|_| NotMoved::CannotLead)
     }
 
-    /// Has a replica here stand for election because its leader wants to leave.
+    /// Starts an election on a local replica at its leader's request.
     pub(crate) async fn take_over(&self, replica: ReplicaId) {
         if let Some(partition) = self.context.replicas.by_replica(replica) {
-            partition.stand().await;
+            partition.start_election().await;
         }
     }
 }
 
-/// The replicas of a node that are to stand for election.
-struct Line {
+/// The queue of local replicas that are waiting to start an election.
+struct ElectionQueue {
     waiting: Mutex<HashSet<ReplicaId>>,
     turns: Semaphore,
 }
 
-impl Line {
-    /// Has a replica stand in its turn, unless it has voted since or its leader is back. Returns it if it stood.
-    async fn stand(
+impl ElectionQueue {
+    /// Waits for an election permit, then campaigns unless the replica's vote has changed or its leader is back.
+    /// Returns the partition if it campaigned.
+    async fn start_election(
         &self,
         elections: &Elections,
         partition: Arc<Partition>,
@@ -392,8 +403,8 @@ impl Line {
         let _turn = self.turns.acquire().await;
         lock(&self.waiting).remove(&partition.replica());
         let is_needed = || {
-            // a leader whose entries are still being written here waits for this disk, and is not at fault
-            let is_due = |need| need == Need::Gone || !partition.is_flushing();
+            // While the local disk is still flushing the leader's entries, the delay is not the leader's fault.
+            let is_due = |need| need == ElectionReason::Gone || !partition.is_flushing();
             partition.vote() == vote && elections.needs_election(&partition, &nodes).is_some_and(is_due)
         };
         if !is_needed() {
@@ -401,20 +412,23 @@ impl Line {
         }
         let later_term =
             partition.pre_vote(elections.context.wire.as_deref()?).await.filter(|_| is_needed())?;
-        let has_stood = partition.campaign(later_term).await;
-        has_stood.then_some(partition)
+        let has_campaigned = partition.campaign(later_term).await;
+        has_campaigned.then_some(partition)
     }
 }
 
-/// Finds groups here that need a leader, and has their replicas stand for election, as long as the node exists.
+/// Starts elections for local Raft groups that need a leader, until the node is dropped.
 pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
-    let mut needs: HashMap<ReplicaId, Wait> = HashMap::new();
+    let mut needs: HashMap<ReplicaId, ElectionTimer> = HashMap::new();
     let mut seen = None;
-    let line = Arc::new(Line { waiting: Mutex::default(), turns: Semaphore::new(ELECTIONS_AT_ONCE) });
+    let line = Arc::new(ElectionQueue {
+        waiting: Mutex::default(),
+        turns: Semaphore::new(MAX_CONCURRENT_ELECTIONS),
+    });
     loop {
-        // a look at thousands of groups takes time from their elections
-        let ahead = lock(&line.waiting).len() / ELECTIONS_AT_ONCE;
-        tokio::time::sleep(LOOK * ahead.clamp(1, 10) as u32).await;
+        // Scan less often while many elections are queued: scanning thousands of Raft groups slows them down.
+        let ahead = lock(&line.waiting).len() / MAX_CONCURRENT_ELECTIONS;
+        tokio::time::sleep(ELECTION_CHECK_INTERVAL * ahead.clamp(1, 10) as u32).await;
         let Some(elections) = elections.upgrade() else { return };
         let now = (elections.membership.leaders_version(), elections.membership.views());
         if needs.is_empty() && seen.as_ref() == Some(&now) {
@@ -422,10 +436,10 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
         }
         seen = Some(now);
         let image = elections.context.metadata();
-        let mut stand = Vec::new();
+        let mut start_election = Vec::new();
         let before = std::mem::take(&mut needs);
         for partition in elections.context.replicas.partitions() {
-            // most groups have a leader, and finding their voters would take longer than all the rest
+            // Fast path: most Raft groups have a leader, and looking up their voters would dominate the scan.
             let topic = image.topics_by_id.get(&partition.topic_id()).filter(|topic| topic.is_settled());
             let placed =
                 topic.and_then(|topic| topic.partitions.get(usize::try_from(partition.index()).ok()?));
@@ -438,43 +452,50 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
             let nodes: Vec<i32> = members.iter().map(|(node, _)| *node).collect();
             let Some(need) = elections.needs_election(&partition, &nodes) else { continue };
             let (vote, step) = (partition.vote(), partition.takeover().step());
-            // another replica that stood, or won, gets the time to lead
+            // Restart the timer if another replica has campaigned or won, to give it time to take over.
             let is_same =
                 |last: Option<Vote>| vote == last || vote.is_some_and(|it| it.node == partition.replica().0);
             let last = before.get(&partition.replica());
             let since = last
-                .filter(|it| it.need == need && is_same(it.vote) && (need == Need::Gone || it.step == step))
+                .filter(|it| {
+                    it.need == need && is_same(it.vote) && (need == ElectionReason::Gone || it.step == step)
+                })
                 .map_or_else(Instant::now, |it| it.since);
             let term = |vote: Option<Vote>| vote.map(|it| it.term);
             let terms = last.map_or(0, |it| it.terms + u32::from(term(it.vote) != term(vote)));
-            let Some(place) = elections.place_in_line(&nodes) else {
-                needs.insert(partition.replica(), Wait { since: Instant::now(), need, vote, step, terms: 0 });
+            let Some(place) = elections.election_rank(&nodes) else {
+                needs.insert(
+                    partition.replica(),
+                    ElectionTimer { since: Instant::now(), need, vote, step, terms: 0 },
+                );
                 continue;
             };
             let place =
                 if partition.health() == Health::Damaged { place + nodes.len() as u32 } else { place };
-            let backoff = 2_u32.saturating_pow(terms).min(MOST_BACKOFF);
+            let backoff = 2_u32.saturating_pow(terms).min(MAX_BACKOFF);
             let delay = match need {
-                Need::Gone => NEXT_IN_LINE * place,
-                Need::Leaderless => NEXT_IN_LINE * place * backoff + LEADERLESS * (backoff / 4).max(1),
+                ElectionReason::Gone => ELECTION_STAGGER * place,
+                ElectionReason::Leaderless => {
+                    ELECTION_STAGGER * place * backoff + LEADERLESS_TIMEOUT * (backoff / 4).max(1)
+                }
             };
             let is_in_line = lock(&line.waiting).contains(&partition.replica());
             let stands = since.elapsed() >= delay || is_in_line;
-            stand.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
-            // after an election without a winner the next one comes later
-            let since = if stands { Instant::now() + LEADERLESS } else { since };
-            needs.insert(partition.replica(), Wait { since, need, vote, step, terms });
+            start_election.extend((stands && !is_in_line).then(|| (Arc::clone(&partition), vote, nodes)));
+            // Delay the next attempt, in case this election has no winner.
+            let since = if stands { Instant::now() + LEADERLESS_TIMEOUT } else { since };
+            needs.insert(partition.replica(), ElectionTimer { since, need, vote, step, terms });
         }
         elections.membership.set_leaderless(needs.keys().copied());
-        if stand.is_empty() {
+        if start_election.is_empty() {
             continue;
         }
-        lock(&line.waiting).extend(stand.iter().map(|(partition, ..)| partition.replica()));
+        lock(&line.waiting).extend(start_election.iter().map(|(partition, ..)| partition.replica()));
         let line = Arc::clone(&line);
         tokio::spawn(async move {
-            let standing = stand
+            let standing = start_election
                 .into_iter()
-                .map(|(partition, vote, nodes)| line.stand(&elections, partition, vote, nodes));
+                .map(|(partition, vote, nodes)| line.start_election(&elections, partition, vote, nodes));
             let stood: Vec<_> = join_all(standing).await.into_iter().flatten().collect();
             if !stood.is_empty() {
                 elections
@@ -485,7 +506,6 @@ pub(crate) async fn watch_leaders(elections: Weak<Elections>) {
     }
 }
 
-/// The names of partitions.
 fn names<'a>(partitions: impl IntoIterator<Item = &'a Arc<Partition>>) -> Vec<String> {
     partitions.into_iter().map(|partition| format!("{partition:?}")).collect()
 }

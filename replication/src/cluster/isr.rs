@@ -12,11 +12,12 @@ use tokio::time::Instant;
 use super::reconfiguration::Reconfiguration;
 use crate::{Partition, context::NodeContext, membership::Membership, metadata::TopicInfo};
 
-/// How often the leader looks at which replicas are in sync.
-const SYNC_CHECK: Duration = Duration::from_millis(500);
+/// How often a leader recomputes the ISR.
+const ISR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After so many of these looks it also compares groups without moves with the metadata.
-const COMPARED_EVERY: u64 = 20;
+/// Once per this many ISR checks, every Raft group's membership is compared with its assignment, even without a
+/// reassignment.
+const MEMBERSHIP_CHECK_PERIOD: u64 = 20;
 
 /// Tracks the followers of the partitions that this node leads.
 pub(crate) struct IsrTracker {
@@ -38,81 +39,83 @@ impl IsrTracker {
         })
     }
 
-    /// Tells the replicas of a group what is committed, if one of them may not have heard of it: the message with that comes only once,
-    /// and a follower that missed it would keep the last records from its readers until there are more. `since` then it is committed.
-    /// Returns whether one was told.
-    fn remind(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
+    /// Resends the commit index if a live follower may have missed it. It is normally sent only once, and a follower
+    /// that missed it would hide the last records from consumers until the next append. `since` is when the index was
+    /// committed. Returns whether a resend was needed.
+    fn resend_commit_index(&self, partition: &Partition, topic: &TopicInfo, since: Instant) -> bool {
         let silent = partition.silent_for(since.elapsed()).into_iter();
         let mut nodes = silent.filter_map(|replica| topic.node_of(partition.index(), replica));
         let is_needed = nodes.any(|node| self.membership.is_alive(node));
         if is_needed && let Some(core) = partition.core() {
-            // If the Raft task has ended or its queue is full, the other groups do not wait: the next check tries again.
+            // Do not block other Raft groups if this Raft task has exited or its queue is full. The next check retries.
             let _ = tokio::task::unconstrained(core.trigger().heartbeat()).now_or_never();
         }
         is_needed
     }
 }
 
-/// Tends the groups whose replicas come or go, and notes for each partition led here which replicas are in sync: those on living nodes that
-/// have everything that was committed at the last look.
+/// Drives Raft membership changes and updates the ISR of each partition that this node leads. A replica is in sync if
+/// its node is alive and it has everything that was committed at the previous check.
 pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
-    // the last committed entry of each group, and when it was first seen
+    // Each Raft group's commit index, and when that index was first seen.
     let mut committed: HashMap<ReplicaId, (u64, Instant)> = HashMap::new();
-    // groups whose living replicas had everything at their last look, with their last entry then
-    let mut calm: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
+    // Raft groups whose live replicas were all caught up at the last check, with their last log ID at that time.
+    let mut caught_up_groups: HashMap<ReplicaId, Option<LogId>> = HashMap::new();
     let mut seen = None;
     let mut led = Vec::new();
-    // the flusher's counters at the last look, if all groups were calm then: until these change, no log has
-    let mut all_calm = None;
+    // The flusher's counters at the last check, if all Raft groups were caught up then. Unchanged counters mean that no
+    // log has grown.
+    let mut idle_stats = None;
     let mut starts = None;
     for round in 0_u64.. {
-        tokio::time::sleep(SYNC_CHECK).await;
+        tokio::time::sleep(ISR_CHECK_INTERVAL).await;
         let Some(isr) = isr.upgrade() else { return };
         let image = isr.context.metadata();
         let started = isr.membership.peer_starts();
         if std::mem::replace(&mut starts, started) != started {
-            // A follower keeps its commit index only in checkpoints, so a restart may set it back. `remind` sends the index again.
+            // A follower keeps its commit index only in checkpoints, so a restart may set it back. `resend_commit_index` sends the index again.
             committed.values_mut().for_each(|(_, since)| *since = Instant::now());
             seen = None;
         }
-        let now = Some((image.next_offset, isr.membership.leaders_version(), isr.membership.life_signs()));
-        if seen != now || round.is_multiple_of(COMPARED_EVERY) {
+        let now = Some((image.next_offset, isr.membership.leaders_version(), isr.membership.live_peers()));
+        if seen != now || round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD) {
             seen = now;
-            calm.clear();
-            all_calm = None;
+            caught_up_groups.clear();
+            idle_stats = None;
             let all = isr.context.replicas.partitions();
             led = all.iter().filter(|partition| partition.offsets().is_ok()).map(Arc::downgrade).collect();
             committed.retain(|replica, _| {
                 isr.context.replicas.by_replica(*replica).is_some_and(|it| it.offsets().is_ok())
             });
         }
-        if isr.context.leads_metadata()
+        if isr.context.is_metadata_leader()
             && let Some((_, upto)) = isr.context.metadata.progress()
         {
             let expected = committed.get(&isr.context.metadata.replica()).map_or(u64::MAX, |(upto, _)| *upto);
-            isr.reconfiguration.tend_metadata(&image, expected);
+            isr.reconfiguration.reconfigure_metadata(&image, expected);
             isr.context.metadata.forget_unsent(expected);
             committed.insert(isr.context.metadata.replica(), (upto, Instant::now()));
         }
         let written = Some(isr.context.flusher.stats());
-        if std::mem::replace(&mut all_calm, written) == written {
+        if std::mem::replace(&mut idle_stats, written) == written {
             continue;
         }
         let (mut settled, mut isr_changes) = (Vec::new(), IsrChanges::default());
         for partition in led.iter().filter_map(Weak::upgrade) {
             let end = partition.log().last_log_id();
-            if calm.get(&partition.replica()) == Some(&end) {
+            if caught_up_groups.get(&partition.replica()) == Some(&end) {
                 continue;
             }
             let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { continue };
             let moves = topic.is_moving(partition.index());
             let has_one = partition.is_alone() && topic.replicas_of(partition.index()).len() == 1;
-            // a move that is taken back while it ends can leave a group that is not what the metadata says
-            let is_compared = moves || !has_one && round.is_multiple_of(COMPARED_EVERY);
+            // Also compare periodically: cancelling a reassignment just as it completes can leave a Raft membership
+            // that differs from the metadata.
+            let is_compared = moves || !has_one && round.is_multiple_of(MEMBERSHIP_CHECK_PERIOD);
             if has_one && !moves || partition.offsets().is_err() {
                 continue;
             }
-            all_calm = None;
+            idle_stats = None;
             let Some((progress, upto)) = partition.progress() else { continue };
             let last = committed.get(&partition.replica()).copied();
             let expected = last.map(|(upto, _)| upto);
@@ -125,17 +128,20 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
                         .is_some_and(|it| !isr.membership.is_alive(it))
             };
             if let Some(since) = since
-                && !isr.remind(&partition, topic, since)
+                && !isr.resend_commit_index(&partition, topic, since)
                 && !moves
                 && progress.iter().all(has_all)
             {
-                calm.insert(partition.replica(), end);
+                caught_up_groups.insert(partition.replica(), end);
             }
-            // a pause lets only a change of voters end that has begun
-            if is_compared && !(image.moves_are_paused() && partition.electorates().len() == 1) {
+            // While reassignments are paused, only finish a voter change that is already in joint consensus.
+            if is_compared && !(image.moves_are_paused() && partition.voter_sets().len() == 1) {
                 let wanted = topic.wanted(partition.index());
-                let voters =
-                    isr.reconfiguration.tend_partition(&partition, wanted, expected.unwrap_or(u64::MAX));
+                let voters = isr.reconfiguration.reconfigure_partition(
+                    &partition,
+                    wanted,
+                    expected.unwrap_or(u64::MAX),
+                );
                 settled.extend(voters.filter(|_| moves).map(|voters| (Arc::clone(&partition), voters)));
             }
             partition.forget_unsent(expected.unwrap_or(0));
@@ -146,7 +152,8 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
             };
             let in_sync = nodes.iter().zip(replicas).enumerate().filter(|(_, (it, replica))| {
                 let has = progress.iter().find(|(id, _)| id == *replica).map_or(0, |(_, index)| *index);
-                // Readers leave a joining replica out. It has its bit early, so that no node sees it out of sync when the move ends.
+                // A joining replica is filtered out when the ISR is reported. Set its bit early anyway, so that no node
+                // sees it out of sync when the reassignment completes.
                 let unknown = if topic.moves.joining.contains(replica) { u64::MAX } else { 0 };
                 **replica == partition.replica()
                     || has >= expected.unwrap_or(unknown) && isr.membership.is_alive(**it)
@@ -160,12 +167,14 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
         isr_changes.log();
         if !settled.is_empty() {
             let isr = Arc::clone(&isr);
-            tokio::spawn(async move { isr.reconfiguration.tell_settled(settled, image.next_offset).await });
+            tokio::spawn(
+                async move { isr.reconfiguration.report_reassigned(settled, image.next_offset).await },
+            );
         }
     }
 }
 
-/// The ISR changes of one check, by node and by whether it is in sync now: how many partitions, and the first of them.
+/// The ISR changes of one check, aggregated for logging: maps (node, is in sync) to (partition count, first partition).
 #[derive(Default)]
 struct IsrChanges(BTreeMap<(i32, bool), (usize, String)>);
 

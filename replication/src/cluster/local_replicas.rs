@@ -9,13 +9,13 @@ use tokio::sync::mpsc;
 
 use crate::{FetchWaiter, ReplicationError, context::NodeContext};
 
-/// When so many have gone to rest, their memory is given back to the system.
-const MANY_RESTED: usize = 100;
+/// When at least this many replicas hibernate at once, free memory is returned to the OS.
+const RELEASE_MEMORY_THRESHOLD: usize = 100;
 
-/// How soon a replica is created again that could not be.
-const CREATED_AGAIN: Duration = Duration::from_secs(10);
+/// Retry interval after a replica could not be created.
+const CREATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Applies changes of the metadata that other nodes decide, as long as the node exists.
+/// Applies committed metadata changes until the node is dropped.
 pub(crate) async fn follow(context: Weak<NodeContext>) {
     let waiter = Arc::new(FetchWaiter::default());
     let Some(metadata) = context.upgrade().map(|context| Arc::clone(&context.metadata)) else { return };
@@ -23,7 +23,7 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
     loop {
         let lacks_replicas = {
             let Some(context) = context.upgrade() else { return };
-            let _turn = context.store.turn().await;
+            let _change_lock = context.store.change_lock().await;
             let caught_up = match context.store.advance() {
                 Ok(image) => context.replicas.reconcile(&image).await.serve().await,
                 Err(error) => Err(error),
@@ -37,32 +37,32 @@ pub(crate) async fn follow(context: Weak<NodeContext>) {
                 Ok(()) => {}
                 Err(ReplicationError::Stopping) => return,
                 Err(error) => {
-                    tracing::error!(%error, "a change of the cluster's metadata could not be followed")
+                    tracing::error!(%error, "failed to apply a metadata change")
                 }
             }
             context.replicas.lacks_replicas()
         };
-        let again = if lacks_replicas { CREATED_AGAIN } else { Duration::MAX };
+        let again = if lacks_replicas { CREATE_RETRY_INTERVAL } else { Duration::MAX };
         let _ = tokio::time::timeout(again, waiter.wake.notified()).await;
     }
 }
 
-/// Lets idle followers rest, as long as the node exists.
-pub(crate) async fn rest_followers(context: Weak<NodeContext>) {
+/// Hibernates idle followers until the node is dropped.
+pub(crate) async fn hibernate_followers(context: Weak<NodeContext>) {
     let Some(interval) = context.upgrade().map(|context| context.options.tuning.hibernate_after) else {
         return;
     };
     loop {
         tokio::time::sleep(interval).await;
         let Some(replicas) = context.upgrade().map(|context| Arc::clone(&context.replicas)) else { return };
-        if replicas.rest_idle().await >= MANY_RESTED {
+        if replicas.hibernate_idle().await >= RELEASE_MEMORY_THRESHOLD {
             tokio::task::spawn_blocking(log_store::sys::return_free_memory);
         }
     }
 }
 
-/// Restarts the groups that ask for it, as long as the node exists.
-pub(crate) async fn revive_groups(
+/// Handles Raft group restart requests until the node is dropped.
+pub(crate) async fn restart_groups(
     context: Weak<NodeContext>,
     requests: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaId>>>,
 ) {
@@ -73,9 +73,9 @@ pub(crate) async fn revive_groups(
     }
 }
 
-/// Restarts a group that has stopped. Takes the turn to change the metadata, so that its topic is not deleted meanwhile.
+/// Restarts a stopped Raft group. Holds the metadata change lock, so that the topic cannot be deleted meanwhile.
 async fn revive(context: &NodeContext, replica: ReplicaId) {
-    let _turn = context.store.turn().await;
+    let _change_lock = context.store.change_lock().await;
     let partition = match replica == context.metadata.replica() {
         true => Some(Arc::clone(&context.metadata)),
         false => context.replicas.by_replica(replica),

@@ -1,17 +1,18 @@
 //! Decides which nodes have a replica of each partition, and which of them is its preferred leader.
 //!
 //! ```text
-//!  a topic has fewer than three replicas     it gets more as soon as there are nodes, unless the number was chosen
-//!  a node leaves the cluster                 its replicas go to others; then it is taken out
-//!  a node was silent for long                others get copies of its replicas; it stays in the cluster
-//!  two replicas share a rack                 one goes to a rack that has none
-//!  a node has too little or too much         replicas and preferred leaders move (`plan::balance`, `meter`)
-//!  somebody asks                             `Placement::reassign`; the assignment stays until one of its nodes leaves or is lost
+//!  a topic has fewer than three replicas   add replicas once there are nodes, unless the replication factor was deliberate
+//!  a node is being decommissioned          move its replicas to other nodes, then remove it
+//!  a node has been down for a long time    rebuild its replicas on other nodes; it stays in the cluster
+//!  two replicas share a rack               move one to an unused rack
+//!  the load is uneven                      move replicas and preferred leaders (`Plan::balance`, `Meter`)
+//!  a user requests a reassignment          `Node::reassign`; it is pinned until one of its nodes is decommissioned or lost
 //! ```
-//! The leader of the metadata writes down which replicas join and which leave (`plan`); `reconfiguration` makes it so. Only so many partitions
-//! move at a time. One setting stops the planning of moves that nobody asked for by name, another one holds all moves where they are.
+//! The controller commits which replicas join and leave (`Plan`), and partition leaders reconfigure their Raft groups to match. The
+//! number of concurrent moves is limited. `replica.moves.enable=false` stops automatic moves; `replica.moves.paused` pauses all moves.
 //!
-//! Two replicas would be worse than one: either node could stop the group. So nothing grows before there are three nodes.
+//! Two replicas are less available than one, because losing either stops the Raft group. Topics therefore gain replicas
+//! only once there are three nodes.
 
 mod meter;
 mod plan;
@@ -38,82 +39,79 @@ use crate::{
 };
 
 /// How often moves are planned.
-const LOOK: Duration = Duration::from_secs(1);
-/// The same while moves wait for room on a disk.
-const LOOK_FOR_ROOM: Duration = Duration::from_secs(10);
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+/// How often moves are replanned while they wait for disk space.
+const DISK_FULL_PLAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A move that somebody asks for.
+/// A requested partition reassignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// The topic.
     pub topic: Uuid,
-    /// The partition.
     pub partition: i32,
-    /// The nodes that are to have its replicas, the preferred leader first; `None`: those that had them before the moves that are
-    /// under way.
+    /// The target nodes, preferred leader first. `None` cancels the ongoing reassignment.
     pub to: Option<Vec<i32>>,
-    /// Whether the balancer may change it.
+    /// Whether the balancer may change the assignment later.
     pub pinning: Pinning,
 }
 
 /// What a [`Move`] means for the balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pinning {
-    /// The assignment is explicit, and stays as it is.
+    /// Pin the assignment, so that the balancer leaves it alone.
     Pin,
-    /// A tool has chosen the nodes. The assignment is explicit only if it was before.
+    /// Leave the pin state unchanged. Used when a tool chose the nodes.
     Keep,
-    /// Nothing moves, and the assignment is no longer explicit.
+    /// Unpin the assignment without moving anything.
     Release,
 }
 
 impl MetadataImage {
-    /// The rack of a node, if it names one.
+    /// A node's rack, if configured.
     pub fn rack(&self, node: i32) -> Option<&str> {
         self.brokers.get(&node)?.rack.as_deref()
     }
 
-    /// The nodes that new replicas go to, sorted.
-    pub fn takers(&self) -> Vec<i32> {
+    /// The nodes eligible for new replicas, sorted.
+    pub fn eligible_nodes(&self) -> Vec<i32> {
         let nodes = self.brokers.keys().copied();
         nodes.filter(|node| self.node_state(*node) != NodeState::Leaves).collect()
     }
 
-    /// Whether the other nodes can take over all replicas of one.
+    /// Checks that the remaining nodes can host all replicas if `node` is decommissioned.
     ///
     /// # Errors
-    /// [`MetadataError::Limit`] says why not.
+    /// `MetadataError::Limit` if too few nodes would remain.
     pub fn may_leave(&self, node: i32) -> Result<(), MetadataError> {
-        let left = self.takers().into_iter().filter(|taker| *taker != node).count();
+        let left = self.eligible_nodes().into_iter().filter(|taker| *taker != node).count();
         if left == 0 {
             return Err(MetadataError::Limit("no other node would be left".to_owned()));
         }
-        let most = |topic: &Arc<TopicInfo>| {
+        let max = |topic: &Arc<TopicInfo>| {
             let partitions = 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
             partitions.map(|partition| topic.wanted(partition).count()).max().unwrap_or(0)
         };
-        match self.topics.values().find(|topic| most(topic) > left) {
+        match self.topics.values().find(|topic| max(topic) > left) {
             Some(topic) => Err(MetadataError::Limit(format!(
                 "topic '{}' has {} replicas, and {left} nodes would be left: add a node first, or give the topic fewer replicas",
                 topic.name,
-                most(topic)
+                max(topic)
             ))),
             None => Ok(()),
         }
     }
 }
 
-/// What is left to do after moves were planned.
-enum Outlook {
-    /// Nothing, until a node comes or goes, or the metadata changes.
+/// The result of a planning pass.
+enum PlanOutcome {
+    /// Nothing to do until node liveness or the metadata changes.
     Done,
-    /// More may be possible in a moment.
+    /// More moves may be possible soon.
     Busy,
     /// Replicas would move, but the disks of these nodes are too full.
     NoRoom(BTreeSet<i32>),
 }
 
-/// The names of the partitions that are to have other replicas.
+/// The names of the partitions whose assignment `records` change.
 fn moved(image: &MetadataImage, records: &[MetadataRecord]) -> Vec<String> {
     let topics = records.iter().filter_map(|record| match record {
         MetadataRecord::Topic(topic) => Some(topic),
@@ -153,69 +151,69 @@ impl Placement {
         })
     }
 
-    /// Moves replicas to the nodes that somebody wants. Each move succeeds once it is written down; [`TopicInfo::moving`] tells
-    /// whether it is done.
+    /// Starts reassignments. Each succeeds once it is committed to the metadata; use `TopicInfo::moving` to track
+    /// completion.
     pub(crate) async fn reassign(self: &Arc<Self>, moves: Vec<Move>) -> Vec<Result<(), MetadataError>> {
         let (placement, count) = (Arc::clone(self), moves.len());
-        let moved = self.controller.see_through(async move {
-            let turn = placement.controller.turn().await?;
+        let moved = self.controller.run_to_completion(async move {
+            let change_lock = placement.controller.change_lock().await?;
             let image = placement.context.metadata();
             let mut plan = Plan::of_all(&image);
             let planned: Vec<_> = moves.into_iter().map(|it| plan.reassign(it)).collect();
             let records = plan.into_records();
             if !records.is_empty() {
                 placement.context.note("reassignment requested", moved(&image, &records));
-                placement.controller.make_so(&turn, &records).await?;
+                placement.controller.commit_and_reconcile(&change_lock, &records).await?;
             }
             Ok::<_, MetadataError>(planned)
         });
         moved.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
     }
 
-    /// Asks the nodes that are up about their disks and all their replicas.
+    /// Collects disk usage and replica statistics from the live nodes.
     async fn measure(&self, presence: &Presence, meter: &mut Meter) -> Survey {
         let image = self.context.metadata();
         let placed_on = |node| {
             let replicas = image.topics.values().flat_map(|topic| topic.placed_on(node));
             (node, replicas.map(|(_, replica)| replica).collect())
         };
-        let survey = self.membership.survey(presence.there.iter().copied().map(placed_on).collect()).await;
+        let survey = self.membership.survey(presence.alive.iter().copied().map(placed_on).collect()).await;
         meter.update(&image, &survey, Instant::now());
         survey
     }
 
-    /// Plans moves that nobody asked for by name, and takes nodes out that have nothing left.
+    /// Plans automatic moves, and removes decommissioning nodes that have no replicas left.
     async fn place_replicas(
         &self,
         presence: &Presence,
         meter: &mut Meter,
-    ) -> Result<Outlook, ReplicationError> {
+    ) -> Result<PlanOutcome, ReplicationError> {
         let all_grow = self.context.options.cluster.as_ref().is_some_and(|cluster| cluster.topics_grow);
         let plan = |image: &MetadataImage, survey: &Survey, meter: &Meter| {
             let mut plan = Plan::new(image, presence.clone(), survey);
-            let why = plan.think(|topic| all_grow || meter.is_internal(topic), meter);
-            (plan, why)
+            let reason = plan.plan_moves(|topic| all_grow || meter.is_internal(topic), meter);
+            (plan, reason)
         };
         let image = self.context.metadata();
         if image.moves_are_paused() {
-            return Ok(Outlook::Done);
+            return Ok(PlanOutcome::Done);
         }
         let has_emptied = !self.emptied(&image).is_empty();
-        // the other nodes are asked again only if something is to move
+        // Plan without statistics first, and query the other nodes only if something would move.
         if plan(&image, &Survey::default(), meter).1.is_none() && !has_emptied {
             let leaves = image.brokers.keys().any(|node| image.node_state(*node) == NodeState::Leaves);
-            return Ok(if leaves { Outlook::Busy } else { Outlook::Done });
+            return Ok(if leaves { PlanOutcome::Busy } else { PlanOutcome::Done });
         }
         let survey = self.measure(presence, meter).await;
         if !has_emptied && let (Plan { full, .. }, None) = plan(&image, &survey, meter) {
-            return Ok(if full.is_empty() { Outlook::Busy } else { Outlook::NoRoom(full) });
+            return Ok(if full.is_empty() { PlanOutcome::Busy } else { PlanOutcome::NoRoom(full) });
         }
-        let turn = self.controller.turn().await?;
+        let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
-        let ((plan, why), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
+        let ((plan, reason), emptied) = (plan(&image, &survey, meter), self.emptied(&image));
         let mut records = plan.into_records();
-        if let Some(why) = why {
-            self.context.note(&format!("replicas move: {why}"), moved(&image, &records));
+        if let Some(reason) = reason {
+            self.context.note(&format!("moving replicas: {reason}"), moved(&image, &records));
         }
         for record in &emptied {
             if let MetadataRecord::BrokerGone { gone, .. } = record {
@@ -225,12 +223,12 @@ impl Placement {
         }
         records.extend(emptied);
         if !records.is_empty() {
-            self.controller.make_so(&turn, &records).await?;
+            self.controller.commit_and_reconcile(&change_lock, &records).await?;
         }
-        Ok(Outlook::Busy)
+        Ok(PlanOutcome::Busy)
     }
 
-    /// The records that take out nodes which leave and have no replica left.
+    /// Records that remove the decommissioning nodes that have no replicas left.
     fn emptied(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let leaves = image.brokers.values().filter(|it| image.node_state(it.id) == NodeState::Leaves);
         let voters = self.context.metadata.voters();
@@ -248,12 +246,12 @@ impl Placement {
     }
 }
 
-/// Plans moves as long as the node exists.
+/// Plans replica moves until the node is dropped.
 pub(crate) async fn place(placement: Weak<Placement>) {
-    // when nothing was left to do: the metadata and the nodes that were there
+    // The metadata and node liveness at the last pass that found nothing to do.
     let mut done: Option<(Arc<MetadataImage>, Presence)> = None;
     let mut silent: BTreeMap<i32, Instant> = BTreeMap::new();
-    // the nodes whose full disks were reported, and when that was last found
+    // The nodes whose full disks last blocked moves, and when.
     let mut no_room: Option<(BTreeSet<i32>, Instant)> = None;
     let Some(mut meter) =
         placement.upgrade().map(|placement| Meter::new(placement.context.options.internal_topics))
@@ -261,25 +259,25 @@ pub(crate) async fn place(placement: Weak<Placement>) {
         return;
     };
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(PLAN_INTERVAL).await;
         let Some(placement) = placement.upgrade() else { return };
         let image = placement.context.metadata();
-        if !placement.context.leads_metadata() || image.brokers.len() < 2 {
+        if !placement.context.is_metadata_leader() || image.brokers.len() < 2 {
             silent.clear();
             placement.reconfiguration.set_lost_nodes(BTreeSet::new());
             continue;
         }
-        let there: BTreeSet<i32> =
+        let alive: BTreeSet<i32> =
             image.brokers.keys().copied().filter(|it| placement.membership.is_alive(*it)).collect();
-        silent.retain(|node, _| image.brokers.contains_key(node) && !there.contains(node));
-        image.brokers.keys().filter(|it| !there.contains(it)).for_each(|it| {
+        silent.retain(|node, _| image.brokers.contains_key(node) && !alive.contains(node));
+        image.brokers.keys().filter(|it| !alive.contains(it)).for_each(|it| {
             silent.entry(*it).or_insert_with(Instant::now);
         });
-        let is_lost = |since: &Instant| since.elapsed() >= image.longest_absence();
+        let is_lost = |since: &Instant| since.elapsed() >= image.max_absence();
         let lost: BTreeSet<i32> =
             silent.iter().filter(|(_, since)| is_lost(since)).map(|(node, _)| *node).collect();
         placement.reconfiguration.set_lost_nodes(lost.clone());
-        let now = (image, Presence { there, lost });
+        let now = (image, Presence { alive, lost });
         if now.0.plans_moves() && meter.is_due() {
             placement.measure(&now.1, &mut meter).await;
             done = None;
@@ -287,23 +285,25 @@ pub(crate) async fn place(placement: Weak<Placement>) {
         let is_done = |(image, presence): &(Arc<MetadataImage>, Presence)| {
             Arc::ptr_eq(image, &now.0) && *presence == now.1
         };
-        let looks_for_room = no_room.as_ref().is_some_and(|(_, at)| at.elapsed() >= LOOK_FOR_ROOM);
-        if done.as_ref().is_some_and(is_done) && !looks_for_room {
+        let is_disk_check_due =
+            no_room.as_ref().is_some_and(|(_, at)| at.elapsed() >= DISK_FULL_PLAN_INTERVAL);
+        if done.as_ref().is_some_and(is_done) && !is_disk_check_due {
             continue;
         }
         match placement.place_replicas(&now.1, &mut meter).await {
-            Ok(Outlook::Done) => (done, no_room) = (Some(now), None),
-            Ok(Outlook::Busy) => done = None,
-            Ok(Outlook::NoRoom(full)) => {
+            Ok(PlanOutcome::Done) => (done, no_room) = (Some(now), None),
+            Ok(PlanOutcome::Busy) => done = None,
+            Ok(PlanOutcome::NoRoom(full)) => {
                 if no_room.is_none_or(|(before, _)| before != full) {
-                    let why = "are fuller than replica.moves.disk.max.percent";
-                    placement
-                        .context
-                        .note(&format!("replicas wait: the disks of nodes {full:?} {why}"), Vec::new());
+                    let reason = "are fuller than replica.moves.disk.max.percent";
+                    placement.context.note(
+                        &format!("replica moves are blocked: the disks of nodes {full:?} {reason}"),
+                        Vec::new(),
+                    );
                 }
                 (done, no_room) = (Some(now), Some((full, Instant::now())));
             }
-            Err(error) => tracing::warn!(%error, "replicas do not move yet"),
+            Err(error) => tracing::warn!(%error, "failed to plan replica moves; will retry"),
         }
     }
 }

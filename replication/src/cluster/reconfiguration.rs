@@ -1,13 +1,13 @@
-//! Brings the members of groups in line with the metadata.
+//! Reconfigures each Raft group to match its replica assignment.
 //!
 //! ```text
-//!  metadata's leader    a topic's record names replicas that join and replicas that leave (`placement`)
-//!  their nodes          create the new ones; these wait for the leader's entries and never begin a group themselves
-//!  partition's leader   adds them as learners -> they have what is committed -> one change makes them voters and drops those that
-//!                       leave -> tells the metadata's leader, which forgets the moves; the nodes then remove their replicas
+//!  controller         commits a topic record that lists joining and leaving replicas
+//!  target nodes       create the new replicas, which wait for the leader's entries and never initialize a Raft group
+//!  partition leader   adds them as learners -> they catch up -> one membership change promotes them and removes the leaving
+//!                     replicas -> reports to the controller, which completes the reassignment -> nodes delete the old replicas
 //! ```
-//! A leader that is to leave the group hands its lead to another member first. The leader works out each step from the group's
-//! present members and the wanted ones. A new leader can therefore go on where the last one stopped, even in the middle of a change.
+//! A leader that is being removed transfers leadership first. Each step is derived from the current and the target membership, so a
+//! new leader can resume where the previous one stopped, even in the middle of a change.
 //!
 //! `safety` protects the last intact replica, and `voters` chooses the metadata quorum.
 
@@ -36,49 +36,49 @@ use crate::{
     metadata::{
         Gone, MetadataImage, MetadataRecord, controller::Controller, controller_client::ControllerClient,
     },
-    peers::{PATIENCE, Question},
+    peers::{NodeRequest, TIMEOUT},
 };
 
-/// Most groups here whose members change at the same time.
-const GROUPS_AT_ONCE: usize = 16;
+/// Maximum concurrent membership changes per node.
+const MAX_CONCURRENT_CHANGES: usize = 16;
 
-/// How long a change may take before another group's comes first. It is tried again.
-const CHANGE: Duration = Duration::from_secs(10);
+/// Timeout after which a membership change yields its slot to another Raft group. It is retried later.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a group is, as its leader knows it.
+/// A Raft group's current membership, as seen by its leader.
 #[derive(Clone, Debug)]
 struct Members {
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
-    /// An earlier leader began a change and did not end it.
+    /// The group is in joint consensus, left unfinished by an earlier leader.
     is_joint: bool,
-    /// The leader.
+    /// The leader's own replica ID.
     own: u64,
-    /// Those that have what was committed a moment ago.
+    /// Replicas that have everything that was committed at the previous check.
     up_to_date: BTreeSet<u64>,
-    /// Those on nodes that do not respond. On an idle partition they stay up to date.
+    /// Replicas on nodes that are down. On an idle partition they also remain in `up_to_date`.
     offline: BTreeSet<u64>,
-    /// Those on nodes that should not be given leadership.
+    /// Replicas on nodes that should not be given leadership.
     unfit: BTreeSet<u64>,
 }
 
-/// What a group should be.
+/// A Raft group's target membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct TargetMembers {
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
 }
 
-/// What a leader does next.
+/// The next step of a reconfiguration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
-    /// The group is as it should be.
+    /// The membership matches the target.
     Done,
-    /// New replicas still get the records.
+    /// New replicas are still catching up.
     Wait,
     Change(ChangeMembers<u64, EmptyNode>),
-    /// The leader leaves: another replica has to do the rest.
-    HandOver(u64),
+    /// The leader is being removed: transfer leadership to this replica, which finishes the change.
+    TransferLeadership(u64),
 }
 
 impl Members {
@@ -86,7 +86,7 @@ impl Members {
         self.up_to_date.contains(replica) && !self.offline.contains(replica)
     }
 
-    fn step(&self, wanted: &Wanted) -> Step {
+    fn step(&self, wanted: &TargetMembers) -> Step {
         if self.is_joint {
             return Step::Change(ChangeMembers::AddVoterIds(BTreeSet::new()));
         }
@@ -107,17 +107,18 @@ impl Members {
         }
         let is_ready = |it: &u64| self.is_ready(it);
         let mut new = wanted.voters.difference(&self.voters).copied();
-        // a joint configuration commits nothing without a majority of the wanted voters, not even its own reversal
+        // Without a majority of the target voters, a joint configuration cannot commit anything, not even its own
+        // rollback.
         if !new.clone().all(|it| is_ready(&it)) || !is_majority(&wanted.voters, is_ready) {
             return Step::Wait;
         }
         if wanted.voters.contains(&self.own) {
             return Step::Change(ChangeMembers::ReplaceAllVoters(wanted.voters.clone()));
         }
-        let heirs = wanted.voters.intersection(&self.voters).copied().filter(is_ready);
-        match heirs.min_by_key(|it| self.unfit.contains(it)) {
-            Some(heir) => Step::HandOver(heir),
-            // only a voter can lead
+        let successor_ids = wanted.voters.intersection(&self.voters).copied().filter(is_ready);
+        match successor_ids.min_by_key(|it| self.unfit.contains(it)) {
+            Some(successor) => Step::TransferLeadership(successor),
+            // Promote a new replica first, because only a voter can take over as leader.
             None => new.next().map_or(Step::Wait, |it| Step::Change(ChangeMembers::AddVoterIds([it].into()))),
         }
     }
@@ -127,35 +128,34 @@ fn is_majority(voters: &BTreeSet<u64>, counts: impl Fn(&u64) -> bool) -> bool {
     2 * voters.iter().filter(|voter| counts(voter)).count() > voters.len()
 }
 
-/// The replicas of the metadata.
+/// The state of the metadata quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quorum {
     /// The leader epoch.
     pub epoch: i32,
     /// Offset after the last committed record.
     pub high_watermark: i64,
-    /// One on each node.
+    /// One replica per node.
     pub replicas: Vec<QuorumReplica>,
 }
 
-/// A replica of the metadata.
+/// A metadata replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumReplica {
-    /// Its node.
     pub node: i32,
-    /// The node's data directory.
+    /// The ID of the node's data directory.
     pub directory: Uuid,
-    /// Whether it votes.
+    /// Whether the replica is a voter rather than a learner.
     pub votes: bool,
-    /// Offset after its last record; -1 if that is unknown.
+    /// The log end offset, or -1 if unknown.
     pub log_end: i64,
 }
 
-/// A partition whose group is as the metadata wants it, with its voters.
+/// A completed reassignment: (topic ID, partition, voters).
 pub(crate) type Settled = (Uuid, i32, BTreeSet<u64>);
 
-/// Reports groups that are as an image wants them; `as_of` is that image's next offset. It stands in an entry of no topic, which
-/// earlier programs pass over.
+/// Encodes completed reassignments. `as_of` is the next offset of the image that they were checked against. It is sent
+/// as an entry with a nil topic ID, which older versions ignore.
 pub(crate) fn report(mut settled: Vec<Settled>, as_of: i64) -> Bytes {
     settled.push((Uuid::nil(), -1, BTreeSet::from([as_of.unsigned_abs()])));
     put_settled(&settled)
@@ -183,7 +183,8 @@ fn get_settled(mut bytes: Bytes) -> std::io::Result<Vec<Settled>> {
 }
 
 impl MetadataImage {
-    /// The record of a topic without the moves of these partitions, as far as their groups are what is wanted now.
+    /// Builds a topic record that completes the reassignment of each reported partition whose voters match the current
+    /// target.
     fn settled(&self, topic: Uuid, groups: &[&Settled]) -> Option<MetadataRecord> {
         let topic = self.topics_by_id.get(&topic)?;
         let mut settled = (**topic).clone();
@@ -205,7 +206,8 @@ impl MetadataImage {
             nodes.retain(|_| stays.next() == Some(&true));
             let mut stays = stay.iter();
             replicas.retain(|_| stays.next() == Some(&true));
-            // the group is there: a replica whose node never had it must not begin another one
+            // The Raft group now exists. Mark all replicas as added, so that one created late does not initialize a
+            // second group.
             moves.added.extend(&*replicas);
             replicas.iter().for_each(|it| _ = moves.joining.remove(it));
         }
@@ -220,9 +222,9 @@ pub(crate) struct Reconfiguration {
     controller: Arc<Controller>,
     controller_client: Arc<ControllerClient>,
     elections: Arc<Elections>,
-    /// Groups whose members this node is changing.
+    /// Raft groups with a membership change in progress on this node.
     groups: Mutex<HashSet<ReplicaId>>,
-    /// When replicas here were last read through and found intact (`safety`).
+    /// When each local replica last passed a full scrub.
     verified: Mutex<HashMap<ReplicaId, Instant>>,
     /// On the controller: the nodes that have been down beyond `replica.absence.max.ms`.
     lost: Mutex<BTreeSet<i32>>,
@@ -253,13 +255,13 @@ impl Reconfiguration {
         *lock(&self.lost) = nodes;
     }
 
-    /// Takes the next step to bring the members of a group led here in line with what it should be. `committed` is the last entry
-    /// that was committed at the look before. Returns the voters if nothing is left to do.
-    fn tend(
+    /// On the leader: takes the next step toward the target membership. `committed` is the commit index at the previous
+    /// check. Returns the voters once the reconfiguration is complete.
+    fn reconfigure_group(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         committed: u64,
-        wanted: impl FnOnce(&Members) -> Wanted,
+        wanted: impl FnOnce(&Members) -> TargetMembers,
     ) -> Option<BTreeSet<u64>> {
         let replica = partition.replica();
         // a change that is under way may not be in the group's log yet
@@ -280,7 +282,7 @@ impl Reconfiguration {
             let others = || progress.iter().map(|(id, _)| *id).filter(|id| *id != replica);
             let where_not = |holds: &dyn Fn(i32) -> bool| {
                 others()
-                    .filter(|id| !self.context.place_of(partition, *id).is_some_and(holds))
+                    .filter(|id| !self.context.node_of_replica(partition, *id).is_some_and(holds))
                     .map(|id| id.0)
                     .collect()
             };
@@ -298,53 +300,56 @@ impl Reconfiguration {
         let wanted = wanted(&members);
         let step = members.step(&wanted);
         let change = match step {
-            // until then, those that leave may still be needed for an election
+            // Until the membership is committed, the removed replicas may still be needed for an election.
             Step::Done => return is_committed.then_some(members.voters),
             Step::Wait => return None,
-            Step::HandOver(to) => Err(ReplicaId(to)),
+            Step::TransferLeadership(to) => Err(ReplicaId(to)),
             Step::Change(change) => Ok(change),
         };
         {
             let mut changing = lock(&self.groups);
-            // nodes that come are needed by all other groups
-            let has_room = changing.len() < GROUPS_AT_ONCE || replica == self.context.metadata.replica();
+            // The metadata group is exempt from the limit, because all other groups depend on new nodes joining it.
+            let has_room =
+                changing.len() < MAX_CONCURRENT_CHANGES || replica == self.context.metadata.replica();
             if !has_room || !changing.insert(replica) {
                 return None;
             }
         }
         if replica == self.context.metadata.replica() {
-            // a leader that was alone sent no heartbeats, and the new voters would not wait for them
+            // Raft timers are off while there is a single voter. Enable them, or new voters would get no heartbeats and
+            // time out.
             core.runtime_config().tick(true);
         }
         let (partition, reconfiguration) = (Arc::clone(partition), Arc::clone(self));
         partition.lane().runtime().clone().spawn(async move {
-            tracing::debug!(?partition, ?change, "the group's members change");
+            tracing::debug!(?partition, ?change, "changing Raft group membership");
             match change {
-                Err(heir) => {
+                Err(successor) => {
                     let others = wanted.voters.iter().copied().filter(|it| members.voters.contains(it) && members.is_ready(it));
-                    let heirs = [heir].into_iter().chain(others.map(ReplicaId)).collect();
-                    if let Some(to) = reconfiguration.intact_heir(&partition, heirs).await {
+                    let successor_ids = [successor].into_iter().chain(others.map(ReplicaId)).collect();
+                    if let Some(to) = reconfiguration.intact_successor(&partition, successor_ids).await {
                         reconfiguration.elections.hand_over(Arc::clone(&partition), to).await;
                     }
                 }
                 Ok(ChangeMembers::ReplaceAllVoters(voters))
-                    if !reconfiguration.can_do_with(&partition, &voters).await =>
+                    if !reconfiguration.is_safe_voter_set(&partition, &voters).await =>
                 {
                     tracing::debug!(
                         ?partition,
-                        "the voters do not change yet: most of the new ones are offline, or none is known to be intact"
+                        "postponing the voter change: most new voters are offline, or none is known to be intact"
                     );
                 }
                 Ok(change) => {
-                    // voters that are replaced leave the group at once, others stay until they are removed
+                    // A partition's replaced voters are removed immediately. In all other cases, former voters remain
+                    // as learners.
                     let retain = !matches!(change, ChangeMembers::ReplaceAllVoters(_))
                         || replica == reconfiguration.context.metadata.replica();
-                    // without a majority it would never end, and its place would be missing to other groups
-                    let changed = tokio::time::timeout(CHANGE, core.change_membership(change, retain)).await;
+                    // Without a majority the change would hang and occupy a slot that other Raft groups need.
+                    let changed = tokio::time::timeout(CHANGE_TIMEOUT, core.change_membership(change, retain)).await;
                     let reason = match changed {
                         Ok(Ok(_)) => None,
                         Ok(Err(error)) => Some(error.to_string()),
-                        Err(_) => Some(format!("no majority has agreed within {} s", CHANGE.as_secs())),
+                        Err(_) => Some(format!("no majority has agreed within {} s", CHANGE_TIMEOUT.as_secs())),
                     };
                     if let Some(reason) = reason {
                         tracing::info!(?partition, "failed to change the Raft group's members; will retry: {reason}");
@@ -356,37 +361,37 @@ impl Reconfiguration {
         None
     }
 
-    /// [`Reconfiguration::tend`] for a partition whose replicas come or go.
-    pub(crate) fn tend_partition(
+    /// `Node::tend` for a partition that is being reassigned.
+    pub(crate) fn reconfigure_partition(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         wanted: impl Iterator<Item = ReplicaId>,
         committed: u64,
     ) -> Option<BTreeSet<u64>> {
         let voters = wanted.map(|it| it.0).collect();
-        self.tend(partition, committed, |_| Wanted { voters, learners: BTreeSet::new() })
+        self.reconfigure_group(partition, committed, |_| TargetMembers { voters, learners: BTreeSet::new() })
     }
 
-    /// [`Reconfiguration::tend`] for the metadata: each node has a replica, and up to five of them vote.
-    pub(crate) fn tend_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
-        self.tend(&self.context.metadata, committed, |members| {
+    /// [`Reconfiguration::reconfigure_group`] for the metadata: each node has a replica, and up to five of them vote.
+    pub(crate) fn reconfigure_metadata(self: &Arc<Self>, image: &MetadataImage, committed: u64) {
+        self.reconfigure_group(&self.context.metadata, committed, |members| {
             let gone = |replica: u64| image.gone.values().find(|gone| gone.replica.0 == replica);
             let voters = voters::choose(image, members, &lock(&self.lost));
             let others: Vec<u64> =
                 image.brokers.keys().filter_map(|node| Some(image.peer(*node)?.replica.0)).collect();
-            // a node that was taken out has to hear of it
-            let hears = |it: &&u64| {
+            // Keep a decommissioned node as a learner until it has replicated the record of its removal.
+            let reaches = |it: &&u64| {
                 let is_out = |gone: &&Gone| !image.brokers.contains_key(&gone.node);
                 gone(**it).filter(is_out).is_some_and(|gone| self.membership.is_alive(gone.node))
                     && !members.up_to_date.contains(it)
             };
-            let informed = members.learners.iter().filter(hears).copied();
+            let informed = members.learners.iter().filter(reaches).copied();
             let learners = others.iter().copied().chain(informed).filter(|it| !voters.contains(it)).collect();
-            Wanted { voters, learners }
+            TargetMembers { voters, learners }
         });
     }
 
-    /// Who votes about the metadata, and how far each replica is; `None` unless this node is the active controller.
+    /// The metadata voters and each replica's log end offset; `None` unless this node is the active controller.
     pub(crate) fn quorum(&self) -> Option<Quorum> {
         let offsets =
             self.context.metadata.offsets().ok().filter(|_| self.membership.is_active_controller())?;
@@ -395,7 +400,7 @@ impl Reconfiguration {
         let (progress, _) = self.context.metadata.progress().unwrap_or_default();
         let end_of = |replica: ReplicaId| {
             let has = progress.iter().find(|(id, _)| *id == replica).map(|(_, index)| *index)?;
-            // the first entry that it lacks begins where its log ends
+            // The replica's log end offset is the offset of the first entry that it lacks.
             let next = log.heads(has + 1..has + 2).ok()?.into_iter().next();
             Some(next.map_or(offsets.log_end, |head| match head {
                 EntryHead::Control { offset, .. } => offset,
@@ -417,26 +422,32 @@ impl Reconfiguration {
         Some(Quorum { epoch: offsets.epoch, high_watermark: offsets.high_watermark, replicas })
     }
 
-    /// Has the leader of the metadata forget moves that are done according to the image that ends at `as_of`.
-    pub(crate) async fn tell_settled(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
-        // a leader that was replaced unawares does not know its group's voters
+    /// Reports completed reassignments to the controller. `as_of` is the next offset of the image that they were
+    /// checked against.
+    pub(crate) async fn report_reassigned(&self, settled: Vec<(Arc<Partition>, BTreeSet<u64>)>, as_of: i64) {
+        // Confirm leadership first: a deposed leader may have a stale voter set.
         let confirmed = settled.into_iter().map(|(partition, voters)| async move {
             partition.confirm_leadership().await.ok()?;
             (partition.voters() == voters).then(|| (partition.topic_id(), partition.index(), voters))
         });
         let settled = report(join_all(confirmed).await.into_iter().flatten().collect(), as_of);
-        let told = match self.context.leads_metadata() {
-            true => self.forget_moves(settled).await,
-            false => self.controller_client.insist(Question::Settled, settled, PATIENCE).await.map(drop),
+        let told = match self.context.is_metadata_leader() {
+            true => self.complete_reassignments(settled).await,
+            false => self
+                .controller_client
+                .request_controller_with_retry(NodeRequest::Settled, settled, TIMEOUT)
+                .await
+                .map(drop),
         };
         if let Err(error) = told {
-            tracing::debug!(%error, "moves that are done are told again");
+            tracing::debug!(%error, "failed to report completed reassignments; will retry");
         }
     }
 
-    /// Forgets moves that are done. A report counts only if its topic has not changed since it was made: the group may have moved on
-    /// and be wanted back, and then its only voters would be removed. Leaders report again at their next look.
-    pub(crate) async fn forget_moves(&self, settled: Bytes) -> Result<(), ReplicationError> {
+    /// On the controller: marks reassignments complete. Ignores a report if its topic has changed since: the partition
+    /// may have been moved away and be on its way back, and a stale report would then remove its only voters. Leaders
+    /// report again at their next check.
+    pub(crate) async fn complete_reassignments(&self, settled: Bytes) -> Result<(), ReplicationError> {
         let mut settled =
             get_settled(settled).map_err(|error| ReplicationError::Storage(error.to_string()))?;
         let seen = self.context.metadata();
@@ -444,7 +455,7 @@ impl Reconfiguration {
         if as_of.is_some_and(|as_of| *as_of < seen.next_offset.unsigned_abs()) {
             return Ok(());
         }
-        let turn = self.controller.turn().await?;
+        let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         settled.retain(|(topic, ..)| {
             let both = seen.topics_by_id.get(topic).zip(image.topics_by_id.get(topic));
@@ -455,7 +466,7 @@ impl Reconfiguration {
         let records: Vec<_> =
             topics.iter().filter_map(|(topic, groups)| image.settled(*topic, groups)).collect();
         if !records.is_empty() {
-            self.controller.make_so(&turn, &records).await?;
+            self.controller.commit_and_reconcile(&change_lock, &records).await?;
             let name = |(topic, partition, _): &Settled| {
                 image.topics_by_id.get(topic).map(|topic| format!("{}-{partition}", topic.name))
             };
@@ -472,10 +483,10 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// From any group, the steps lead to any other one. Its leader is always a voter, and replicas vote only once they are up to
-        /// date. A change that its leader did not end is ended first.
+        /// The steps converge from any membership to any target. The leader is always a voter, replicas are promoted
+        /// only when caught up, and an unfinished joint change is completed first.
         #[test]
-        fn steps_lead_to_what_is_wanted(
+        fn steps_converge_to_the_target(
             before in btree_set(0..9_u64, 1..6),
             learners in btree_set(0..9_u64, 0..3),
             voters in btree_set(0..9_u64, 1..6),
@@ -486,7 +497,7 @@ mod tests {
             let learners = learners.difference(&before).copied().collect();
             let (up_to_date, offline, unfit) = (before.clone(), BTreeSet::new(), BTreeSet::new());
             let mut members = Members { voters: before, learners, is_joint, own, up_to_date, offline, unfit };
-            let wanted = Wanted { voters, learners: BTreeSet::new() };
+            let wanted = TargetMembers { voters, learners: BTreeSet::new() };
             let mut steps = 0;
             loop {
                 steps += 1;
@@ -495,7 +506,7 @@ mod tests {
                 match members.step(&wanted) {
                     Step::Done => break,
                     Step::Wait => members.up_to_date.extend(&members.learners),
-                    Step::HandOver(to) => members.own = to,
+                    Step::TransferLeadership(to) => members.own = to,
                     Step::Change(change) => {
                         prop_assert_eq!(members.is_joint, change == ChangeMembers::AddVoterIds(BTreeSet::new()));
                         members.is_joint = false;
@@ -522,9 +533,9 @@ mod tests {
             prop_assert!(members.learners.is_empty());
         }
 
-        /// What a leader tells arrives, and no bytes are too much.
+        /// Reports round-trip, and decoding arbitrary bytes does not panic.
         #[test]
-        fn settled_groups_survive_the_wire(
+        fn reassignment_reports_round_trip(
             settled in proptest::collection::vec((any::<u128>(), any::<i32>(), btree_set(any::<u64>(), 0..5)), 0..5),
             noise in proptest::collection::vec(any::<u8>(), 0..60),
         ) {

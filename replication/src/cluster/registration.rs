@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use log_store::{ReplicaId, data_directory::kafka_uuid};
 use uuid::Uuid;
 
-use super::{bootstrap::say, repair::Repair};
+use super::{bootstrap::log_throttled, repair::Repair};
 use crate::{
     FetchWaiter, ReplicationError,
     context::NodeContext,
@@ -20,17 +20,17 @@ use crate::{
         BrokerInfo, MetadataRecord, NO_REPLICA, PeerInfo, controller::Controller,
         controller_client::ControllerClient,
     },
-    peers::{Failure, PATIENCE, Question, RETRY, Wire, cannot_return, frame::Hello, unreachable},
+    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire, cannot_return, frame::Hello, unreachable},
 };
 
-/// Why clients could not use a new node together with another one. An address on the loopback interface is no such reason by itself:
-/// containers advertise one, each with a port of its own.
-fn misleads_clients(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
+/// Returns an error message if a new node's listeners conflict with another node's. A loopback address alone is no
+/// conflict: containers advertise loopback with distinct ports.
+fn listener_conflict(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
     let names =
         |broker: &BrokerInfo| broker.endpoints.iter().map(|(name, ..)| name.clone()).collect::<BTreeSet<_>>();
     if !other.endpoints.is_empty() && names(new).is_disjoint(&names(other)) {
         return Some(format!(
-            "node {} has the listeners {:?}, and node {} has {:?}: clients need a listener of one name on all nodes",
+            "node {} has the listeners {:?}, and node {} has {:?}: clients need a listener with the same name on all nodes",
             new.id,
             names(new),
             other.id,
@@ -40,7 +40,7 @@ fn misleads_clients(new: &BrokerInfo, other: &BrokerInfo) -> Option<String> {
     let (_, host, port) =
         new.endpoints.first().filter(|_| new.endpoints.iter().all(|it| other.endpoints.contains(it)))?;
     Some(format!(
-        "nodes {} and {} both tell clients to connect to {host}:{port}: give each an address of its own with --listen or --advertise",
+        "nodes {} and {} both advertise {host}:{port}: give each its own address with --listen or --advertise",
         other.id, new.id
     ))
 }
@@ -71,16 +71,16 @@ impl Registration {
         })
     }
 
-    /// Registers this node with the cluster and waits until its metadata is complete. Then makes the replicas match it.
+    /// Registers this node, waits for the local metadata to catch up, then reconciles the local replicas with it.
     pub(crate) async fn join(&self, wire: &Wire, own: BrokerInfo) -> Result<(), ReplicationError> {
         let registration = MetadataRecord::Broker(own).encode().freeze();
-        let mut said = None;
+        let mut last_logged = None;
         let registered = loop {
-            match self.ask_to_register(wire, &registration).await {
-                Ok(mut answer) => break answer.try_get_i64().unwrap_or(i64::MAX),
-                Err(Failure::Refused(reason)) => return Err(ReplicationError::Refused(reason)),
+            match self.request_registration(wire, &registration).await {
+                Ok(mut response) => break response.try_get_i64().unwrap_or(i64::MAX),
+                Err(Failure::Rejected(reason)) => return Err(ReplicationError::Rejected(reason)),
                 Err(failure) => {
-                    say(&mut said, || {
+                    log_throttled(&mut last_logged, || {
                         let unreachable = wire.unreachable_addresses().join(", ");
                         tracing::info!(
                             unreachable,
@@ -101,28 +101,27 @@ impl Registration {
             waiter.wake.notified().await;
         };
         if let Some(pinned) = self.context.options.cluster_id.as_ref().filter(|id| **id != image.cluster_id) {
-            return Err(ReplicationError::Refused(format!(
-                "cluster.id is {pinned}, but another seed has founded cluster {}: set cluster.id on all seeds or on none",
+            return Err(ReplicationError::Rejected(format!(
+                "cluster.id is {pinned}, but another seed has bootstrapped cluster {}: set cluster.id on all seeds or on none",
                 image.cluster_id
             )));
         }
         self.context.directory.join(&image.cluster_id)?;
         wire.book.tell(|own| own.cluster.clone_from(&image.cluster_id));
-        tracing::info!(
-            cluster = image.cluster_id,
-            nodes = image.brokers.len(),
-            "this node belongs to the cluster"
-        );
+        tracing::info!(cluster = image.cluster_id, nodes = image.brokers.len(), "joined the cluster");
         if let Err(error) = self.context.replicas.reconcile(&image).await.serve().await {
-            tracing::error!(%error, "a partition could not be opened: it is tried again at the next start");
+            tracing::error!(%error, "failed to open a partition; will retry at the next start");
         }
         Ok(())
     }
 
-    /// Asks the controller to register this node. After a change of address no controller finds the node, so it asks the others too.
-    async fn ask_to_register(&self, wire: &Wire, registration: &Bytes) -> Result<Bytes, Failure> {
-        let asked =
-            self.controller_client.ask_leader(wire, Question::Register, registration.clone(), PATIENCE).await;
+    /// Asks the controller to register this node. After an address change the controller cannot contact this node to
+    /// make itself known, so the request also goes to the other nodes.
+    async fn request_registration(&self, wire: &Wire, registration: &Bytes) -> Result<Bytes, Failure> {
+        let requested = self
+            .controller_client
+            .request_controller(wire, NodeRequest::Register, registration.clone(), TIMEOUT)
+            .await;
         let own = wire.book.own();
         // a node that has rejoined does not know its registered address
         let may_have_moved = self
@@ -130,45 +129,45 @@ impl Registration {
             .metadata()
             .peer(own.node)
             .map_or(!own.cluster.is_empty(), |known| known.address != own.address);
-        if !may_have_moved || matches!(asked, Ok(_) | Err(Failure::Refused(_))) {
-            return asked;
+        if !may_have_moved || matches!(requested, Ok(_) | Err(Failure::Rejected(_))) {
+            return requested;
         }
         let others = wire.book.others();
         let mut responses: FuturesUnordered<_> = others
             .iter()
-            .map(|at| wire.ask(at, Question::Register, registration.clone(), PATIENCE))
+            .map(|at| wire.ask(at, NodeRequest::Register, registration.clone(), TIMEOUT))
             .collect();
         while let Some(response) = responses.next().await {
             if response.is_ok() {
                 return response;
             }
         }
-        asked
+        requested
     }
 
-    /// Writes a node into the metadata. Returns the offset behind it, and the node's replica of the metadata.
+    /// Commits a node's registration. Returns the next metadata offset and the node's metadata replica ID.
     pub(crate) async fn register(&self, mut broker: BrokerInfo) -> Result<(i64, ReplicaId), Failure> {
-        let judged = self.context.metadata().peer(broker.id).cloned();
+        let checked_peer = self.context.metadata().peer(broker.id).cloned();
         self.check_claim(&broker).await?;
-        let turn = self.controller.turn().await.map_err(unreachable)?;
+        let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
         let image = self.context.metadata();
-        if image.peer(broker.id) != judged.as_ref() {
-            return Err(unreachable("the node's registration has changed meanwhile"));
+        if image.peer(broker.id) != checked_peer.as_ref() {
+            return Err(unreachable("the node's registration was changed concurrently"));
         }
         let directory = broker.peer.as_ref().map(|peer| peer.directory);
         if directory.is_some_and(|directory| image.gone.contains_key(&directory)) {
-            return Err(Failure::Refused(cannot_return(broker.id)));
+            return Err(Failure::Rejected(cannot_return(broker.id)));
         }
-        let replaced = judged.filter(|known| Some(known.directory) != directory);
+        let replaced = checked_peer.filter(|known| Some(known.directory) != directory);
         if replaced.is_some() || !image.brokers.contains_key(&broker.id) {
-            let living =
+            let live =
                 image.brokers.values().filter(|it| it.id != broker.id && self.membership.is_alive(it.id));
-            if let Some(why) = living.filter_map(|other| misleads_clients(&broker, other)).next() {
-                return Err(Failure::Refused(why));
+            if let Some(reason) = live.filter_map(|other| listener_conflict(&broker, other)).next() {
+                return Err(Failure::Rejected(reason));
             }
         }
         if let Some(replaced) = replaced {
-            return self.replace_directory(&turn, broker, &replaced).await;
+            return self.replace_directory(&change_lock, broker, &replaced).await;
         }
         let mut records = self.forget_former_addresses(&image);
         if image.cluster_id.is_empty() {
@@ -191,7 +190,7 @@ impl Registration {
         }
         let own = self.context.node_id();
         if broker.id == own && self.context.metadata.is_alone() && image.brokers.keys().all(|id| *id == own) {
-            // as long as it has no others, earlier versions of the program can read its metadata
+            // Omit the peer info on a single node, so that older versions can still read the metadata.
             broker.peer = None;
         } else if broker.id != own
             && let Some(this) = image.brokers.get(&own).filter(|this| this.peer.is_none())
@@ -199,11 +198,11 @@ impl Registration {
             records.push(MetadataRecord::Broker(BrokerInfo { peer: self.own_peer(), ..(*this).clone() }));
         }
         records.push(MetadataRecord::Broker(broker));
-        let image = self.context.store.commit(&turn, &records).await.map_err(unreachable)?;
+        let image = self.context.store.commit(&change_lock, &records).await.map_err(unreachable)?;
         Ok((image.next_offset, replica))
     }
 
-    /// How other nodes know this one.
+    /// This node's peer address, metadata replica ID and directory ID.
     fn own_peer(&self) -> Option<PeerInfo> {
         let Hello { address, replica, directory, .. } = self.context.wire.as_ref()?.book.own();
         Some(PeerInfo { address, replica, directory })

@@ -1,14 +1,14 @@
-//! Looks for damage in files that nobody reads, and replaces damaged replicas by copies of others.
+//! Scrubs segments for corruption, and rebuilds corrupt replicas from the leader.
 //!
 //! ```text
-//!  every node            reads all closed segments once a week, slowly
-//!  node with damage      transfers the leadership if it has it, and tells the controller
-//!  controller            assigns a new replica on the same node, if the partition can do without the corrupt one
-//!  that node             sets the corrupt replica aside, and gets all records from the partition's leader (`reconfiguration`)
-//!                        deletes the corrupt replica once the new one is a voter
+//!  every node      scrubs all closed segments once a week, throttled
+//!  affected node   transfers leadership if it is the leader, and reports the corrupt replica to the controller
+//!  controller      assigns a new replica on the same node, if the corrupt one can be safely replaced
+//!  affected node   moves the corrupt replica aside and replicates the whole log from the leader
+//!                  deletes the corrupt replica once the new one is a voter
 //! ```
-//! A damaged replica is not repaired in place: it could not say which of its entries are still what it promised. A partition has one
-//! replica replaced at a time.
+//! A corrupt replica is not repaired in place, because it cannot tell which of its entries still match what it acknowledged. Only
+//! one replica per partition is replaced at a time.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -32,13 +32,13 @@ use crate::{
     membership::{Membership, replica_stats::Survey},
     metadata::{MetadataImage, TopicInfo, controller::Controller, controller_client::ControllerClient},
     partition::Health,
-    peers::{PATIENCE, Question},
+    peers::{NodeRequest, TIMEOUT},
 };
 
-/// How often damaged replicas are looked for.
-pub(super) const LOOK: Duration = Duration::from_secs(5);
+/// How often to check for corrupt replicas.
+pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A damaged replica.
+/// A corrupt replica: (topic ID, partition, replica ID).
 type Damaged = (Uuid, i32, ReplicaId);
 
 fn put_damaged(damaged: &[Damaged]) -> Bytes {
@@ -67,9 +67,9 @@ pub(crate) struct Repair {
     controller: Arc<Controller>,
     controller_client: Arc<ControllerClient>,
     elections: Arc<Elections>,
-    /// Damaged replicas that were asked about, each with the epoch of its partition's leader.
-    asked_to_renew: Mutex<HashMap<ReplicaId, i32>>,
-    /// How many damaged replicas this node has had replaced.
+    /// Corrupt replicas whose replacement was requested, with the partition's leader epoch at the time.
+    repair_requests: Mutex<HashMap<ReplicaId, i32>>,
+    /// The number of corrupt replicas that this node has replaced as controller.
     repairs: AtomicU64,
 }
 
@@ -87,7 +87,7 @@ impl Repair {
             controller: Arc::clone(controller),
             controller_client: Arc::clone(controller_client),
             elections: Arc::clone(elections),
-            asked_to_renew: Default::default(),
+            repair_requests: Default::default(),
             repairs: Default::default(),
         })
     }
@@ -96,9 +96,10 @@ impl Repair {
         self.repairs.load(Ordering::Relaxed)
     }
 
-    /// Whether a replica may be replaced: another one leads the partition, and the others that are in sync confirm that they are online and
-    /// are a majority, before and after the moves that are under way. At least one of them must be intact.
-    pub(crate) fn can_do_without(
+    /// Whether a replica can be safely replaced: another replica is the leader, and the other in-sync replicas confirm
+    /// being online and form a majority both before and after any ongoing reassignment. At least one of them must be
+    /// intact.
+    pub(crate) fn can_replace_replica(
         &self,
         survey: &Survey,
         topic: &TopicInfo,
@@ -114,18 +115,19 @@ impl Repair {
         };
         let serves = topic.replica(partition, leader.node).filter(counts).is_some_and(|replica| {
             leader.node == self.context.node_id()
-                || self.membership.is_said_to_lead(leader.node, replica, leader.epoch)
+                || self.membership.is_reported_leader(leader.node, replica, leader.epoch)
         });
-        let electorates = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
+        let voter_sets = [topic.replicas_of(partition).to_vec(), topic.wanted(partition).collect()];
         serves
-            // one that leaves is gone in a moment, and a new one in its place would stay
+            // Do not replace a replica that is being removed: its replacement would stay.
             && !topic.moves.leaving.contains(&lost)
-            && electorates.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
-            && electorates[0].iter().any(|it| counts(it) && survey.is_intact(*it))
+            && voter_sets.iter().all(|all| 2 * all.iter().filter(|it| counts(it)).count() > all.len())
+            && voter_sets[0].iter().any(|it| counts(it) && survey.is_intact(*it))
     }
 
-    /// On a full disk, replaced replicas take the space that their successors need. Returns the partitions with a new replica here whose
-    /// leader, and a majority with it, are on other nodes and confirm that they are intact.
+    /// On a full disk, replaced replicas occupy the space that their replacements need. Returns the partitions whose
+    /// old local files can be deleted early, because the leader and a majority are on other nodes and confirm being
+    /// intact.
     async fn dispensable_on_full_disk(&self, image: &MetadataImage) -> HashSet<(Uuid, i32)> {
         if self.context.space.admit().is_ok() {
             return HashSet::new();
@@ -151,7 +153,7 @@ impl Repair {
         new.into_iter().filter(is_safe).map(|(topic, index)| (topic.id, index)).collect()
     }
 
-    /// Transfers the leadership of the corrupt replicas here, and returns all of them.
+    /// Transfers leadership away from corrupt local replicas. Returns all corrupt local replicas.
     async fn demote_corrupt(&self) -> Vec<Arc<Partition>> {
         let image = self.context.metadata();
         let mut damaged = self.context.replicas.partitions();
@@ -160,39 +162,42 @@ impl Repair {
             let topic = image.topics_by_id.get(&partition.topic_id())?;
             Some((Arc::clone(partition), self.elections.any_successors(partition, topic).collect()))
         });
-        self.elections.transfer_leaders(led.collect(), "the replicas here are corrupt").await;
+        self.elections.transfer_leaders(led.collect(), "the local replicas are corrupt").await;
         damaged
     }
 
-    /// Asks for new replicas in place of damaged ones.
-    async fn mend(&self) {
+    /// Asks the controller to replace corrupt local replicas.
+    async fn request_repairs(&self) {
         let (mut damaged, image) = (self.demote_corrupt().await, self.context.metadata());
         damaged.retain(|it| {
             image.topics_by_id.get(&it.topic_id()).is_some_and(|of| of.replicas_of(it.index()).len() > 2)
         });
-        let asked: Vec<Damaged> =
+        let requested: Vec<Damaged> =
             damaged.iter().map(|it| (it.topic_id(), it.index(), it.replica())).collect();
-        if asked.is_empty() {
+        if requested.is_empty() {
             return;
         }
-        let told = match self.context.leads_metadata() {
-            true => self.renew(put_damaged(&asked)).await,
-            false => {
-                self.controller_client.insist(Question::Renew, put_damaged(&asked), PATIENCE).await.map(drop)
-            }
+        let told = match self.context.is_metadata_leader() {
+            true => self.renew(put_damaged(&requested)).await,
+            false => self
+                .controller_client
+                .request_controller_with_retry(NodeRequest::Renew, put_damaged(&requested), TIMEOUT)
+                .await
+                .map(drop),
         };
         if let Err(error) = told {
-            tracing::info!(%error, "damaged replicas are not replaced yet");
+            tracing::info!(%error, "failed to request replacement of corrupt replicas; will retry");
         }
     }
 
-    /// Writes down new replicas in place of damaged ones, as far as others are in sync.
+    /// On the controller: assigns replacements for corrupt replicas whose partitions have enough other replicas in
+    /// sync.
     pub(crate) async fn renew(&self, damaged: Bytes) -> Result<(), ReplicationError> {
         let damaged = get_damaged(damaged).map_err(|error| ReplicationError::Storage(error.to_string()))?;
-        let turn = self.controller.turn().await?;
+        let change_lock = self.controller.change_lock().await?;
         let image = self.context.metadata();
         if image.moves_are_paused() {
-            // the damaged replica would go, and the new one would get no records
+            // While paused, the corrupt replica would be removed but its replacement would never catch up.
             return Ok(());
         }
         let (mut plan, mut renewed) = (Plan::of_all(&image), Vec::new());
@@ -204,13 +209,13 @@ impl Repair {
             let Some(topic) = image.topics_by_id.get(&topic) else { continue };
             let Some(node) = topic.node_of(partition, replica) else { continue };
             let Some(leader) = self.membership.leader(topic, partition) else { continue };
-            // which replicas are in sync is known some time after an election: the next request comes later than that
-            let is_known = lock(&self.asked_to_renew).insert(replica, leader.epoch) == Some(leader.epoch);
+            // The ISR is unreliable just after an election, so act only on the second request in the same leader epoch.
+            let is_known = lock(&self.repair_requests).insert(replica, leader.epoch) == Some(leader.epoch);
             if is_known
                 && !topic.is_moving(partition)
-                && self.can_do_without(&survey, topic, partition, replica)
+                && self.can_replace_replica(&survey, topic, partition, replica)
             {
-                lock(&self.asked_to_renew).remove(&replica);
+                lock(&self.repair_requests).remove(&replica);
                 tracing::warn!(topic = %topic.name, partition, node, "a damaged replica is replaced by a copy of the others");
                 plan.renew(topic, partition, replica);
                 renewed.push(format!("{}-{partition}", topic.name));
@@ -218,34 +223,34 @@ impl Repair {
         }
         let records = plan.into_records();
         if !records.is_empty() {
-            self.controller.make_so(&turn, &records).await?;
+            self.controller.commit_and_reconcile(&change_lock, &records).await?;
             self.repairs.fetch_add(renewed.len() as u64, Ordering::Relaxed);
-            self.context.note("replicas move: damaged ones are replaced", renewed);
+            self.context.note("replacing corrupt replicas", renewed);
         }
         Ok(())
     }
 }
 
-/// Has corrupt replicas replaced and crashed Raft tasks restarted, as long as the node exists.
-pub(crate) async fn mend_replicas(repair: Weak<Repair>) {
+/// Replaces corrupt replicas and restarts crashed Raft tasks until the node is dropped.
+pub(crate) async fn repair_replicas(repair: Weak<Repair>) {
     let Some(corruption) =
         repair.upgrade().map(|repair| Arc::clone(&repair.context.flusher.files().corruption))
     else {
         return;
     };
     loop {
-        let due = Instant::now() + LOOK;
-        // readers wait for another leader
+        let due = Instant::now() + REPAIR_CHECK_INTERVAL;
+        // React to corruption immediately: consumers are blocked until leadership moves.
         while tokio::time::timeout_at(due, corruption.notified()).await.is_ok() {
             let Some(repair) = repair.upgrade() else { return };
             repair.demote_corrupt().await;
         }
         let Some(repair) = repair.upgrade() else { return };
-        // a request notices a crash at once, but an idle group gets none
+        // Poll for crashed Raft tasks, since an idle partition has no requests that would detect them.
         for partition in repair.context.replicas.partitions().iter().chain([&repair.context.metadata]) {
             partition.core().inspect(|core| partition.check(core));
         }
-        repair.mend().await;
+        repair.request_repairs().await;
         let image = repair.context.metadata();
         let dispensable = repair.dispensable_on_full_disk(&image).await;
         repair.context.replicas.delete_replaced(image, dispensable).await;
@@ -263,7 +268,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_replicas_survive_the_wire(
+        fn repair_requests_round_trip(
             damaged in proptest::collection::vec((any::<u128>(), any::<i32>(), any::<u64>()), 0..5),
             noise in proptest::collection::vec(any::<u8>(), 0..60),
         ) {

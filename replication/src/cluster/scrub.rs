@@ -8,17 +8,17 @@ use std::{
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::repair::LOOK;
+use super::repair::REPAIR_CHECK_INTERVAL;
 use crate::{Partition, context::NodeContext};
 
-/// A node that runs for less is not read through yet.
-const FIRST: Duration = Duration::from_secs(3600);
+/// Maximum delay between startup and the first scrub.
+const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
 
-/// Bytes of segments that are read in a second.
-const PACE: u64 = 20 << 20;
+/// Scrub rate, in bytes per second.
+const SCRUB_RATE: u64 = 20 << 20;
 
-/// Reads closed segments that nobody may have read for long, as long as the node exists.
-pub(crate) async fn read_through(context: Weak<NodeContext>) {
+/// Periodically scrubs closed segments until the node is dropped.
+pub(crate) async fn scrub_segments(context: Weak<NodeContext>) {
     let mut begun = Instant::now();
     let mut is_first = true;
     loop {
@@ -27,9 +27,9 @@ pub(crate) async fn read_through(context: Weak<NodeContext>) {
         else {
             return;
         };
-        let wait = if is_first { every.min(FIRST) } else { every };
+        let wait = if is_first { every.min(FIRST_SCRUB_DELAY) } else { every };
         if begun.elapsed() < wait {
-            tokio::time::sleep((wait - begun.elapsed()).min(LOOK)).await;
+            tokio::time::sleep((wait - begun.elapsed()).min(REPAIR_CHECK_INTERVAL)).await;
             continue;
         }
         (begun, is_first) = (Instant::now(), false);
@@ -40,9 +40,9 @@ pub(crate) async fn read_through(context: Weak<NodeContext>) {
             let segments = partition.upgrade().map(|it| it.closed_segments()).unwrap_or_default();
             for (segment, bytes) in segments {
                 let Some(partition) = partition.upgrade() else { break };
-                partition.check_at_rest(segment);
+                partition.schedule_segment_check(segment);
                 drop(partition);
-                tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / PACE as f64)).await;
+                tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / SCRUB_RATE as f64)).await;
                 if context.strong_count() == 0 {
                     return;
                 }

@@ -1,65 +1,65 @@
-//! What moved lately, and why: for whoever asks in the morning what happened at night.
+//! Recent leader changes and replica moves, for `/events`.
 
 use std::{collections::VecDeque, sync::Mutex};
 
 use super::NodeContext;
 use crate::lock;
 
-/// How many events a node remembers.
-const KEPT: usize = 500;
-/// How many partitions an event names.
-const NAMED: usize = 20;
+/// Maximum number of events kept per node.
+const MAX_EVENTS: usize = 500;
+/// Maximum number of partitions listed in an event.
+const MAX_LISTED_PARTITIONS: usize = 20;
 
-/// Leaders or replicas moved, or a node left.
+/// A leader change, replica move or node removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Milliseconds since the epoch.
     pub at_ms: i64,
     /// What happened, and why.
     pub what: String,
-    /// How many partitions it concerns.
+    /// The number of affected partitions.
     pub count: usize,
-    /// The first of these partitions, such as `orders-3`.
+    /// The names of the first few affected partitions, such as `orders-3`.
     pub partitions: Vec<String>,
 }
 
-/// What moves on a node now.
+/// Statistics on a node's Raft groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupStats {
-    /// Partitions led here whose replicas come or go.
+    /// Partitions led by this node that are being reassigned.
     pub moving: u64,
-    /// Groups led here that are between two sets of voters.
+    /// Raft groups led by this node that are in joint consensus.
     pub joint: u64,
-    /// Followers that have ended their cores until they are needed.
+    /// Hibernating followers, whose Raft tasks are stopped until needed.
     pub resting: u64,
-    /// Damaged replicas that this node has had replaced since its start, as the leader of the metadata.
+    /// Corrupt replicas that this node has replaced as controller since startup.
     pub repaired: u64,
     /// Unclean elections that this node has held since its start, as the controller.
     pub unclean_elections: u64,
 }
 
-/// The last events of a node.
+/// A node's most recent events.
 #[derive(Debug, Default)]
 pub(crate) struct Events(Mutex<VecDeque<Event>>);
 
 impl NodeContext {
-    /// Logs what happens to partitions, and remembers it.
+    /// Logs an event and adds it to the history.
     pub(crate) fn note(&self, what: &str, partitions: Vec<String>) {
         let count = partitions.len();
         match count {
             0 => tracing::info!("{what}"),
             _ => tracing::info!(partitions = count, first = partitions[0], "{what}"),
         }
-        let partitions = partitions.into_iter().take(NAMED).collect();
+        let partitions = partitions.into_iter().take(MAX_LISTED_PARTITIONS).collect();
         let event = Event { at_ms: (self.options.now)(), what: what.to_owned(), count, partitions };
         let mut events = lock(&self.events.0);
-        if events.len() == KEPT {
+        if events.len() == MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(event);
     }
 
-    /// The last moves of leaders and replicas that this node decided or made, oldest first.
+    /// Recent leader changes and replica moves initiated or performed by this node, oldest first.
     pub(crate) fn events(&self) -> Vec<Event> {
         lock(&self.events.0).iter().cloned().collect()
     }

@@ -1,4 +1,4 @@
-//! The one assessment of the cluster's health. `cluster health`, `/healthz`, the metrics and the console all show it.
+//! The cluster health assessment shared by `cluster health`, `/healthz`, the metrics and the console.
 
 use std::{fmt, sync::Arc};
 
@@ -10,22 +10,23 @@ use crate::{
     partition::{Health, replicas::log_config},
 };
 
-/// What can be wrong on a node that responds.
+/// A fault on a live node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeFault {
-    /// It rejects produce.
+    /// The node rejects produce requests.
     FullDisk,
-    /// No write completes.
+    /// Disk writes are not completing.
     StalledDisk,
     /// Replicas are corrupt, or have stopped after an error.
     OfflineReplicas,
-    /// Files that were set aside wait for an operator.
+    /// Files in `unclaimed/` need an operator's attention.
     UnclaimedFiles,
-    /// It is the controller, and another node does not get its records.
+    /// The node is the controller, and a metadata follower is lagging.
     MetadataLags,
-    /// It cannot reach most of the cluster, or cannot be reached.
+    /// The node cannot reach most of the cluster, or is itself unreachable.
     CutOff,
-    /// It reaches a node with the same cluster ID that `alluvium recover` made a separate cluster.
+    /// Split brain: the node reaches a peer with the same cluster ID that `alluvium recover` turned into a separate
+    /// cluster.
     RecoveredApart,
 }
 
@@ -53,26 +54,25 @@ pub struct Assessment {
     pub down_nodes: Vec<i32>,
     /// The active controller.
     pub controller: Option<i32>,
-    /// The nodes of the metadata's voters that are down; `None` for a voter that is not registered.
+    /// Node IDs of the metadata voters that are down; `None` for an unregistered voter.
     pub down_voters: Vec<Option<i32>>,
-    /// Partitions without a leader that responds and has a majority in sync.
+    /// Partitions that lack a live leader with an in-sync majority.
     pub offline: Vec<PartitionName>,
-    /// The other partitions with a replica that is not in sync.
+    /// Online partitions with an out-of-sync replica.
     pub under_replicated: Vec<PartitionName>,
-    /// Of the nodes that respond.
+    /// Faults reported by live nodes.
     pub faults: Vec<(i32, NodeFault)>,
 }
 
 impl Assessment {
-    /// Whether nothing is wrong.
     pub fn is_healthy(&self) -> bool {
         self.controller.is_some() && *self == Self { controller: self.controller, ..Self::default() }
     }
 }
 
 impl TopicInfo {
-    /// With fewer replicas in sync than this, a partition is under-replicated. After a recovery it grows back once the cluster has three
-    /// `nodes`; with fewer, it only needs enough to accept `acks=all`.
+    /// The ISR size below which a partition is under-replicated. After `alluvium recover`, the former replication
+    /// factor applies again once there are three `nodes`; with fewer, only enough replicas for `acks=all` are required.
     pub fn full_replication(
         &self,
         partition: i32,
@@ -89,7 +89,7 @@ impl TopicInfo {
 }
 
 impl Membership {
-    /// Assesses the cluster. It looks at every partition, and lists a directory.
+    /// Assesses cluster health. Scans every partition and lists a directory.
     pub(crate) fn assess(&self) -> Assessment {
         let (image, own) = (self.context.metadata(), self.context.node_id());
         let mut found = Assessment { controller: self.active_controller(), ..Assessment::default() };
@@ -104,7 +104,8 @@ impl Membership {
             .voters()
             .into_iter()
             .filter(|voter| *voter != self.context.metadata.replica().0);
-        let nodes = others.map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(voter)));
+        let nodes =
+            others.map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(voter)));
         found.down_voters =
             nodes.filter(|node| node.is_none_or(|it| found.down_nodes.contains(&it))).collect();
         for topic in image.topics.values() {
@@ -130,7 +131,7 @@ impl Membership {
         let is_stalled = self.disk_stall().is_some();
         let reports = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
         let faults = [
-            // a stalled disk might never respond
+            // Do not query a stalled disk: the call could hang.
             (NodeFault::FullDisk, !is_stalled && !self.context.disk_space().is_ok_and(|space| !space.full)),
             (NodeFault::StalledDisk, is_stalled),
             (NodeFault::OfflineReplicas, self.has_offline_replicas()),
@@ -152,6 +153,6 @@ impl Membership {
             .partitions()
             .iter()
             .chain([&self.context.metadata])
-            .any(|it| it.health() != Health::Well)
+            .any(|it| it.health() != Health::Healthy)
     }
 }

@@ -1,4 +1,4 @@
-//! What a node hears of the others: whether they are there, whom they hear themselves, and what they lead.
+//! Node heartbeats: which nodes are alive, which nodes each can reach, and which partitions each leads.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,22 +15,22 @@ use super::{ClusterView, Membership, routing::Router};
 use crate::{
     NodeFault, Partition,
     metadata::TopicInfo,
-    partition::replicas::CHANGES_APART,
-    peers::{Failure, PATIENCE, Question, unreachable},
+    partition::replicas::CHANGES_PER_START_MS,
+    peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     storage::background::Job,
     supervise,
 };
 
-/// How often a node asks another one for its pulse.
-pub(crate) const PULSE: Duration = Duration::from_millis(100);
-/// A node that was silent for so long counts as gone.
-pub(crate) const GONE: Duration = Duration::from_millis(700);
-// A heartbeat has these flags among the IDs of the nodes that its sender hears, where older versions ignore them.
-/// The node wants no leadership: its disk is full, it stops, or it is on probation (`progress`).
-const TAKES_NO_RECORDS: i32 = -1;
+/// How often a node requests a heartbeat from each other node.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// A node counts as down after this long without a heartbeat.
+pub(crate) const LIVENESS_TIMEOUT: Duration = Duration::from_millis(700);
+// Heartbeat flags are encoded as negative IDs in the list of reachable nodes, where older versions ignore them.
+/// The node declines leadership: its disk is full, it is shutting down, or it is on probation after a stall.
+const DECLINES_LEADERSHIP: i32 = -1;
 const DISK_IS_FULL: i32 = -2;
 const DISK_IS_SLOW: i32 = -3;
-/// Probation is its only reason to want no leadership.
+/// The node declines leadership only because it is on probation after a stall.
 const ONLY_ON_PROBATION: i32 = -4;
 /// The flags of the faults that fail the cluster's health check.
 const FAULTS: [(NodeFault, i32); 7] = [
@@ -46,60 +46,61 @@ const FAULTS: [(NodeFault, i32); 7] = [
 /// A partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Its node.
     pub node: i32,
     /// The leader epoch.
     pub epoch: i32,
-    /// The nodes whose replicas are in sync with it, itself among them.
+    /// The node IDs of the ISR, including the leader.
     pub in_sync: Vec<i32>,
 }
 
-/// What another node said last.
-pub(super) struct Heard {
-    /// When it last answered; `None` if it does not run.
+/// The state that another node last reported.
+pub(super) struct PeerStatus {
+    /// Time of the last heartbeat; `None` if the node's process is not running.
     at: Option<Instant>,
-    /// When it last answered before it refused connections.
+    /// Time of the last heartbeat before the node began refusing connections.
     ended: Option<Instant>,
     address: Arc<str>,
-    /// The nodes that it hears.
-    hears: Vec<i32>,
-    /// How far its clock is ahead of this node's.
+    /// The IDs of the nodes that the peer can reach, followed by its heartbeat flags.
+    reaches: Vec<i32>,
+    /// How far the peer's clock is ahead of the local clock.
     ahead_ms: i64,
-    /// Its count of changes when it said what it leads.
+    /// The peer's leadership change counter when `leads` was fetched.
     version: u64,
     leads: Leads,
 }
 
-/// The epoch of each replica that leads on a node, and which replicas are in sync with it.
+/// The leader epoch and ISR bitmask of each leader replica on a node.
 type Leads = HashMap<ReplicaId, (i32, u32)>;
 
-impl Heard {
+impl PeerStatus {
     pub(crate) fn is_alive(&self) -> bool {
-        self.at.is_some_and(|at| at.elapsed() < GONE)
+        self.at.is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
     }
 }
 
 impl ClusterView {
-    /// Readers exclude each other, so that code that locks twice hangs in every test, not only when a writer comes between.
-    fn heard(&self) -> std::sync::MutexGuard<'_, HashMap<i32, Heard>> {
+    /// Uses a mutex rather than an `RwLock`, so that recursive locking deadlocks in every test, not only when a writer
+    /// intervenes.
+    fn heard(&self) -> std::sync::MutexGuard<'_, HashMap<i32, PeerStatus>> {
         crate::lock(&self.heard)
     }
 
     pub(crate) fn is_alive(&self, node: i32) -> bool {
-        self.heard().get(&node).is_some_and(Heard::is_alive)
+        self.heard().get(&node).is_some_and(PeerStatus::is_alive)
     }
 
-    /// Whether a node was heard at any time since the start.
-    pub(super) fn has_heard(&self, node: i32) -> bool {
+    /// Whether a heartbeat has been received from the node since startup.
+    pub(super) fn has_seen_node(&self, node: i32) -> bool {
         self.heard().contains_key(&node)
     }
 
-    /// The addresses of the nodes that this one reaches directly, and that hear the node at `address`.
+    /// The addresses of directly reachable nodes that can reach the node at `address`.
     pub(super) fn relays_to(&self, address: &str) -> Vec<Arc<str>> {
         let Some(target) = self.wire.book.node_at(address) else { return Vec::new() };
         let heard = self.heard();
-        let relays =
-            heard.iter().filter(|(node, it)| **node != target && it.is_alive() && it.hears.contains(&target));
+        let relays = heard
+            .iter()
+            .filter(|(node, it)| **node != target && it.is_alive() && it.reaches.contains(&target));
         let mut relays: Vec<_> = relays.map(|(_, it)| Arc::clone(&it.address)).collect();
         drop(heard);
         relays.retain(|relay| self.wire.relay_of(relay).is_none());
@@ -108,8 +109,8 @@ impl ClusterView {
 }
 
 impl Membership {
-    /// What others hear of this node. An empty heartbeat, as from a node that is starting, counts as none.
-    pub(crate) fn pulse(&self) -> Bytes {
+    /// Encodes this node's heartbeat. Receivers ignore an empty heartbeat, which a starting node also sends.
+    pub(crate) fn node_heartbeat(&self) -> Bytes {
         if self.has_withdrawn() {
             return Bytes::new();
         }
@@ -120,21 +121,22 @@ impl Membership {
         let (is_full, progress) = (self.context.space.admit().is_err(), self.context.replicas.progress());
         let (cannot_lead, is_on_probation) = (is_full || self.is_leaving(), progress.is_on_probation());
         let flags = [
-            (cannot_lead || is_on_probation).then_some(TAKES_NO_RECORDS),
+            (cannot_lead || is_on_probation).then_some(DECLINES_LEADERSHIP),
             (is_on_probation && !cannot_lead).then_some(ONLY_ON_PROBATION),
             is_full.then_some(DISK_IS_FULL),
             progress.is_disk_slow().then_some(DISK_IS_SLOW),
         ];
         let has = |fault| self.cluster.as_ref().is_some_and(|it| it.liveness.has_fault(fault));
         let flags = flags.into_iter().chain(FAULTS.map(|(fault, flag)| has(fault).then_some(flag)));
-        self.life_signs().into_iter().chain(flags.flatten()).for_each(|node| out.put_i32(node));
+        self.live_peers().into_iter().chain(flags.flatten()).for_each(|node| out.put_i32(node));
         out.freeze()
     }
 
-    /// What this node leads: its count of changes, then replica, epoch and replicas in sync of each partition.
+    /// Encodes this node's leadership change counter, then the replica ID, leader epoch and ISR of each partition that
+    /// it leads.
     pub(crate) fn leads(&self) -> Bytes {
         let mut out = BytesMut::new();
-        // The count is read before the partitions: if one changes in between, the node sends the list again.
+        // Read the counter first, so that a concurrent leadership change makes the peer fetch the list again.
         out.put_u64(self.context.replicas.changes().load(Ordering::Relaxed));
         for partition in
             self.context.replicas.partitions().into_iter().chain([Arc::clone(&self.context.metadata)])
@@ -150,69 +152,77 @@ impl Membership {
         out.freeze()
     }
 
-    /// Asks a node for its pulse, and for what it leads if that has changed.
-    async fn take_pulse(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
-        let asked = Instant::now();
-        let answer = cluster
+    /// Requests a node's heartbeat, and its list of led partitions if that has changed.
+    async fn poll_heartbeat(&self, cluster: &ClusterView, address: &Arc<str>) -> Result<(), Failure> {
+        let requested = Instant::now();
+        let response = cluster
             .wire
-            .ask(address, Question::Pulse, cluster.wire.promise(&self.context.replicas), GONE)
+            .ask(
+                address,
+                NodeRequest::NodeHeartbeat,
+                cluster.wire.durable_position(&self.context.replicas),
+                LIVENESS_TIMEOUT,
+            )
             .await;
-        if answer == Err(Failure::Down) {
+        if response == Err(Failure::Down) {
             let mut heard = cluster.heard();
             heard
                 .values_mut()
                 .filter(|heard| heard.address == *address)
                 .for_each(|heard| heard.ended = heard.at.take().or(heard.ended));
         }
-        let mut pulse = answer?;
-        if asked.elapsed() > GONE {
-            // this process stood still, and the answer is from before that
+        let mut node_heartbeat = response?;
+        if requested.elapsed() > LIVENESS_TIMEOUT {
+            // This process was paused, so the response is stale.
             return Ok(());
         }
-        // a node that starts has no pulse yet
-        let (Ok(node), Ok(version)) = (pulse.try_get_i32(), pulse.try_get_u64()) else { return Ok(()) };
-        let ahead_ms = pulse.try_get_i64().unwrap_or(0) - (self.context.options.now)();
+        // A starting node sends an empty heartbeat.
+        let (Ok(node), Ok(version)) = (node_heartbeat.try_get_i32(), node_heartbeat.try_get_u64()) else {
+            return Ok(());
+        };
+        let ahead_ms = node_heartbeat.try_get_i64().unwrap_or(0) - (self.context.options.now)();
         let at = Some(Instant::now());
-        let mut hears = Vec::with_capacity(pulse.len() / 4);
-        while let Ok(node) = pulse.try_get_i32() {
-            hears.push(node);
+        let mut reaches = Vec::with_capacity(node_heartbeat.len() / 4);
+        while let Ok(node) = node_heartbeat.try_get_i32() {
+            reaches.push(node);
         }
         let heard = |cluster: &ClusterView, told: Option<(u64, Leads)>| {
             let mut heard = cluster.heard();
-            let last = heard.entry(node).or_insert_with(|| Heard {
+            let last = heard.entry(node).or_insert_with(|| PeerStatus {
                 at,
                 ended: None,
                 address: Arc::clone(address),
-                hears: Vec::new(),
+                reaches: Vec::new(),
                 ahead_ms,
                 version: u64::MAX,
                 leads: HashMap::new(),
             });
             (last.at, last.ahead_ms) = (at, ahead_ms);
-            // it may have come back elsewhere
+            // The node may have restarted at another address.
             last.address = Arc::clone(address);
-            let was_full = last.hears.contains(&DISK_IS_FULL);
-            last.hears.clone_from(&hears);
+            let was_full = last.reaches.contains(&DISK_IS_FULL);
+            last.reaches.clone_from(&reaches);
             if let Some((version, leads)) = told {
-                if version.abs_diff(last.version) >= CHANGES_APART {
+                if version.abs_diff(last.version) >= CHANGES_PER_START_MS {
                     cluster.starts.fetch_add(1, Ordering::Relaxed);
                 }
                 (last.version, last.leads) = (version, leads);
                 cluster.told.fetch_add(1, Ordering::Relaxed);
             }
             let version = last.version;
-            if was_full != hears.contains(&DISK_IS_FULL) {
-                let is_any_full = heard.values().any(|it| it.hears.contains(&DISK_IS_FULL));
+            if was_full != reaches.contains(&DISK_IS_FULL) {
+                let is_any_full = heard.values().any(|it| it.reaches.contains(&DISK_IS_FULL));
                 cluster.has_full_peers.store(is_any_full, Ordering::Relaxed);
             }
             version
         };
-        // A node that was not heard counts again only once its leaders are known: they may have replaced those here.
+        // Mark a returning node alive only after fetching the partitions that it leads: it may have replaced local
+        // leaders.
         let is_known = cluster.heard().get(&node).is_some_and(|it| it.is_alive() || it.version == version);
         if is_known && heard(cluster, None) == version {
             return Ok(());
         }
-        let mut told = cluster.wire.ask(address, Question::Leaders, Bytes::new(), PATIENCE).await?;
+        let mut told = cluster.wire.ask(address, NodeRequest::Leaders, Bytes::new(), TIMEOUT).await?;
         let version = told.try_get_u64().map_err(unreachable)?;
         let mut leads = HashMap::with_capacity(told.len() / 16);
         while told.len() >= 16 {
@@ -222,40 +232,41 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether a node answers. This one always does.
+    /// Whether a node sends heartbeats. Always true for the local node.
     pub(crate) fn is_alive(&self, node: i32) -> bool {
         node == self.context.node_id() || self.cluster.as_ref().is_some_and(|cluster| cluster.is_alive(node))
     }
 
-    /// How long ago a node's process ended. `None` if it runs, or its host is silent.
+    /// Time since a node's process exited. `None` if it is running or its host is unreachable.
     pub(crate) fn ended_ago(&self, node: i32) -> Option<Duration> {
         Some(self.cluster.as_ref()?.heard().get(&node).filter(|it| it.at.is_none())?.ended?.elapsed())
     }
 
-    /// Whether this node hears neither most nodes nor most voters of the metadata: the others may go on without it.
+    /// Whether this node reaches neither a majority of nodes nor a majority of metadata voters, so the cluster may be
+    /// making progress without it.
     pub(crate) fn is_cut_off(&self) -> bool {
         let image = self.context.metadata();
-        let (heard, all) = self.heard_among(image.brokers.keys().copied());
-        let hears_quorum = || {
+        let (heard, all) = self.count_alive(image.brokers.keys().copied());
+        let reaches_quorum = || {
             let voters = self.context.metadata.voters();
             let nodes = voters
                 .iter()
-                .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
-            2 * self.heard_among(nodes).0 > voters.len()
+                .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
+            2 * self.count_alive(nodes).0 > voters.len()
         };
-        self.cluster.is_some() && 2 * heard <= all && !hears_quorum()
+        self.cluster.is_some() && 2 * heard <= all && !reaches_quorum()
     }
 
-    /// Whether a partition led here may have another leader by now: the nodes of its group that this one does not hear are a majority,
-    /// one of them says that it leads in a later epoch, or this node has withdrawn.
+    /// Whether a local leader may have been deposed: a majority of its Raft group is unreachable, another node reports
+    /// leading in a later epoch, or this node has suspended its heartbeats.
     pub(crate) fn may_be_replaced(&self, partition: &Partition) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !partition.is_alone()) else { return false };
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         topic.is_some_and(|topic| {
-            let (heard, all) = self.heard_among(topic.counted_nodes(partition.index()));
+            let (heard, all) = self.count_alive(topic.counted_nodes(partition.index()));
             let epoch = partition.offsets().map_or(i32::MAX, |offsets| offsets.epoch);
-            let leads_later = |other: &Heard| {
+            let leads_later = |other: &PeerStatus| {
                 let mut led =
                     topic.replicas_of(partition.index()).iter().filter_map(|it| other.leads.get(it));
                 led.any(|(led, _)| *led > epoch)
@@ -264,41 +275,46 @@ impl Membership {
         })
     }
 
-    /// How many of these nodes this one hears, itself among them, and how many they are.
-    fn heard_among(&self, nodes: impl Iterator<Item = i32>) -> (usize, usize) {
+    /// Returns (live, total) counts for `nodes`. The local node counts as live.
+    fn count_alive(&self, nodes: impl Iterator<Item = i32>) -> (usize, usize) {
         nodes.fold((0, 0), |(heard, all), node| (heard + usize::from(self.is_alive(node)), all + 1))
     }
 
-    /// Whether another node may be given leadership: it responds, can connect to this one, and has not asked for none.
+    /// Whether leadership may be transferred to a node: it is alive, can connect to this node, and does not decline
+    /// leadership.
     pub(crate) fn accepts_leadership(&self, node: i32) -> bool {
         let own = self.context.node_id();
-        self.is_willing_to_lead(node) && self.says(node, |hears| hears.contains(&own))
+        self.is_willing_to_lead(node) && self.peer_reports(node, |reaches| reaches.contains(&own))
     }
 
-    /// Whether another node responds, and has not asked for no leadership.
+    /// Whether another node is alive and does not decline leadership.
     pub(crate) fn is_willing_to_lead(&self, node: i32) -> bool {
-        self.says(node, |hears| !hears.contains(&TAKES_NO_RECORDS))
+        self.peer_reports(node, |reaches| !reaches.contains(&DECLINES_LEADERSHIP))
     }
 
-    /// Whether another node would accept leadership but for its probation.
+    /// Whether probation after a stall is the only reason that another node declines leadership.
     pub(crate) fn is_only_on_probation(&self, node: i32) -> bool {
-        self.says(node, |hears| hears.contains(&ONLY_ON_PROBATION) && hears.contains(&self.context.node_id()))
+        self.peer_reports(node, |reaches| {
+            reaches.contains(&ONLY_ON_PROBATION) && reaches.contains(&self.context.node_id())
+        })
     }
 
     /// The faults that another node reports.
     pub(crate) fn faults_of(&self, node: i32) -> Vec<NodeFault> {
-        let reported = FAULTS.iter().filter(|(_, flag)| self.says(node, |hears| hears.contains(flag)));
+        let reported =
+            FAULTS.iter().filter(|(_, flag)| self.peer_reports(node, |reaches| reaches.contains(flag)));
         reported.map(|(fault, _)| *fault).collect()
     }
 
-    /// Whether another node is alive, and `holds` for the IDs and flags of its last heartbeat.
-    fn says(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
+    /// Whether another node is alive and the node IDs and flags in its last heartbeat satisfy the predicate.
+    fn peer_reports(&self, node: i32, holds: impl FnOnce(&[i32]) -> bool) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        cluster.heard().get(&node).is_some_and(|it| it.is_alive() && holds(&it.hears))
+        cluster.heard().get(&node).is_some_and(|it| it.is_alive() && holds(&it.reaches))
     }
 
-    /// Whether this node hears a majority of a partition's nodes, itself among them, and its links to them are not congested. Another leader
-    /// would have no more bandwidth, and would truncate the records that were acknowledged with `acks=1`.
+    /// Whether this node reaches a majority of a partition's nodes, counting itself, over uncongested links. Congestion
+    /// is no reason to change leaders: a new leader would have no more bandwidth, and would truncate records
+    /// acknowledged with `acks=1`.
     pub(crate) fn reaches_majority(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
         let is_congested = |node| self.cluster.as_ref().is_some_and(|it| it.wire.is_congested(node));
@@ -308,48 +324,54 @@ impl Membership {
         })
     }
 
-    /// Whether the other voters of the metadata could commit without this one: a majority responds, with working disks and without congestion.
+    /// Whether the other metadata voters could commit without this node: a majority is alive, with healthy disks and
+    /// uncongested links.
     pub(crate) fn other_voters_work(&self) -> bool {
         let (Some(cluster), voters) = (&self.cluster, self.context.metadata.voters()) else { return false };
         let nodes = voters
             .iter()
-            .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
+            .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
         let works = |node: &i32| {
-            self.says(*node, |hears| !hears.contains(&DISK_IS_SLOW)) && !cluster.wire.is_congested(*node)
+            self.peer_reports(*node, |reaches| !reaches.contains(&DISK_IS_SLOW))
+                && !cluster.wire.is_congested(*node)
         };
         2 * nodes.filter(works).count() > voters.len()
     }
 
-    /// Whether another node says that it reaches no majority of these nodes. A leader replicates over the connections that it opens itself,
-    /// so it does not help that the others reach it.
+    /// Whether `node` reports that it cannot reach a majority of `nodes`. Only outbound connectivity matters, because a
+    /// leader replicates over connections that it opens.
     pub(crate) fn is_isolated(&self, node: i32, nodes: &[i32]) -> bool {
-        self.says(node, |hears| {
-            2 * nodes.iter().filter(|it| **it == node || hears.contains(it)).count() <= nodes.len()
+        self.peer_reports(node, |reaches| {
+            2 * nodes.iter().filter(|it| **it == node || reaches.contains(it)).count() <= nodes.len()
         })
     }
 
-    /// Whether this node hears at least two others, and they hear other nodes but not it. A node that is starting hears nobody yet.
+    /// Whether this node reaches at least two peers, and all of them reach other nodes but not this one. A peer that
+    /// reaches no node proves nothing: it may be starting.
     pub(crate) fn is_unreachable(&self) -> bool {
-        let (own, others) = (self.context.node_id(), self.life_signs());
-        let hears_only_others = |hears: &[i32]| !hears.contains(&own) && hears.iter().any(|node| *node >= 0);
-        others.len() >= 2 && others.iter().all(|it| self.says(*it, hears_only_others))
+        let (own, others) = (self.context.node_id(), self.live_peers());
+        let reaches_only_others =
+            |reaches: &[i32]| !reaches.contains(&own) && reaches.iter().any(|node| *node >= 0);
+        others.len() >= 2 && others.iter().all(|it| self.peer_reports(*it, reaches_only_others))
     }
 
-    /// Whether at least two other nodes, and most of those that respond, say that their disks work.
+    /// Whether at least two peers, and a majority of live peers, report healthy disks.
     pub(crate) fn other_disks_work(&self) -> bool {
-        let others = self.life_signs();
-        let working =
-            others.iter().filter(|it| self.says(**it, |hears| !hears.contains(&DISK_IS_SLOW))).count();
+        let others = self.live_peers();
+        let working = others
+            .iter()
+            .filter(|it| self.peer_reports(**it, |reaches| !reaches.contains(&DISK_IS_SLOW)))
+            .count();
         working >= 2 && 2 * working > others.len()
     }
 
-    /// Whether a partition's replicas that respond and have free space are no majority.
+    /// Whether a partition lacks a majority of live replicas with free disk space.
     pub(crate) fn needs_reserve(&self, partition: &Partition) -> bool {
         let image = self.context.metadata();
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else { return false };
         let has_space = |node: &i32| match *node == self.context.node_id() {
             true => self.context.space.admit().is_ok(),
-            false => self.says(*node, |hears| !hears.contains(&DISK_IS_FULL)),
+            false => self.peer_reports(*node, |reaches| !reaches.contains(&DISK_IS_FULL)),
         };
         let nodes = || topic.counted_nodes(partition.index());
         2 * nodes().filter(has_space).count() <= nodes().count()
@@ -365,21 +387,20 @@ impl Membership {
         let image = self.context.metadata();
         let topic = image.topics_by_id.get(&partition.topic_id());
         let mut nodes = topic.into_iter().flat_map(|topic| topic.counted_nodes(partition.index()));
-        nodes.any(|node| self.says(node, |hears| hears.contains(&DISK_IS_FULL)))
+        nodes.any(|node| self.peer_reports(node, |reaches| reaches.contains(&DISK_IS_FULL)))
             && self.needs_reserve(partition)
     }
 
-    /// The other nodes that this one hears, sorted.
-    pub(crate) fn life_signs(&self) -> Vec<i32> {
+    /// The IDs of the other live nodes, sorted.
+    pub(crate) fn live_peers(&self) -> Vec<i32> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let heard = cluster.heard();
-        let mut living: Vec<_> =
-            heard.iter().filter(|(_, it)| it.is_alive()).map(|(node, _)| *node).collect();
-        living.sort_unstable();
-        living
+        let mut live: Vec<_> = heard.iter().filter(|(_, it)| it.is_alive()).map(|(node, _)| *node).collect();
+        live.sort_unstable();
+        live
     }
 
-    /// How far the clocks of most nodes are ahead of this one's.
+    /// How far the local clock is behind the median of the live nodes' clocks.
     pub(crate) fn behind_ms(&self) -> i64 {
         let Some(cluster) = &self.cluster else { return 0 };
         let heard = cluster.heard();
@@ -389,43 +410,44 @@ impl Membership {
         ahead[(ahead.len() - 1) / 2]
     }
 
-    /// The other nodes that this one hears, each with those that it hears. Changes whenever [`Membership::is_gone`] may.
+    /// Maps each live peer to the nodes that it can reach. Changes whenever the result of `Node::is_gone` may change.
     pub(crate) fn views(&self) -> BTreeMap<i32, Vec<i32>> {
         let Some(cluster) = &self.cluster else { return BTreeMap::new() };
         let heard = cluster.heard();
-        let living = heard.iter().filter(|(_, it)| it.is_alive());
-        living.map(|(node, it)| (*node, it.hears.clone())).collect()
+        let live = heard.iter().filter(|(_, it)| it.is_alive());
+        live.map(|(node, it)| (*node, it.reaches.clone())).collect()
     }
 
-    /// Whether no majority of these nodes hears one of them. Those that this node does not hear itself are not asked.
+    /// Whether `node` is not reachable from a majority of `nodes`. Only reports from live peers count.
     pub(crate) fn is_gone(&self, node: i32, nodes: &[i32]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let own = self.context.node_id();
         let heard = cluster.heard();
-        let hears = |by: &&i32| {
+        let reaches = |by: &&i32| {
             let by = **by;
             by == node
-                || by == own && heard.get(&node).is_some_and(Heard::is_alive)
-                || heard.get(&by).is_some_and(|it| it.is_alive() && it.hears.contains(&node))
+                || by == own && heard.get(&node).is_some_and(PeerStatus::is_alive)
+                || heard.get(&by).is_some_and(|it| it.is_alive() && it.reaches.contains(&node))
         };
-        node != own && 2 * nodes.iter().filter(hears).count() <= nodes.len()
+        node != own && 2 * nodes.iter().filter(reaches).count() <= nodes.len()
     }
 
-    /// Whether a node has said that this replica leads there, in this epoch or a later one.
-    pub(crate) fn is_said_to_lead(&self, node: i32, replica: ReplicaId, epoch: i32) -> bool {
+    /// Whether `node` has reported that `replica` is leader in `epoch` or later.
+    pub(crate) fn is_reported_leader(&self, node: i32, replica: ReplicaId, epoch: i32) -> bool {
         let Some(cluster) = &self.cluster else { return false };
         let heard = cluster.heard();
         let lead = heard.get(&node).and_then(|heard| heard.leads.get(&replica));
         lead.is_some_and(|(led, _)| *led >= epoch)
     }
 
-    /// Changes whenever another leader of a partition, or other replicas in sync, may be known.
+    /// A counter that changes whenever any partition's leader or ISR may have changed.
     pub(crate) fn leaders_version(&self) -> u64 {
         let told = self.cluster.as_ref().map_or(0, |cluster| cluster.told.load(Ordering::Relaxed));
         self.context.replicas.changes().load(Ordering::Relaxed).wrapping_add(told)
     }
 
-    /// The leader of a partition. One that has failed is still named during the time of an election, so that clients retry.
+    /// The leader of a partition. A failed leader is still returned for the duration of an election, so that clients
+    /// retry.
     pub(crate) fn leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let leader = self.last_leader(topic, partition)?;
         let down = self.down_nodes();
@@ -437,7 +459,7 @@ impl Membership {
     fn last_leader(&self, topic: &TopicInfo, partition: i32) -> Option<Leader> {
         let here = self.context.replicas.partition(topic.id, partition);
         let nodes = topic.partitions.get(usize::try_from(partition).ok()?)?;
-        // the leader's last check may be older than a replica that is being added
+        // Exclude joining replicas: the leader's last ISR check may predate their addition.
         let votes = |node: i32| {
             topic.is_settled()
                 || topic.replica(partition, node).is_none_or(|it| !topic.moves.joining.contains(&it))
@@ -462,7 +484,7 @@ impl Membership {
         });
         let told = told.max_by_key(|leader| leader.epoch);
         drop(heard);
-        // the replica here may have heard of a new leader sooner than the other node said so
+        // The local replica may learn of a new leader through Raft before heartbeats report it.
         let seen =
             here.filter(|here| here.is_online()).and_then(|here| Some((here.replica(), here.leader()?)));
         match seen {
@@ -483,7 +505,7 @@ impl Membership {
         }
     }
 
-    /// For a partition that is led here: about how many bytes of batches the replica on each other node lacks.
+    /// The approximate lag in bytes of each follower, by node ID. Empty unless this node is the leader.
     pub(crate) fn bytes_behind(&self, topic: &TopicInfo, partition: &Partition) -> Vec<(i32, u64)> {
         if partition.is_alone() || partition.offsets().is_err() {
             return Vec::new();
@@ -494,17 +516,18 @@ impl Membership {
             .collect()
     }
 
-    /// Waits until every partition of these topics is served or its topic is deleted, but no longer than `patience`.
-    pub(crate) async fn led(&self, topics: &[Arc<TopicInfo>], patience: Duration) {
+    /// Waits, up to the timeout, until each topic has a ready leader for every partition or is deleted.
+    pub(crate) async fn led(&self, topics: &[Arc<TopicInfo>], timeout: Duration) {
         let all = async {
             for topic in topics {
                 for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
-                    // a follower here knows of a new leader before that one has committed its first entry
+                    // A local follower learns of a new leader before that leader has committed its first entry and can
+                    // serve.
                     let serves = |Leader { node, epoch, .. }| {
                         node == self.context.node_id()
                             || topic
                                 .replica(partition, node)
-                                .is_some_and(|it| self.is_said_to_lead(node, it, epoch))
+                                .is_some_and(|it| self.is_reported_leader(node, it, epoch))
                     };
                     while !self.leader(topic, partition).is_some_and(serves)
                         && self.context.metadata().topics_by_id.contains_key(&topic.id)
@@ -514,13 +537,12 @@ impl Membership {
                 }
             }
         };
-        if tokio::time::timeout(patience, all).await.is_err() {
+        if tokio::time::timeout(timeout, all).await.is_err() {
             tracing::warn!("partitions of new topics have no leader yet");
         }
     }
 }
 
-/// A task that ends with its owner.
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -529,14 +551,14 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Asks all other nodes for their pulse, as long as the node exists.
-pub(crate) async fn take_pulses(membership: Weak<Membership>) {
-    let mut asked: HashMap<Arc<str>, AbortOnDrop> = HashMap::new();
+/// Runs one heartbeat polling task per peer until this node is dropped.
+pub(crate) async fn poll_heartbeats(membership: Weak<Membership>) {
+    let mut requested: HashMap<Arc<str>, AbortOnDrop> = HashMap::new();
     loop {
         let others = match membership.upgrade() {
             Some(membership) => {
                 let Some(cluster) = &membership.cluster else { return };
-                // on the worker, so that a disk that stands still does not stop the thread that serves clients
+                // Save on the background worker, so that a stalled disk does not block the thread that serves clients.
                 let (book, data) =
                     (Arc::clone(&cluster.wire.book), membership.context.options.data_dir.clone());
                 let commits = membership.context.replicas.last_commits();
@@ -549,11 +571,11 @@ pub(crate) async fn take_pulses(membership: Weak<Membership>) {
             }
             None => return,
         };
-        asked.retain(|address, _| others.contains(address));
+        requested.retain(|address, _| others.contains(address));
         for address in others {
-            asked.entry(Arc::clone(&address)).or_insert_with(|| {
+            requested.entry(Arc::clone(&address)).or_insert_with(|| {
                 let membership = Weak::clone(&membership);
-                let run = move || take_pulses_of(Weak::clone(&membership), Arc::clone(&address));
+                let run = move || poll_heartbeats_of(Weak::clone(&membership), Arc::clone(&address));
                 AbortOnDrop(tokio::spawn(supervise("heartbeats of a node", run)))
             });
         }
@@ -561,14 +583,14 @@ pub(crate) async fn take_pulses(membership: Weak<Membership>) {
     }
 }
 
-async fn take_pulses_of(membership: Weak<Membership>, address: Arc<str>) {
+async fn poll_heartbeats_of(membership: Weak<Membership>, address: Arc<str>) {
     let mut router = Router::new(Arc::clone(&address));
     while let Some(membership) = membership.upgrade() {
         if let Some(cluster) = &membership.cluster {
-            let result = membership.take_pulse(cluster, &address).boxed().await;
-            router.update(cluster, matches!(result, Ok(()) | Err(Failure::Refused(_))));
+            let result = membership.poll_heartbeat(cluster, &address).boxed().await;
+            router.update(cluster, matches!(result, Ok(()) | Err(Failure::Rejected(_))));
         }
         drop(membership);
-        tokio::time::sleep(PULSE).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }

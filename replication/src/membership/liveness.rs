@@ -1,5 +1,5 @@
-//! Tells a failure that lasts from one that an election is about to hide, and logs what an operator needs to know of both: nodes that go
-//! down and come back, changes of the controller, the loss of the quorum, and ISR changes.
+//! Distinguishes lasting outages from those that an election resolves. Logs nodes going down and up, controller
+//! changes, loss of the quorum, and ISR changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -14,21 +14,21 @@ use arc_swap::{ArcSwap, Guard};
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{ClusterView, Membership, heartbeat::GONE};
+use super::{ClusterView, Membership, heartbeat::LIVENESS_TIMEOUT};
 use crate::{NodeFault, lock};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A node that is silent for so long is down, and a partition that needs an election for so long has no leader.
+/// After this long, a silent node is reported as down, and a partition that needs an election as leaderless.
 const ELECTION_TIME: Duration = Duration::from_secs(3);
-/// A node that responds lags if it still lacks metadata that was committed so long ago.
+/// A live node is lagging if it lacks metadata that was committed this long ago.
 const METADATA_LAG: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct Liveness {
     down: ArcSwap<BTreeSet<i32>>,
-    /// Those that are down, and those that only other nodes hear.
+    /// Nodes that this node gets no heartbeats from, whether they are down or still reachable from other nodes.
     silent: Mutex<BTreeSet<i32>>,
-    /// Since when the replicas here have needed an election.
+    /// When each local replica began to need an election.
     leaderless: Mutex<HashMap<ReplicaId, Instant>>,
     /// A bit for each [`NodeFault`] that this node's heartbeats report.
     faults: AtomicU8,
@@ -52,7 +52,7 @@ impl Liveness {
 }
 
 impl Membership {
-    /// Notes which replicas need an election now.
+    /// Records which replicas currently need an election.
     pub(crate) fn set_leaderless(&self, replicas: impl Iterator<Item = ReplicaId>) {
         let Some(cluster) = &self.cluster else { return };
         let mut leaderless = lock(&cluster.liveness.leaderless);
@@ -60,7 +60,7 @@ impl Membership {
             replicas.map(|it| (it, leaderless.get(&it).copied().unwrap_or_else(Instant::now))).collect();
     }
 
-    /// Whether this node has not heard another one for the time of an election, even through a third.
+    /// Whether no heartbeat has arrived from `node` for `ELECTION_TIME`, even through a relay.
     pub(crate) fn is_silent(&self, node: i32) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| lock(&cluster.liveness.silent).contains(&node))
     }
@@ -72,7 +72,7 @@ impl Membership {
         }
     }
 
-    /// The nodes that neither this one nor any that it hears has heard for the time of an election.
+    /// The nodes that have been silent for `ELECTION_TIME` and that no live peer can reach either.
     pub(crate) fn down_nodes(&self) -> Guard<Arc<BTreeSet<i32>>> {
         static NONE: std::sync::LazyLock<ArcSwap<BTreeSet<i32>>> = std::sync::LazyLock::new(ArcSwap::default);
         self.cluster.as_ref().map_or(&*NONE, |cluster| &cluster.liveness.down).load()
@@ -87,7 +87,7 @@ impl Membership {
         let voters = if down.is_empty() { return Some(controller) } else { self.context.metadata.voters() };
         let nodes = voters
             .iter()
-            .filter_map(|voter| self.context.place_of(&self.context.metadata, ReplicaId(*voter)));
+            .filter_map(|voter| self.context.node_of_replica(&self.context.metadata, ReplicaId(*voter)));
         let has_quorum = self.context.metadata.is_alone()
             || 2 * nodes.filter(|it| !down.contains(it)).count() > voters.len();
         (has_quorum && !down.contains(&controller)).then_some(controller)
@@ -95,19 +95,19 @@ impl Membership {
 
     /// Whether this node is the controller, and has its quorum.
     pub(crate) fn is_active_controller(&self) -> bool {
-        self.context.leads_metadata() && self.active_controller().is_some()
+        self.context.is_metadata_leader() && self.active_controller().is_some()
     }
 }
 
-/// What [`watch_nodes`] saw at its last check.
+/// State that `watch_nodes` keeps between checks.
 #[derive(Default)]
 struct Watch {
-    /// Since when nodes have been silent, and whether that was logged.
+    /// When each node went silent, and whether that was logged.
     silent: BTreeMap<i32, (Instant, bool)>,
     controller: Option<Option<i32>>,
-    /// The node's count of changes when its replicas were last checked.
+    /// The node's change counter at the last check for offline replicas.
     changes: Option<u64>,
-    /// On the controller: a committed index that some node lacks, and since when.
+    /// On the controller: a committed index that some node lacks, and when that was first seen.
     awaited: Option<(u64, Instant)>,
 }
 
@@ -123,14 +123,14 @@ impl Watch {
         });
         for id in image.brokers.keys().filter(|id| !membership.is_alive(**id)) {
             let (since, is_logged) = self.silent.entry(*id).or_insert_with(|| (Instant::now(), false));
-            // at a start nobody is heard yet
-            if !*is_logged && (since.elapsed() >= 2 * GONE || cluster.has_heard(*id)) {
+            // Just after startup, allow time for the first heartbeats to arrive.
+            if !*is_logged && (since.elapsed() >= 2 * LIVENESS_TIMEOUT || cluster.has_seen_node(*id)) {
                 *is_logged = true;
                 let address = image.peer(*id).map(|peer| &*peer.address);
                 tracing::warn!(address, "node {id} is down: it sends no heartbeats");
             }
         }
-        let is_heard_by_others = |id: &i32| membership.views().values().any(|hears| hears.contains(id));
+        let is_heard_by_others = |id: &i32| membership.views().values().any(|reaches| reaches.contains(id));
         let silent = self.silent.iter().filter(|(_, (since, _))| since.elapsed() >= ELECTION_TIME);
         let silent: BTreeSet<i32> = silent.map(|(id, _)| *id).collect();
         let down: BTreeSet<i32> = silent.iter().copied().filter(|id| !is_heard_by_others(id)).collect();
@@ -145,7 +145,7 @@ impl Watch {
         let controller = membership.active_controller();
         cluster.wire.book.set_has_controller(controller.is_some());
         let down = membership.down_nodes();
-        // an ordinary election ends before any node counts as down
+        // Do not log an ordinary election, which ends before any node counts as down.
         if controller.is_none() && down.is_empty() || self.controller.replace(controller) == Some(controller)
         {
             return;
@@ -171,12 +171,12 @@ impl Watch {
             .context
             .metadata
             .progress()
-            .filter(|_| membership.context.leads_metadata())
+            .filter(|_| membership.context.is_metadata_leader())
             .unwrap_or_default();
         let is_up = |replica| {
             membership
                 .context
-                .place_of(&membership.context.metadata, replica)
+                .node_of_replica(&membership.context.metadata, replica)
                 .is_some_and(|it| membership.is_alive(it))
         };
         let lacks = |index: u64| progress.iter().any(|(replica, has)| *has < index && is_up(*replica));
@@ -187,7 +187,7 @@ impl Watch {
     }
 }
 
-/// Runs the checks as long as the node exists.
+/// Runs the liveness checks until the node is dropped.
 pub(crate) async fn watch_nodes(membership: Weak<Membership>) {
     let mut watch = Watch::default();
     while let Some(membership) = membership.upgrade() {

@@ -1,15 +1,17 @@
-//! Judges a node and its leaders by their progress. A heartbeat shows only that the node's main thread runs.
+//! The progress watchdog: detects stalled disks and stuck leaders. A heartbeat proves only that the node's main thread
+//! is running.
 //!
 //! | symptom | what the node does | what the others see |
 //! | --- | --- | --- |
-//! | no WAL round for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
+//! | no WAL write completes for 2 s, although other nodes' disks work | withdraws: empty heartbeats, produce is rejected | a node that is down |
 //! | a leader commits nothing for 2.5 s, although it reaches a majority without congestion | leaves the partition out of its list of leaders | a partition without a leader |
-//! | no other node has reached this one for 1.5 s, although it reaches them | transfers its leaders, and stands last in elections | new leaders |
+//! | no other node has reached this one for 1.5 s, although it reaches them | transfers its leaders, and campaigns last in elections | new leaders |
 //! | the controller has withdrawn, cannot be reached, commits nothing for 2.5 s, has a corrupt log, or is no longer a voter | transfers the metadata group's leadership | a new controller |
 //!
-//! No leader steps down by itself, so it carries on if nobody can replace it. After either of the first two symptoms the node asks not
-//! to be given leadership for a while, and after the second it transfers its other leaders.
-//! Times are counted in checks, so that a paused process does not blame its disk.
+//! A leader never just steps down, so it keeps serving if no replica can replace it. After either of the first two
+//! symptoms the node is on *probation*: it declines leadership for a while. After the second it also transfers its
+//! other leaderships. Durations are counted in check intervals, so that a process pause is not mistaken for a disk
+//! stall.
 
 use std::{
     collections::HashMap,
@@ -32,26 +34,27 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A disk is stalled after so many checks without a round.
+/// A disk is stalled after this many checks without a completed WAL write.
 const STALLED_CHECKS: u32 = 4;
-/// A leader is stuck after so many checks without a commit.
+/// A leader is stuck after this many checks without a commit.
 const STUCK_CHECKS: u32 = 5;
-/// Leaders give up after so many checks at which no other node could reach this one. Their own connections keep them elected.
+/// Leadership is transferred away after this many checks in which no peer could reach this node. Its outbound
+/// connections would otherwise keep its leaders in place.
 const UNREACHABLE_CHECKS: u32 = 3;
-/// A node is out of touch after so many checks without a majority.
+/// A node counts as cut off after this many checks without reaching a majority.
 const CUT_OFF_CHECKS: u32 = 2;
-/// How long a node that failed as a leader asks for no leadership.
+/// How long a node declines leadership after a disk stall or a stuck leader.
 const PROBATION: Duration = Duration::from_secs(30);
 
-/// What the checks found.
+/// The progress watchdog's current findings.
 #[derive(Debug, Default)]
 pub(crate) struct NodeProgress {
     /// Consecutive checks at which the flusher had work and had completed none.
     disk_checks: AtomicU32,
     has_withdrawn: AtomicBool,
-    /// Consecutive checks at which the node heard no majority, or nobody reached it.
+    /// Consecutive checks at which this node reached no majority or was unreachable.
     cut_off_checks: AtomicU32,
-    /// Consecutive checks at which nobody reached it.
+    /// Consecutive checks at which no peer could reach this node.
     unreachable_checks: AtomicU32,
     has_stuck_leaders: AtomicBool,
     /// Whether a stuck leader was replaced, and the other leaders were not transferred yet.
@@ -60,7 +63,7 @@ pub(crate) struct NodeProgress {
 }
 
 impl NodeProgress {
-    /// Whether the current round has taken longer than one check interval.
+    /// Whether the current WAL write has taken longer than one check interval.
     pub(crate) fn is_disk_slow(&self) -> bool {
         self.disk_checks.load(Ordering::Relaxed) > 0
     }
@@ -97,12 +100,12 @@ impl NodeProgress {
 struct Uncommitted {
     partition: Weak<Partition>,
     applied: Option<LogId>,
-    /// See [`count`].
+    /// The number of checks without a commit; see `count`.
     checks: u32,
 }
 
-/// Counts the checks without a commit at which the leader could have committed. Other checks do not restart the count, because a bad link
-/// may fail and reconnect in turn, but a leader is stuck only while the others can take over.
+/// Counts checks at which the leader could have committed but did not. Other checks do not reset the count, because a
+/// bad link may flap. They do cap it below the threshold: a leader counts as stuck only while others can take over.
 fn count(checks: u32, could_commit: bool) -> u32 {
     if could_commit { checks.saturating_add(1) } else { checks.min(STUCK_CHECKS - 1) }
 }
@@ -118,12 +121,13 @@ impl Membership {
         progress.is_disk_stalled().then(|| CHECK_INTERVAL * progress.disk_checks.load(Ordering::Relaxed))
     }
 
-    /// Whether this node's disk is stalled and it has left its partitions to other nodes. It must accept no records then.
+    /// Whether this node has suspended its heartbeats because of a disk stall, so that other nodes take over. It must
+    /// reject produce requests meanwhile.
     pub(crate) fn has_withdrawn(&self) -> bool {
         self.context.replicas.progress().has_withdrawn()
     }
 
-    /// Whether this node has been cut off from the cluster for a while, or has withdrawn. Its metadata may be stale then.
+    /// Whether this node has been cut off for a while or has suspended its heartbeats, so its metadata may be stale.
     pub(crate) fn is_out_of_touch(&self) -> bool {
         self.has_withdrawn()
             || self.context.replicas.progress().cut_off_checks.load(Ordering::Relaxed) >= CUT_OFF_CHECKS
@@ -144,21 +148,21 @@ impl Membership {
             progress.begin_probation();
         }
         if !progress.has_withdrawn.swap(withdraws, Ordering::Relaxed) && withdraws {
-            self.context.note("leaders move: the disk of this node is stalled", Vec::new());
+            self.context.note("transferring leadership: the disk of this node is stalled", Vec::new());
         }
     }
 
-    /// Returns the leaders that have uncommitted entries now.
+    /// Updates each leader's commit status. Returns the leaders that have uncommitted entries.
     fn check_commits(&self, before: HashMap<ReplicaId, Uncommitted>) -> HashMap<ReplicaId, Uncommitted> {
         let progress = self.context.replicas.progress();
         let stuck = before.values().filter(|it| it.checks >= STUCK_CHECKS);
-        if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.is_led_elsewhere()) {
+        if stuck.filter_map(|it| it.partition.upgrade()).any(|partition| partition.has_remote_leader()) {
             progress.begin_probation();
             progress.was_replaced.store(true, Ordering::Relaxed);
         }
         let (mut now, mut stuck) = (HashMap::new(), Vec::new());
         for partition in self.context.replicas.partitions() {
-            // one that does not serve yet is in no list of leaders anyway
+            // Skip leaders that are not serving yet: they are not advertised to peers anyway.
             let Some(applied) = partition.awaits_commit_after().filter(|_| !partition.is_waiting()) else {
                 partition.set_commits(Commits::Timely);
                 continue;
@@ -181,29 +185,30 @@ impl Membership {
         progress.has_stuck_leaders.store(now.values().any(|it| it.checks >= STUCK_CHECKS), Ordering::Relaxed);
         if !stuck.is_empty() {
             self.context.note(
-                "leaders commit nothing although their followers' nodes respond: others may take over",
+                "leaders cannot commit although their followers' nodes respond: other replicas may take over",
                 stuck,
             );
         }
         now
     }
 
-    /// Transfers the metadata group's leadership if this node holds it and cannot act as the controller. openraft lets a leader that was
-    /// demoted to a learner send heartbeats for ever. A transfer ends them, so the voters elect even if it names nobody.
+    /// Transfers metadata leadership if this node holds it but cannot act as controller. openraft lets a leader that
+    /// was demoted to learner send heartbeats forever. A transfer stops them, so the voters hold an election even if
+    /// the target does not exist.
     fn check_controller(&self, is_stalled: bool) {
         let (own, core) = (self.context.metadata.replica(), self.context.metadata.core());
         let is_intact = |replica| {
             let node = self
                 .context
-                .place_of(&self.context.metadata, replica)
+                .node_of_replica(&self.context.metadata, replica)
                 .filter(|it| replica != own && self.is_alive(*it));
             node.is_some_and(|it| !self.faults_of(it).contains(&NodeFault::OfflineReplicas))
         };
-        // it cannot give the metadata to a new node
+        // A controller with a corrupt log cannot replicate the metadata to a new node.
         let is_corrupt = self.context.metadata.health() == Health::Damaged
             && self.context.metadata.voters().into_iter().map(ReplicaId).any(is_intact);
         let is_unfit = is_stalled || is_corrupt || self.has_withdrawn();
-        if self.context.leads_metadata() && !is_unfit {
+        if self.context.is_metadata_leader() && !is_unfit {
             return;
         }
         let (Some(core), Some((progress, _))) = (core, self.context.metadata.progress()) else { return };
@@ -213,7 +218,7 @@ impl Membership {
         }
         let candidates = progress.into_iter().filter(|(it, _)| *it != own && voters.contains(&it.0));
         let is_alive = |replica| {
-            self.context.place_of(&self.context.metadata, replica).is_some_and(|it| self.is_alive(it))
+            self.context.node_of_replica(&self.context.metadata, replica).is_some_and(|it| self.is_alive(it))
         };
         if let Some((best, index)) = candidates
             .max_by_key(|(replica, index)| (is_alive(*replica), is_corrupt && is_intact(*replica), *index))
@@ -228,12 +233,12 @@ impl Membership {
     }
 }
 
-/// Runs the checks as long as the node exists. It never waits for a disk, a peer or a Raft task.
+/// Runs the progress checks until the node is dropped. Never blocks on a disk, a peer or a Raft task.
 pub(crate) async fn watch_progress(membership: Weak<Membership>) {
-    // the flusher's count of rounds at the last check, and whether it had work then
+    // The number of completed WAL rounds at the last check, and whether work was queued.
     let mut last = (0, false);
     let mut uncommitted = HashMap::new();
-    // the last applied entry of a controller with uncommitted ones, and the checks since
+    // If the controller has uncommitted entries: its last applied entry, and the number of checks without progress.
     let mut undecided = (None, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -243,7 +248,7 @@ pub(crate) async fn watch_progress(membership: Weak<Membership>) {
         let is_unchanged = std::mem::replace(&mut last, now) == now;
         membership.check_disk(is_unchanged && now.1);
         if membership.cluster.is_some() {
-            // without a round nothing was appended
+            // Skip the scan if the WAL was idle, since nothing was appended.
             if !is_unchanged || now.1 || !uncommitted.is_empty() {
                 uncommitted = membership.check_commits(uncommitted);
             }

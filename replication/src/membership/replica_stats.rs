@@ -1,11 +1,10 @@
-//! Asks other nodes how full their disks are, and what their replicas hold. Moves, compaction and the lag of consumers need that.
+//! Collects disk usage and replica statistics from other nodes, for replica placement, compaction and consumer lag.
 //!
 //! ```text
-//!  question   u64 replica, any number of times
-//!  answer     u8 percent of the disk | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
+//!  request    { u64 replica }
+//!  response   u8 disk usage in percent | { u64 replica | i64 log start | i64 high watermark | u64 bytes | i64 compacted up to }
 //! ```
-//! A replica with corrupt records says that it is compacted up to -1. A node that does not answer in time,
-//! or whose program does not know the question, is left out.
+//! A replica with corrupt records reports -1 as its compacted offset. Nodes that time out or do not support the request are omitted.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,32 +17,32 @@ use futures_util::future::join_all;
 use log_store::ReplicaId;
 
 use super::Membership;
-use crate::{metadata::TopicInfo, partition::Health, peers::Question};
+use crate::{metadata::TopicInfo, partition::Health, peers::NodeRequest};
 
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Bytes of an answer for each replica.
+/// Timeout for a statistics request.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The response size per replica, in bytes.
 const ROW: usize = 40;
 
-/// What a replica holds.
+/// One replica's statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holding {
+pub(crate) struct ReplicaStats {
     /// From the log's start to the high watermark.
     pub(crate) offsets: Range<i64>,
     pub(crate) bytes: u64,
-    /// Below this offset it has only the newest record of each key.
+    /// The offset below which the log is compacted.
     pub(crate) compacted_upto: i64,
 }
 
-/// What the nodes answered.
+/// The statistics collected from the nodes that responded.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// Of each node's disk.
+    /// Disk usage by node ID.
     pub(crate) used_percent: BTreeMap<i32, u8>,
-    pub(crate) replicas: HashMap<ReplicaId, Holding>,
+    pub(crate) replicas: HashMap<ReplicaId, ReplicaStats>,
 }
 
-/// See the module.
+/// The value of `compacted_upto` that marks a corrupt replica.
 const CORRUPT: i64 = -1;
 
 impl Survey {
@@ -52,51 +51,56 @@ impl Survey {
         self.replicas.get(&replica).is_some_and(|holding| holding.compacted_upto != CORRUPT)
     }
 
-    fn add(&mut self, node: i32, mut answer: Bytes) {
-        self.used_percent.extend(answer.try_get_u8().map(|used| (node, used)));
-        while answer.len() >= ROW {
-            let (replica, offsets) = (ReplicaId(answer.get_u64()), answer.get_i64()..answer.get_i64());
-            let (bytes, compacted_upto) = (answer.get_u64(), answer.get_i64());
-            self.replicas.insert(replica, Holding { offsets, bytes, compacted_upto });
+    fn add(&mut self, node: i32, mut response: Bytes) {
+        self.used_percent.extend(response.try_get_u8().map(|used| (node, used)));
+        while response.len() >= ROW {
+            let (replica, offsets) = (ReplicaId(response.get_u64()), response.get_i64()..response.get_i64());
+            let (bytes, compacted_upto) = (response.get_u64(), response.get_i64());
+            self.replicas.insert(replica, ReplicaStats { offsets, bytes, compacted_upto });
         }
     }
 }
 
 impl Membership {
-    /// Asks each of these nodes, which may be this one, about some of its replicas.
-    pub(crate) async fn survey(&self, asked: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
-        let answers =
-            asked.into_iter().filter(|(node, _)| self.is_alive(*node)).map(|(node, replicas)| async move {
+    /// Requests statistics for the given replicas from each node, which may include this one.
+    pub(crate) async fn survey(&self, requested: BTreeMap<i32, Vec<ReplicaId>>) -> Survey {
+        let responses = requested.into_iter().filter(|(node, _)| self.is_alive(*node)).map(
+            |(node, replicas)| async move {
                 let question: Bytes = replicas.iter().flat_map(|replica| replica.0.to_be_bytes()).collect();
                 if node == self.context.node_id() {
-                    return Some((node, self.holdings(question)));
+                    return Some((node, self.encode_replica_stats(question)));
                 }
                 let wire = &self.cluster.as_ref()?.wire;
                 let address = wire.book.address_of_node(node)?;
-                Some((node, wire.ask(&address, Question::Survey, question, PATIENCE).await.ok()?))
-            });
+                Some((node, wire.ask(&address, NodeRequest::Survey, question, TIMEOUT).await.ok()?))
+            },
+        );
         let mut survey = Survey::default();
-        join_all(answers).await.into_iter().flatten().for_each(|(node, answer)| survey.add(node, answer));
+        join_all(responses)
+            .await
+            .into_iter()
+            .flatten()
+            .for_each(|(node, response)| survey.add(node, response));
         survey
     }
 
-    /// Asks all replicas of these partitions.
+    /// Requests statistics from all replicas of these partitions.
     pub(crate) async fn survey_partitions(&self, partitions: &[(&TopicInfo, i32)]) -> Survey {
-        let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         for (topic, partition) in partitions {
             for replica in topic.replicas_of(*partition) {
                 if let Some(node) = topic.node_of(*partition, *replica) {
-                    asked.entry(node).or_default().push(*replica);
+                    requested.entry(node).or_default().push(*replica);
                 }
             }
         }
-        self.survey(asked).await
+        self.survey(requested).await
     }
 
-    /// Answers a survey. Replicas that are not here, or offline, are left out.
-    pub(crate) fn holdings(&self, mut question: Bytes) -> Bytes {
+    /// Handles a statistics request. Omits unknown and offline replicas.
+    pub(crate) fn encode_replica_stats(&self, mut question: Bytes) -> Bytes {
         let mut out = BytesMut::new();
-        // if the disk does not answer, writes will report the error
+        // Ignore errors: a failing disk is reported by the next write.
         out.put_u8(self.context.options.disk.used_percent(&self.context.options.data_dir).unwrap_or(0));
         while let Ok(replica) = question.try_get_u64() {
             let Some(partition) = self.context.replicas.by_replica(ReplicaId(replica)) else { continue };
@@ -117,20 +121,21 @@ impl Membership {
         out.freeze()
     }
 
-    /// The committed offsets of partitions, as their leaders have them; `None` for one whose leader does not answer.
+    /// Each partition's log start offset and high watermark according to its leader; `None` if the leader does not
+    /// respond.
     pub(crate) async fn offsets_at_leaders(
         &self,
         partitions: &[(&TopicInfo, i32)],
     ) -> Vec<Option<Range<i64>>> {
-        let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         let leaders = partitions.iter().map(|(topic, partition)| {
             let node = self.leader(topic, *partition)?.node;
             let replica = topic.replica(*partition, node)?;
-            asked.entry(node).or_default().push(replica);
+            requested.entry(node).or_default().push(replica);
             Some(replica)
         });
         let leaders: Vec<_> = leaders.collect();
-        let survey = self.survey(asked).await;
+        let survey = self.survey(requested).await;
         leaders.into_iter().map(|replica| Some(survey.replicas.get(&replica?)?.offsets.clone())).collect()
     }
 }

@@ -1,7 +1,8 @@
 //! Routes the connections to a node through a third one while the direct link is broken.
 //!
-//! If A and B reach each other, and B and C do, but A and C do not, every Raft group keeps its majority. But a transaction coordinator on A
-//! could not reach a leader on C, and A would miss the metadata of a controller on C. So A asks B to relay its connections (`peers::link`).
+//! If A and B reach each other, and B and C do, but A and C do not, every Raft group keeps its majority. But a
+//! transaction coordinator on A could not reach a leader on C, and A would miss the metadata of a controller on C. So A
+//! asks B to relay its connections.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +10,7 @@ use tokio::time::Instant;
 
 use super::ClusterView;
 
-/// How long heartbeats must fail, while other nodes get theirs, before the next route is tried.
+/// How long heartbeats from a node that other peers still reach must fail before the next route is tried.
 const REROUTE_AFTER: Duration = Duration::from_secs(1);
 /// How often the direct link is probed while a relay is used.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ impl Router {
         if relays.is_empty() && relay.is_none() {
             self.worked = now;
         } else if now - self.worked >= REROUTE_AFTER {
-            // each relay in turn, then the direct link again
+            // Try each relay in turn, then the direct link again.
             wire.route(&self.address, relays.into_iter().filter(|next| Some(next) > relay.as_ref()).min());
             (self.worked, self.probed) = (now, now);
         }

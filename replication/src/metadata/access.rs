@@ -1,7 +1,7 @@
-//! Users, ACLs and quotas: the part of the metadata that says who may do what. The broker enforces it.
+//! Users, ACLs and quotas as stored in the cluster metadata. The broker enforces them.
 //!
-//! Each [`AccessChange`] is one record of the metadata log. The first of them raises the feature [`FEATURE`], so it is refused until every
-//! node runs a program that reads such records.
+//! Each `AccessChange` is one metadata record. The first change enables `FEATURE`, so it is rejected until every node
+//! runs a version that can read these records.
 
 pub mod acl;
 
@@ -12,14 +12,14 @@ use imbl::OrdMap;
 use self::acl::{Acl, Acls};
 use super::{MetadataError, MetadataRecord, controller::Controller};
 
-/// The feature that a cluster has once it stores users, ACLs or quotas.
+/// The feature flag that is enabled when a cluster first stores users, ACLs or quotas.
 pub const FEATURE: &str = "security.version";
-/// Most changes that are made in one step, as in Kafka.
-const MOST_CHANGES: usize = 10_000;
-/// Most bytes of their records, which go into one batch.
-const MOST_BYTES: usize = 1_000_000;
+/// Maximum number of changes in one atomic operation, as in Kafka.
+const MAX_CHANGES: usize = 10_000;
+/// Maximum total size of one operation's records, which are written as one batch.
+const MAX_BYTES: usize = 1_000_000;
 
-/// An enum whose values have a number, which the wire and the disk use, and a name.
+/// Defines an enum whose variants have a name and a numeric code, used on the wire and on disk.
 macro_rules! numbered {
     ($(#[$meta:meta])* $name:ident { $($value:ident = $number:literal $text:literal,)* }) => {
         $(#[$meta])*
@@ -29,20 +29,16 @@ macro_rules! numbered {
         }
 
         impl $name {
-            /// Every value.
             pub const VALUES: &[Self] = &[$(Self::$value),*];
 
-            /// The value with this number.
             pub fn from_number(number: i8) -> Option<Self> {
                 Self::VALUES.iter().copied().find(|value| *value as i8 == number)
             }
 
-            /// The value with this name.
             pub fn from_name(name: &str) -> Option<Self> {
                 Self::VALUES.iter().copied().find(|value| value.name() == name)
             }
 
-            /// Its name.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$value => $text,)*
@@ -54,7 +50,7 @@ macro_rules! numbered {
 use numbered;
 
 numbered! {
-    /// A SCRAM mechanism, with Kafka's number.
+    /// A SCRAM mechanism, numbered as in Kafka.
     Scram {
         Sha256 = 1 "SCRAM-SHA-256",
         Sha512 = 2 "SCRAM-SHA-512",
@@ -62,7 +58,7 @@ numbered! {
 }
 
 numbered! {
-    /// What a quota limits.
+    /// A client quota type.
     Quota {
         Produce = 1 "producer_byte_rate",
         Fetch = 2 "consumer_byte_rate",
@@ -82,41 +78,36 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a broker keeps to check a password (RFC 5802). Nobody can sign in with it.
+/// A stored SCRAM credential (RFC 5802). It can verify a password, but cannot be used to authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// Tells the user from an earlier one of the same name. A new password keeps it.
+    /// Distinguishes the user from a deleted user of the same name. Survives password changes.
     pub user_id: u64,
-    /// The salt.
     pub salt: Secret,
-    /// How often the password was hashed.
+    /// The iteration count of the password hash.
     pub iterations: u32,
     /// Checks the client's proof.
     pub stored_key: Secret,
-    /// Makes the broker's own proof.
+    /// Used to compute the server signature.
     pub server_key: Secret,
 }
 
-/// One part of an [`Entity`].
+/// One component of a quota `Entity`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
     /// The entity does not have this part.
     #[default]
     Absent,
-    /// Each name that has no quota of its own.
+    /// Matches every name that has no quota of its own.
     Default,
-    /// This name.
     Named(Arc<str>),
 }
 
-/// Whom a quota limits: a user, a client id, a user's client id, or an address.
+/// A quota entity: a user, a client ID, a (user, client ID) pair, or an IP address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Entity {
-    /// The user.
     pub user: Part,
-    /// The client id.
     pub client: Part,
-    /// The address.
     pub ip: Part,
 }
 
@@ -127,27 +118,25 @@ pub struct Rate(f64);
 impl Eq for Rate {}
 
 impl Rate {
-    /// `None` if no quota can have this value.
+    /// Returns `None` unless the value is finite and positive.
     pub fn new(value: f64) -> Option<Self> {
         (value.is_finite() && value > 0.0).then_some(Self(value))
     }
 
-    /// The number.
     pub fn value(self) -> f64 {
         self.0
     }
 }
 
-/// See the module.
+/// The cluster's users, ACLs and quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// Credentials by user and mechanism.
     pub users: OrdMap<(Arc<str>, Scram), Credential>,
-    /// The key from which all brokers derive the same made-up salt for a user who does not exist. Empty until there is a user.
+    /// The key from which all brokers derive the same fake salt for a user who does not exist. Empty until there is a
+    /// user.
     pub decoy_key: Secret,
-    /// The ACLs.
     pub acls: Acls,
-    /// The quotas.
     pub quotas: OrdMap<(Entity, Quota), Rate>,
 }
 
@@ -158,16 +147,13 @@ pub enum AccessChange {
     Credential(Arc<str>, Scram, Option<Credential>),
     /// Sets [`Access::decoy_key`].
     DecoyKey(Secret),
-    /// Adds an ACL.
     AclAdded(Acl),
-    /// Removes an ACL.
     AclRemoved(Acl),
     /// Sets or removes a quota.
     Quota(Entity, Quota, Option<Rate>),
 }
 
 impl Access {
-    /// Makes a change.
     pub fn apply(&mut self, change: AccessChange) {
         match change {
             AccessChange::Credential(user, scram, Some(new)) => _ = self.users.insert((user, scram), new),
@@ -185,12 +171,13 @@ impl Access {
         Scram::VALUES.iter().filter_map(|scram| Some((*scram, self.users.get(&(Arc::clone(user), *scram))?)))
     }
 
-    /// About how many changes [`Access::to_changes`] gives.
+    /// The approximate number of changes that `Access::to_changes` returns.
     pub(crate) fn count(&self) -> usize {
         self.users.len() + self.acls.count() + self.quotas.len()
     }
 
-    /// The changes that make all of this. ACLs that deny come first: a node that has read only a part must not allow more than the whole.
+    /// The changes that rebuild this state. Deny ACLs come first, so that a node that has applied only a prefix never
+    /// allows more than the full set does.
     pub(crate) fn to_changes(&self) -> Vec<AccessChange> {
         let mut acls: Vec<Acl> = self.acls.iter().cloned().collect();
         acls.sort_by_key(|acl| acl.permission);
@@ -210,30 +197,32 @@ impl Access {
 }
 
 impl Controller {
-    /// Commits all changes that `plan` makes of the newest state, or none, and returns the plan's result.
+    /// Calls `plan` on the latest state, commits its changes atomically, and returns its result.
     ///
     /// # Errors
-    /// This node does not decide, there are too many changes, or a node's program is too old.
+    /// This node is not the controller, there are too many changes, or a node's version is too old.
     pub(crate) async fn change_access<T: Send + 'static>(
         self: &Arc<Self>,
         plan: impl FnOnce(&Access) -> (Vec<AccessChange>, T) + Send + 'static,
     ) -> Result<T, MetadataError> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
             let image = controller.context.metadata();
             let (changes, result) = plan(&image.access);
             if changes.is_empty() {
                 return Ok(result);
             }
             let mut records: Vec<_> = changes.into_iter().map(MetadataRecord::Access).collect();
-            if records.len() > MOST_CHANGES || records.iter().map(|it| it.encode().len()).sum::<usize>() > MOST_BYTES {
+            if records.len() > MAX_CHANGES
+                || records.iter().map(|it| it.encode().len()).sum::<usize>() > MAX_BYTES
+            {
                 return Err(MetadataError::Limit(format!(
-                    "one request makes at most {MOST_CHANGES} changes of {MOST_BYTES} bytes together: split it"
+                    "a request may make at most {MAX_CHANGES} changes of {MAX_BYTES} bytes in total: split it"
                 )));
             }
             records.splice(..0, controller.first_use(FEATURE)?);
-            controller.make_so(&turn, &records).await?;
+            controller.commit_and_reconcile(&change_lock, &records).await?;
             Ok(result)
         })
         .await

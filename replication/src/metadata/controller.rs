@@ -1,12 +1,12 @@
-//! Decides about topics, placements, ids and settings: plans a change on the image, commits it, and makes the replicas
-//! follow.
+//! The controller: manages topics, replica assignments, IDs and configs. It plans each change against the metadata
+//! image, commits it, and reconciles the local replicas.
 //!
 //! ```text
-//!  create, alter, add partitions    turn -> plan on the image -> record committed -> reconcile -> all partitions serve -> success
-//!  delete                           turn -> record committed -> partitions answer "deleted"; turn ends -> directories renamed -> success
-//!  producer ids                     record committed; needs no turn
+//!  create, alter, add partitions   lock -> plan on the image -> commit -> reconcile -> all partitions online -> success
+//!  delete                          lock -> commit -> partitions reject requests; unlock -> rename directories -> success
+//!  producer IDs                    commit, without the lock
 //! ```
-//! Only one change at a time has the turn. It does not keep it while files are removed.
+//! The change lock serializes metadata changes. It is not held while files are removed.
 
 #[cfg(test)]
 mod tests;
@@ -17,20 +17,21 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use super::{
-    Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, TopicInfo, USUAL_REPLICAS,
-    features, store::Turn,
+    Configs, MetadataError, MetadataImage, MetadataRecord, Moves, NewTopic, STANDARD_REPLICATION_FACTOR,
+    TopicInfo, features, store::ChangeGuard,
 };
 use crate::{ReplicationError, context::NodeContext, membership::Membership};
 
-/// How long the creation of topics waits for their leaders.
+/// How long topic creation waits for leaders to be elected.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
 
-/// Changes of the metadata. Each one runs to its end, even if its caller stops waiting.
+/// Metadata changes. Each runs to completion even if its caller is cancelled.
 pub(crate) struct Controller {
     pub(super) context: Arc<NodeContext>,
     membership: Arc<Membership>,
-    /// Shared by requests that change the metadata; a leader of the metadata takes it alone while it hands over.
-    deciding: tokio::sync::RwLock<()>,
+    /// Read-locked by requests that change the metadata, and write-locked while the controller transfers its
+    /// leadership.
+    controller_guard: tokio::sync::RwLock<()>,
 }
 
 impl Controller {
@@ -38,13 +39,13 @@ impl Controller {
         Arc::new(Self {
             context: Arc::clone(context),
             membership: Arc::clone(membership),
-            deciding: Default::default(),
+            controller_guard: Default::default(),
         })
     }
 
-    /// Waits for the requests that hold [`Self::deciding`], and blocks new ones until the guard is dropped.
+    /// Waits for the requests that hold [`Self::controller_guard`], and blocks new ones until the guard is dropped.
     pub(crate) async fn pause_requests(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
-        self.deciding.write().await
+        self.controller_guard.write().await
     }
 
     /// Creates topics. Each creation succeeds only once all its partitions have a leader. With `validate_only` nothing is
@@ -55,11 +56,12 @@ impl Controller {
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
         let (controller, count) = (Arc::clone(self), topics.len());
-        let created = self.see_through(async move {
-            let turn = controller.turn().await?;
-            let results = controller.create_topics_now(&turn, topics, validate_only).await;
-            // other changes do not wait for the leaders: one may let a node in that has replicas of these topics
-            drop(turn);
+        let created = self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
+            let results = controller.create_topics_now(&change_lock, topics, validate_only).await;
+            // Unlock before waiting for leaders: a node that hosts replicas of these topics may need the lock to
+            // register.
+            drop(change_lock);
             if !validate_only {
                 let created: Vec<_> = results.iter().flatten().cloned().collect();
                 controller.membership.led(&created, LEADERS_WAIT).await;
@@ -72,7 +74,7 @@ impl Controller {
 
     async fn create_topics_now(
         &self,
-        turn: &Turn<'_>,
+        change_lock: &ChangeGuard<'_>,
         topics: Vec<NewTopic>,
         validate_only: bool,
     ) -> Vec<Result<Arc<TopicInfo>, MetadataError>> {
@@ -92,7 +94,7 @@ impl Controller {
             .into_iter()
             .chain(created.iter().map(|topic| MetadataRecord::Topic((**topic).clone())))
             .collect();
-        let image = match self.context.store.commit(turn, &records).await {
+        let image = match self.context.store.commit(change_lock, &records).await {
             Ok(image) => image,
             Err(error) => return failed(results, &error),
         };
@@ -105,8 +107,8 @@ impl Controller {
         };
         let records: Vec<_> =
             created.iter().map(|topic| MetadataRecord::TopicDeleted { id: topic.id }).collect();
-        if let Err(error) = self.make_so(turn, &records).await {
-            tracing::warn!(%error, "topics that could not be opened stay half created until the next start");
+        if let Err(error) = self.commit_and_reconcile(change_lock, &records).await {
+            tracing::warn!(%error, "failed to roll back topics that could not be opened; they remain partially created until the next start");
         }
         failed(results, &error)
     }
@@ -125,15 +127,15 @@ impl Controller {
         {
             return Err(MetadataError::NameCollision(new.name, other.to_string()));
         }
-        self.before_topic(&new.configs)?.into_iter().for_each(|record| planned.apply(record));
+        self.required_feature_record(&new.configs)?.into_iter().for_each(|record| planned.apply(record));
         let topic = TopicInfo {
             name: Arc::from(new.name),
             id: self.new_topic_id(),
             replicas: planned.number(&new.partitions),
             moves: Moves {
-                // where there are nodes for more, the number was chosen
-                fixed: planned.brokers.len() >= USUAL_REPLICAS
-                    && new.partitions.iter().any(|replicas| replicas.len() < USUAL_REPLICAS),
+                // If there are enough nodes for more replicas, the low replication factor is deliberate.
+                fixed: planned.brokers.len() >= STANDARD_REPLICATION_FACTOR
+                    && new.partitions.iter().any(|replicas| replicas.len() < STANDARD_REPLICATION_FACTOR),
                 pinned: (0..).take(if new.is_pinned { new.partitions.len() } else { 0 }).collect(),
                 ..Moves::default()
             },
@@ -144,21 +146,21 @@ impl Controller {
         Ok(Arc::new(topic))
     }
 
-    /// Deletes topics, all with one record batch: fetches and produces fail from then on. Returns once their names can be
-    /// used again. Other changes do not wait for that.
+    /// Deletes topics with one metadata batch, after which fetch and produce requests fail. Returns once the names can
+    /// be reused; other metadata changes do not wait for that.
     ///
     /// # Errors
-    /// For each topic: [`MetadataError::UnknownTopic`], or the error of a directory that could not be renamed; in that case
-    /// the topic is deleted all the same.
+    /// For each topic: [`MetadataError::UnknownTopic`], or the error of a directory that could not be renamed; in that
+    /// case the topic is still deleted.
     pub(crate) async fn delete_topics(self: &Arc<Self>, topics: Vec<Uuid>) -> Vec<Result<(), MetadataError>> {
         let (controller, count) = (Arc::clone(self), topics.len());
-        let deleted = self.see_through(async move {
-            let turn = controller.turn().await?;
+        let deleted = self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
             let topics: Vec<_> = topics.into_iter().map(|topic| controller.topic(topic)).collect();
             let ids = topics.iter().flatten().map(|topic| topic.id);
             let records: Vec<_> = ids.map(|id| MetadataRecord::TopicDeleted { id }).collect();
             if !records.is_empty() {
-                controller.make_so(&turn, &records).await?;
+                controller.commit_and_reconcile(&change_lock, &records).await?;
             }
             let ends = topics.into_iter().map(|topic| {
                 let topic = topic?;
@@ -166,7 +168,7 @@ impl Controller {
                 Ok(controller.context.replicas.left(&topic))
             });
             let ends: Vec<Result<_, MetadataError>> = ends.collect();
-            drop(turn);
+            drop(change_lock);
             Ok::<_, MetadataError>(join_all(ends.into_iter().map(|end| async move { Ok(end?.await?) })).await)
         });
         deleted.await.unwrap_or_else(|error| (0..count).map(|_| Err(error.clone())).collect())
@@ -180,97 +182,97 @@ impl Controller {
         self.delete_topics(vec![topic]).await.pop().unwrap_or(Err(MetadataError::UnknownTopic))
     }
 
-    /// Changes the settings of a topic. `change` gets the current settings and returns the new ones, which it has checked.
-    /// The partitions use them at once.
+    /// Alters a topic's configs. `change` maps the current configs to validated new ones, which take effect
+    /// immediately.
     ///
     /// # Errors
-    /// The error of `change`, after which nothing is changed; [`MetadataError::UnknownTopic`].
+    /// `MetadataError::UnknownTopic`, or the error from `change`. Nothing is changed in either case.
     pub(crate) async fn alter_topic<E: From<MetadataError> + Send + 'static>(
         self: &Arc<Self>,
         topic: Uuid,
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<Arc<TopicInfo>, E> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await.map_err(MetadataError::from)?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let topic = controller.topic(topic)?;
             let configs = change(&topic.configs)?;
             let Some(changes) = changes(&topic.configs, &configs) else { return Ok(topic) };
             let altered = TopicInfo { configs, ..(*topic).clone() };
-            let mut records = Vec::from_iter(controller.before_topic(&altered.configs)?);
+            let mut records = Vec::from_iter(controller.required_feature_record(&altered.configs)?);
             records.push(MetadataRecord::Topic(altered.clone()));
-            controller.make_so(&turn, &records).await.map_err(MetadataError::from)?;
+            controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
             tracing::info!(topic = %topic.name, changes, "topic altered");
             Ok(Arc::new(altered))
         })
         .await
     }
 
-    /// Changes run-time settings of a broker, or (`None`) of all brokers. `change` gets the current settings and returns
-    /// the new ones, which it has checked. Partitions whose topics do not set the same use them at once; the caller has to
-    /// apply all other effects of a setting.
+    /// Alters the dynamic configs of one broker, or of all brokers if `broker` is `None`. `change` maps the current
+    /// configs to validated new ones. Partitions use them immediately unless their topic overrides them; the caller
+    /// must apply any other effects.
     ///
     /// # Errors
-    /// The error of `change`, after which nothing is changed.
+    /// The error from `change`, in which case nothing is changed.
     pub(crate) async fn alter_broker<E: From<MetadataError> + Send + 'static>(
         self: &Arc<Self>,
         broker: Option<i32>,
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<(), E> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await.map_err(MetadataError::from)?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let image = controller.context.metadata();
             let configs = change(image.broker_configs(broker))?;
             let Some(changes) = changes(image.broker_configs(broker), &configs) else { return Ok(()) };
             let record = MetadataRecord::BrokerConfigs { broker, configs };
-            controller.make_so(&turn, &[record]).await.map_err(MetadataError::from)?;
+            controller.commit_and_reconcile(&change_lock, &[record]).await.map_err(MetadataError::from)?;
             let broker = broker.map_or("all".to_owned(), |broker| broker.to_string());
-            tracing::info!(broker, changes, "settings of brokers altered");
+            tracing::info!(broker, changes, "broker settings altered");
             Ok(())
         })
         .await
     }
 
-    /// Changes the settings of a group, as [`Controller::alter_broker`] those of a broker. The first ones raise [`features::GROUPS`].
+    /// Like `Node::alter_broker`, for a group's configs. The first use enables the `GROUPS` feature.
     ///
     /// # Errors
-    /// The error of `change`, or that of the feature.
+    /// `change` failed, or the feature could not be enabled.
     pub(crate) async fn alter_group<E: From<MetadataError> + Send + 'static>(
         self: &Arc<Self>,
         group: String,
         change: impl FnOnce(&Configs) -> Result<Configs, E> + Send + 'static,
     ) -> Result<(), E> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await.map_err(MetadataError::from)?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await.map_err(MetadataError::from)?;
             let before = controller.context.metadata().group_configs.get(&group).cloned().unwrap_or_default();
             let configs = change(&before)?;
             let Some(changes) = changes(&before, &configs) else { return Ok(()) };
             let mut records = Vec::from_iter(controller.first_use(features::GROUPS)?);
             records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs });
-            controller.make_so(&turn, &records).await.map_err(MetadataError::from)?;
-            tracing::info!(group, changes, "settings of a group altered");
+            controller.commit_and_reconcile(&change_lock, &records).await.map_err(MetadataError::from)?;
+            tracing::info!(group, changes, "group settings altered");
             Ok(())
         })
         .await
     }
 
-    /// The record that has to come before that of a topic with these settings. Earlier programs would pass over all settings of a topic
-    /// that has one of queues, its retention among them.
-    fn before_topic(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
+    /// The feature record, if any, that must precede a topic record with these configs. Older versions would ignore all
+    /// of a topic's configs, including retention, if one of them is a queue config.
+    fn required_feature_record(&self, configs: &Configs) -> Result<Option<MetadataRecord>, MetadataError> {
         let is_queue =
             log_store::config::QUEUE_SETTINGS.iter().any(|setting| configs.contains_key(setting.name));
         if is_queue { self.first_use(features::QUEUES) } else { Ok(None) }
     }
 
-    /// Adds partitions to a topic, which then has `total`. `added` has the replicas (node ids) of each new partition, and
-    /// `is_pinned` says that the user has given them.
-    /// Succeeds once all of them serve here.
+    /// Grows a topic to `total` partitions. `added` lists the replicas (node IDs) of each new partition, and
+    /// `is_pinned` means that the user chose them. Succeeds once the new local replicas are online.
     ///
     /// # Errors
-    /// [`MetadataError::PartitionCount`] if `added` does not lead to `total` partitions; [`MetadataError::UnknownTopic`];
-    /// the error of a partition that cannot be opened, after which the topic is as before.
+    /// [`MetadataError::PartitionCount`] if `added` does not lead to `total` partitions;
+    /// [`MetadataError::UnknownTopic`]; the error of a partition that cannot be opened, in which case the change is
+    /// rolled back.
     pub(crate) async fn add_partitions(
         self: &Arc<Self>,
         topic: Uuid,
@@ -279,8 +281,8 @@ impl Controller {
         is_pinned: bool,
     ) -> Result<Arc<TopicInfo>, MetadataError> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
             let topic = controller.topic(topic)?;
             let before = topic.partitions.len();
             if added.is_empty() || before + added.len() != total {
@@ -292,14 +294,14 @@ impl Controller {
             if is_pinned {
                 larger.moves.pinned.extend(larger.indexes().skip(before));
             }
-            let image = controller.context.store.commit(&turn, &[MetadataRecord::Topic(larger.clone())]).await?;
+            let image = controller.context.store.commit(&change_lock, &[MetadataRecord::Topic(larger.clone())]).await?;
             if let Err(error) = controller.context.replicas.reconcile(&image).await.serve().await {
-                if let Err(error) = controller.make_so(&turn, &[MetadataRecord::Topic((*topic).clone())]).await {
-                    tracing::warn!(topic = %topic.name, %error, "partitions that could not be opened stay half created");
+                if let Err(error) = controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Topic((*topic).clone())]).await {
+                    tracing::warn!(topic = %topic.name, %error, "failed to roll back partitions that could not be opened; they remain partially created");
                 }
                 return Err(error.into());
             }
-            drop(turn);
+            drop(change_lock);
             let larger = Arc::new(larger);
             controller.membership.led(std::slice::from_ref(&larger), LEADERS_WAIT).await;
             tracing::info!(topic = %topic.name, before, now = total, "partitions added");
@@ -308,8 +310,8 @@ impl Controller {
         .await
     }
 
-    /// Runs a change to its end, even if the caller stops waiting.
-    pub(crate) async fn see_through<T: Send + 'static, E: From<MetadataError> + Send + 'static>(
+    /// Runs a change to completion, even if the caller is cancelled.
+    pub(crate) async fn run_to_completion<T: Send + 'static, E: From<MetadataError> + Send + 'static>(
         &self,
         change: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<T, E> {
@@ -317,26 +319,25 @@ impl Controller {
         changed.unwrap_or_else(|_| Err(MetadataError::Replication(ReplicationError::Stopping).into()))
     }
 
-    /// Waits for the turn to change the metadata. Then applies changes that were committed although they were reported as
-    /// failed.
-    pub(crate) async fn turn(&self) -> Result<Turn<'_>, ReplicationError> {
-        let turn = self.context.store.turn().await;
-        if *turn < 0 {
-            return Err(self.context.metadata.refuse());
+    /// Acquires the metadata change lock, then applies any changes that were reported as failed but did commit.
+    pub(crate) async fn change_lock(&self) -> Result<ChangeGuard<'_>, ReplicationError> {
+        let change_lock = self.context.store.change_lock().await;
+        if *change_lock < 0 {
+            return Err(self.context.metadata.reject());
         }
         if self.context.store.is_behind() {
             self.context.replicas.reconcile(&self.context.store.advance()?).await.serve().await?;
         }
-        Ok(turn)
+        Ok(change_lock)
     }
 
-    /// Commits records and makes this node's replicas follow them. Returns once all new ones serve.
-    pub(crate) async fn make_so(
+    /// Commits records and reconciles the local replicas. Returns once all new replicas are online.
+    pub(crate) async fn commit_and_reconcile(
         &self,
-        turn: &Turn<'_>,
+        change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<(), ReplicationError> {
-        let image = self.context.store.commit(turn, records).await?;
+        let image = self.context.store.commit(change_lock, records).await?;
         self.context.replicas.reconcile(&image).await.serve().await
     }
 
@@ -344,7 +345,8 @@ impl Controller {
         self.context.metadata().topics_by_id.get(&id).cloned().ok_or(MetadataError::UnknownTopic)
     }
 
-    /// A random topic id. Avoids those whose text begins with a dash, because Kafka's tools take them for an option.
+    /// A random topic ID. Avoids IDs whose base64 form starts with a dash, which Kafka's tools would parse as an
+    /// option.
     fn new_topic_id(&self) -> Uuid {
         loop {
             let (high, low) = ((self.context.options.entropy)(), (self.context.options.entropy)());
@@ -359,16 +361,18 @@ impl Controller {
         }
     }
 
-    /// Whether requests that change the cluster are handled here. If not, `ControllerClient::pass_on` takes them to the node that does. A node
-    /// alone handles them even while it cannot.
-    pub(crate) fn decides(&self) -> bool {
-        self.context.wire.is_none() || self.context.leads_metadata()
+    /// Whether metadata changes are handled locally. If not, `Node::pass_on` forwards them to the controller. Always
+    /// true on a standalone node, even while its metadata log is unavailable.
+    pub(crate) fn handles_metadata_changes(&self) -> bool {
+        self.context.wire.is_none() || self.context.is_metadata_leader()
     }
 
-    /// [`Controller::decides`], and as long as the result is kept the node does not hand that over: a change that it begins is not refused.
-    pub(crate) async fn deciding(&self) -> Option<impl Drop + '_> {
-        let kept = self.deciding.read().await;
-        // without a quorum the request waits for one, as on any other node
+    /// Like `Node::decides`, but returns a guard that blocks a transfer of the controller role, so that a transfer
+    /// cannot fail a change in progress.
+    pub(crate) async fn controller_guard(&self) -> Option<impl Drop + '_> {
+        let kept = self.controller_guard.read().await;
+        // A controller without a quorum returns `None`, so the request waits for a quorum as it would on any other
+        // node.
         (self.context.wire.is_none() || self.membership.is_active_controller()).then_some(kept)
     }
 }
@@ -379,7 +383,7 @@ fn set(configs: &Configs) -> String {
     settings.join(", ")
 }
 
-/// The settings that change, with their old and new values, in words; `None` if all stay the same.
+/// Describes the changed configs with their old and new values, or returns `None` if nothing changed.
 fn changes(before: &Configs, after: &Configs) -> Option<String> {
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let changes: Vec<_> = names

@@ -7,8 +7,8 @@ use super::{METADATA_TOPIC_ID, MetadataImage, PRODUCER_ID_BLOCK};
 use crate::{
     ReplicationError,
     context::{CATCH_UP, NodeContext},
-    membership::{Membership, heartbeat::GONE},
-    peers::{Failure, PATIENCE, Question, RETRY, Wire},
+    membership::{Membership, heartbeat::LIVENESS_TIMEOUT},
+    peers::{Failure, NodeRequest, RETRY, TIMEOUT, Wire},
     raft::transport::Target,
 };
 
@@ -16,7 +16,7 @@ use crate::{
 pub(crate) struct ControllerClient {
     context: Arc<NodeContext>,
     membership: Arc<Membership>,
-    /// Ids of this node's block that no producer has yet.
+    /// The unused IDs in this node's producer ID block.
     producer_ids: tokio::sync::Mutex<Range<i64>>,
 }
 
@@ -29,8 +29,8 @@ impl ControllerClient {
         })
     }
 
-    /// An image with every change that was committed before this call, as a quorum has confirmed. Only such an image shows that a topic is
-    /// gone: [`NodeContext::metadata`] may not know it yet.
+    /// A linearizable metadata read: the image has every change committed before this call, as confirmed by a quorum.
+    /// Use it to prove that a topic does not exist, since `Node::metadata` may be stale.
     ///
     /// # Errors
     /// The controller cannot be reached or has no quorum, or this node does not catch up with it in time.
@@ -38,117 +38,119 @@ impl ControllerClient {
         if let Some(image) = self.context.complete_metadata() {
             return Ok(image);
         }
-        let mut response = self.insist(Question::ReadIndex, Bytes::new(), CATCH_UP).await?;
+        let mut response =
+            self.request_controller_with_retry(NodeRequest::ReadIndex, Bytes::new(), CATCH_UP).await?;
         let committed = response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
         self.context.metadata_upto(committed).await.ok_or(ReplicationError::NotLeader)
     }
 
-    /// Passes the request of a client on to the leader of the metadata, and waits until this node knows of the change, too.
+    /// Forwards a client request to the controller and waits for the change to reach the local metadata.
     ///
     /// # Errors
-    /// None is known, or it does not answer in time.
-    pub(crate) async fn pass_on(
+    /// The controller is unknown or does not respond in time.
+    pub(crate) async fn forward_to_controller(
         &self,
         request: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        let mut answer = self.insist(Question::Client, request, patience).await?;
-        let changed = answer.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
-        // the change is made, whether this node knows of it or not
+        let mut response = self.request_controller_with_retry(NodeRequest::Client, request, timeout).await?;
+        let changed = response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
+        // Ignore a timeout: the change is committed either way.
         self.context.metadata_upto(changed).await;
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Has another node answer the request of a client.
+    /// Forwards a client request to another node.
     ///
     /// # Errors
-    /// It does not respond in time, or its heartbeats stop meanwhile.
-    pub(crate) async fn ask_node(
+    /// The node does not respond in time, or its heartbeats stop meanwhile.
+    pub(crate) async fn forward_to_node(
         &self,
         node: i32,
         request: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
         let wire = self.context.wire.as_ref().ok_or(ReplicationError::NotLeader)?;
         let address = wire.book.address_of_node(node).ok_or(ReplicationError::NotLeader)?;
-        // by then its partitions get other leaders, which the caller should ask instead
+        // Give up once the node counts as down: its partitions get new leaders, which the caller should try instead.
         let is_down = async {
-            tokio::time::sleep(GONE).await;
+            tokio::time::sleep(LIVENESS_TIMEOUT).await;
             while self.membership.is_alive(node) {
                 tokio::time::sleep(RETRY).await;
             }
         };
-        let mut answer = tokio::select! {
+        let mut response = tokio::select! {
             biased;
-            answer = wire.ask(&address, Question::Client, request, patience) => {
-                answer.map_err(|_| ReplicationError::NotLeader)?
+            response = wire.ask(&address, NodeRequest::Client, request, timeout) => {
+                response.map_err(|_| ReplicationError::NotLeader)?
             }
             () = is_down => return Err(ReplicationError::NotLeader),
         };
-        // how far that node knows the metadata
-        answer.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
-        Ok(answer)
+        // Skip the responder's metadata offset.
+        response.try_get_i64().map_err(|_| ReplicationError::NotLeader)?;
+        Ok(response)
     }
 
-    /// A producer id that was never given out before in the cluster's life.
+    /// Allocates a producer ID that is unique over the cluster's lifetime.
     ///
     /// # Errors
     /// The metadata group could not commit a new block.
     pub(crate) async fn next_producer_id(&self) -> Result<i64, ReplicationError> {
         let mut ids = self.producer_ids.lock().await;
         if ids.is_empty() {
-            *ids = match self.context.leads_metadata() {
+            *ids = match self.context.is_metadata_leader() {
                 true => {
                     let first = self.context.store.take_producer_ids().await?;
                     first..first + PRODUCER_ID_BLOCK
                 }
-                false => self.ask_for_producer_ids().await?,
+                false => self.request_producer_ids().await?,
             };
         }
         ids.next().ok_or(ReplicationError::NotLeader)
     }
 
-    /// Producer ids from the metadata's leader: the first of a block.
-    pub(crate) async fn ask_for_producer_ids(&self) -> Result<std::ops::Range<i64>, ReplicationError> {
-        let mut answer = self.insist(Question::ProducerIds, Bytes::new(), PATIENCE).await?;
-        let first = answer.try_get_i64().ok();
+    /// Requests a block of producer IDs from the controller.
+    pub(crate) async fn request_producer_ids(&self) -> Result<std::ops::Range<i64>, ReplicationError> {
+        let mut response =
+            self.request_controller_with_retry(NodeRequest::ProducerIds, Bytes::new(), TIMEOUT).await?;
+        let first = response.try_get_i64().ok();
         first.map(|first| first..first + PRODUCER_ID_BLOCK).ok_or(ReplicationError::NotLeader)
     }
 
-    /// Asks the leader of the metadata until it answers.
-    pub(crate) async fn insist(
+    /// Sends a request to the controller, retrying until the timeout.
+    pub(crate) async fn request_controller_with_retry(
         &self,
-        question: Question,
+        question: NodeRequest,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
         let Some(wire) = &self.context.wire else { return Err(ReplicationError::NotLeader) };
-        let asked = async {
+        let requested = async {
             loop {
-                match self.ask_leader(wire, question, body.clone(), patience).await {
-                    Ok(answer) => return answer,
-                    Err(failure) => tracing::debug!(%failure, "the leader of the metadata is asked again"),
+                match self.request_controller(wire, question, body.clone(), timeout).await {
+                    Ok(response) => return response,
+                    Err(failure) => tracing::debug!(%failure, "controller request failed; retrying"),
                 }
                 tokio::time::sleep(RETRY).await;
             }
         };
-        tokio::time::timeout(patience, asked).await.map_err(|_| ReplicationError::NotLeader)
+        tokio::time::timeout(timeout, requested).await.map_err(|_| ReplicationError::NotLeader)
     }
 
-    /// Asks the leader of the metadata, which may be this node.
-    pub(crate) async fn ask_leader(
+    /// Sends a request to the controller, which may be this node.
+    pub(crate) async fn request_controller(
         &self,
         wire: &Wire,
-        question: Question,
+        question: NodeRequest,
         body: Bytes,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, Failure> {
-        if self.context.leads_metadata() {
+        if self.context.is_metadata_leader() {
             return wire.ask_locally(question, body).await;
         }
-        let address = self.address_of_leader(wire)?;
-        // what a client wants must not be done twice: the answer may take as long as the client waits, unless another node leads now
-        let patience = if question == Question::Client { patience } else { PATIENCE };
+        let address = self.controller_address(wire)?;
+        // A client request must not run twice, so wait for the client's full timeout unless the controller is replaced.
+        let timeout = if question == NodeRequest::Client { timeout } else { TIMEOUT };
         let leader = self.context.controller();
         let is_replaced = async {
             while leader.is_none_or(|node| self.membership.is_alive(node))
@@ -158,14 +160,14 @@ impl ControllerClient {
             }
         };
         tokio::select! {
-            answer = wire.ask(&address, question, body, patience) => answer,
-            () = is_replaced => Err(Failure::Unreachable("it is gone, and another node leads the metadata".to_owned())),
+            response = wire.ask(&address, question, body, timeout) => response,
+            () = is_replaced => Err(Failure::Unreachable("the controller is down and has been replaced".to_owned())),
         }
     }
 
-    /// Where the leader of the metadata is reached, which is another node.
-    pub(crate) fn address_of_leader(&self, wire: &Wire) -> Result<Arc<str>, Failure> {
-        let unknown = || Failure::Unreachable("no node leads it yet".to_owned());
+    /// The controller's address. Fails if the controller is unknown or is this node.
+    pub(crate) fn controller_address(&self, wire: &Wire) -> Result<Arc<str>, Failure> {
+        let unknown = || Failure::Unreachable("no controller has been elected yet".to_owned());
         let (replica, _) = self
             .context
             .metadata

@@ -1,97 +1,95 @@
-//! Feature levels: what a cluster does only once all its nodes know it (KIP-584).
+//! Feature levels (KIP-584): behaviour that is enabled only once every node supports it.
 //!
 //! ```text
-//!  a node's greeting    says up to which levels it knows features
-//!  somebody asks        the metadata's leader raises a level, if every node knows it
-//!  from then on         a program that does not know the level is refused, and cannot read the metadata
+//!  handshake    each node reports the highest level that it supports for each feature
+//!  on request   the controller raises a level if every node supports it
+//!  afterwards   a version that does not support the level is rejected, and cannot read the metadata
 //! ```
-//! Until a level is raised, nodes can go back to an earlier program.
+//! Until a level is raised, nodes can be downgraded.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{MetadataError, MetadataImage, MetadataRecord, controller::Controller};
 
-/// Levels by the features' names. What is missing has level 0: the cluster does not have it.
+/// Levels by feature name. A missing feature has level 0 (disabled).
 pub type Levels = BTreeMap<String, i16>;
 
-/// A feature that this program knows.
+/// A feature that this version supports.
 #[derive(Clone, Copy, Debug)]
 pub struct Feature {
-    /// Its name.
     pub name: &'static str,
-    /// The highest level that this program knows.
+    /// The highest supported level.
     pub newest: i16,
-    /// What the levels bring.
+    /// Describes what each level enables.
     pub meaning: &'static str,
 }
 
-/// The feature of consumer groups of KIP-848, and of the settings of groups.
+/// Enables KIP-848 consumer groups and group configs.
 pub const GROUPS: &str = "group.version";
-/// The feature of share groups.
+/// Enables share groups.
 pub const QUEUES: &str = "share.version";
 
-/// Ends the one reason for a refusal that passes by itself.
+/// The suffix of the only retriable feature error message. Callers match on this text.
 pub const SILENT: &str = "which does not answer";
 
-/// All of them.
+/// All supported features.
 pub const FEATURES: &[Feature] = &[
     Feature {
         name: "alluvium.version",
         newest: 1,
-        meaning: "1: the cluster keeps feature levels, and takes no program that does not know them",
+        meaning: "1: the cluster tracks feature levels and rejects versions that do not support them",
     },
     Feature {
         name: "transaction.version",
         newest: 2,
-        meaning: "2: transactions, each under a new epoch of its producer; set when the first program asks for one",
+        meaning: "2: transactions, with a new producer epoch for each; set on first use",
     },
     Feature {
         name: crate::metadata::access::FEATURE,
         newest: 1,
-        meaning: "1: users, ACLs and quotas; set when the first of them is stored",
+        meaning: "1: users, ACLs and quotas; set on first use",
     },
     Feature {
         name: GROUPS,
         newest: 1,
-        meaning: "1: groups with group.protocol=consumer, and settings of groups; set at their first use",
+        meaning: "1: groups with group.protocol=consumer, and group settings; set on first use",
     },
-    Feature { name: QUEUES, newest: 1, meaning: "1: share groups; set at their first use" },
+    Feature { name: QUEUES, newest: 1, meaning: "1: share groups; set on first use" },
 ];
 
-/// The levels that a cluster has.
+/// A cluster's finalized feature levels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureLevels {
-    /// Rises with each change.
+    /// Increases with each change.
     pub epoch: i64,
     /// The levels above 0.
     pub levels: Levels,
 }
 
-/// A level that somebody asks for.
+/// A requested feature level update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureChange {
-    /// The feature's name.
     pub name: String,
-    /// The wanted level.
     pub level: i16,
-    /// Whether the level may be lower than now, instead of higher.
+    /// Whether the request is a downgrade.
     pub lowers: bool,
 }
 
-/// What this program knows.
+/// The highest levels that this version supports.
 pub(crate) fn known() -> Levels {
     FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.newest)).collect()
 }
 
 impl FeatureLevels {
-    /// The first of these levels that a node does not know.
+    /// The first finalized level that exceeds a node's supported levels, `known`.
     pub(crate) fn unknown_to(&self, known: &Levels) -> Option<(&str, i16)> {
         let knows = |name: &str, level: i16| known.get(name).is_some_and(|newest| *newest >= level);
         let mut levels = self.levels.iter().map(|(name, level)| (name.as_str(), *level));
         levels.find(|(name, level)| !knows(name, *level))
     }
 
-    /// The levels after a change. `nodes` names each node of the cluster with the levels that it knows, or nothing if it was not met.
+    /// Validates a change and returns the new levels. `nodes` maps each node to its supported levels, or to `None` if
+    /// there has been no handshake with it.
     fn changed(
         &self,
         change: &FeatureChange,
@@ -106,20 +104,20 @@ impl FeatureLevels {
         }
         if *level < now {
             return Err(format!(
-                "it has level {now}, and the metadata is written for that: it cannot go back"
+                "it has level {now}, which the metadata depends on: it cannot be downgraded"
             ));
         }
         if *level > now && *lowers {
             return Err(format!("it has level {now}, which is lower"));
         }
-        // a level that stays needs nobody's support
+        // Node support is checked only when the level increases.
         for (node, known) in nodes.iter().filter(|_| *level > now) {
             match known.as_ref().map(|known| known.get(name).copied().unwrap_or(0)) {
-                None => return Err(format!("it is not known what node {node} knows, {SILENT}")),
+                None => {
+                    return Err(format!("cannot determine the levels supported by node {node}, {SILENT}"));
+                }
                 Some(newest) if newest < *level => {
-                    return Err(format!(
-                        "the program of node {node} knows levels up to {newest}: upgrade it first"
-                    ));
+                    return Err(format!("node {node} supports levels up to {newest}: upgrade it first"));
                 }
                 Some(_) => {}
             }
@@ -133,28 +131,28 @@ impl FeatureLevels {
 }
 
 impl Controller {
-    /// Changes all of these levels, or none; with `validate_only` none.
+    /// Applies the changes atomically, or only validates them if `validate_only` is set.
     ///
     /// # Errors
-    /// [`MetadataError::Feature`] says why not.
+    /// `MetadataError::Feature` if a change is rejected.
     pub(crate) async fn change_features(
         self: &Arc<Self>,
         changes: Vec<FeatureChange>,
         validate_only: bool,
     ) -> Result<(), MetadataError> {
         let controller = Arc::clone(self);
-        self.see_through(async move {
-            let turn = controller.turn().await?;
+        self.run_to_completion(async move {
+            let change_lock = controller.change_lock().await?;
             let planned = controller.plan_features(&controller.context.metadata(), &changes)?;
             let Some(after) = planned.filter(|_| !validate_only) else { return Ok(()) };
             tracing::info!(levels = ?after.levels, "feature levels changed");
-            controller.make_so(&turn, &[MetadataRecord::Features(after)]).await?;
+            controller.commit_and_reconcile(&change_lock, &[MetadataRecord::Features(after)]).await?;
             Ok(())
         })
         .await
     }
 
-    /// The record that gives a feature its first level, unless it has one.
+    /// The record that enables a feature at level 1, or `None` if it is already enabled.
     pub(crate) fn first_use(&self, name: &str) -> Result<Option<MetadataRecord>, MetadataError> {
         let image = self.context.metadata();
         if image.features.levels.contains_key(name) {
@@ -178,11 +176,12 @@ impl Controller {
                 MetadataError::Feature(format!("feature '{name}' cannot have level {level}: {reason}"))
             })?;
         }
-        // offsets of the metadata only rise
+        // The metadata offset serves as the epoch because it only increases.
         Ok((after != *image.features).then_some(FeatureLevels { epoch: image.next_offset, ..after }))
     }
 
-    /// The levels that each node of the cluster knew at its last greeting, even if it is down now; nothing for those that were not met.
+    /// Each node's supported levels from its last handshake, even if it is down now; `None` if there has been no
+    /// handshake.
     fn known_levels(&self, image: &MetadataImage) -> BTreeMap<i32, Option<Levels>> {
         let known_to = |node: i32| {
             if node == self.context.node_id() {
@@ -200,7 +199,7 @@ mod tests {
 
     /// Proves: A18, V12.
     #[test]
-    fn a_level_rises_once_every_node_knows_it() {
+    fn level_is_raised_only_if_all_nodes_support_it() {
         let none = FeatureLevels::default();
         let name = FEATURES[0].name;
         let change = |level, lowers| FeatureChange { name: name.to_owned(), level, lowers };
@@ -217,12 +216,12 @@ mod tests {
             (change(1, false), &nodes(Some(Levels::new())), "upgrade it first"),
             (change(1, false), &nodes(None), "does not answer"),
         ] {
-            let refused = none.changed(&wanted, nodes).unwrap_err();
-            assert!(refused.contains(reason), "{wanted:?}: {refused}");
+            let rejected = none.changed(&wanted, nodes).unwrap_err();
+            assert!(rejected.contains(reason), "{wanted:?}: {rejected}");
         }
         let raised = FeatureLevels { epoch: 5, levels: one.clone() };
         assert_eq!(raised.changed(&change(1, false), &nodes(None)), Ok(one), "although a node is down");
-        assert!(raised.changed(&change(0, true), &all).unwrap_err().contains("cannot go back"));
+        assert!(raised.changed(&change(0, true), &all).unwrap_err().contains("cannot be downgraded"));
         assert_eq!(raised.unknown_to(&known()), None);
         assert_eq!(raised.unknown_to(&Levels::new()), Some((name, 1)));
         assert_eq!(none.unknown_to(&Levels::new()), None);

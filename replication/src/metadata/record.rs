@@ -1,20 +1,20 @@
-//! The records of the metadata log: each is the value of one record of a batch, without a key. Numbers are big-endian; texts
-//! and lists have a u32 count in front.
+//! The metadata record format. Each is stored as the value of a keyless Kafka record. Integers are big-endian; strings
+//! and lists have a u32 length prefix.
 //!
 //! ```text
 //!  u16 kind | u16 version | body
 //!  1 cluster          0  text id
 //!  2 broker           0  i32 id, u8 has rack, text rack, endpoints { text listener, text host, u16 port }
-//!                     1  the same, text address for nodes, u64 replica of the metadata, directory id 16
+//!                     1  the same, text peer address, u64 metadata replica, directory id 16
 //!  3 topic            0  text name, id 16, u64 first replica, partitions { replicas { i32 node } }, configs { text, text }
 //!                     1  text name, id 16, partitions { replicas { i32 node, u64 replica } }, configs { text, text }
-//!                     2  the same, added replicas { u64 replica }, u8 number of replicas was chosen
+//!                     2  the same, added replicas { u64 replica }, u8 replication factor is fixed
 //!                     3  the same, replicas that join { u64 replica }, replicas that leave { u64 replica }
 //!  4 topic deleted    0  id 16
-//!  5 producer ids     0  i64 first id that is not given out yet
-//!  6 replicas         0  u64 first id that is not given out yet
+//!  5 producer ids     0  i64 first unallocated id
+//!  6 replicas         0  u64 first unallocated id
 //!  7 broker configs   0  i32 broker (-1: all of them), configs { text, text }
-//!  8 broker gone      0  directory id 16, i32 id, u64 replica of the metadata
+//!  8 broker gone      0  directory id 16, i32 id, u64 metadata replica
 //!  9 features         0  i64 epoch, levels { text name, i16 level }
 //! 10 credential       0  text user, i8 mechanism, u32 iterations (0: removed, and nothing follows), u64 user id,
 //!                        bytes salt, stored key, server key
@@ -24,9 +24,10 @@
 //! 14 quota            0  user, client id, address, each u8 (0 absent, 1 default, 2 a text follows), i8 quota, f64 value (0: removed)
 //! 15 group configs    0  text group, configs { text, text }
 //! ```
-//! A record of a topic, a broker or a broker's configurations replaces earlier records of the same one.
+//! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
-//! Among a topic's added replicas, a number with one of these top bytes is a mark. Older versions keep marks and ignore them.
+//! In a topic's list of added replicas, a value with one of these top bytes is a tag rather than a replica ID. Older
+//! versions preserve and ignore tags.
 //!
 //! ```text
 //!  0x80  a partition with an explicit assignment
@@ -34,11 +35,14 @@
 //!  0x82  the replication factor to grow back to
 //! ```
 //!
-//! In version 0 of a topic, its replicas have consecutive ids, partition by partition, starting with the first one. Version
-//! 1 is written where that is no longer true: for a topic whose later partitions were added after other topics were
-//! created. Version 2 is written for topics that got more replicas when nodes joined, or that may not get any, and version 3 while replicas
-//! move. Version 1 of a broker is written for nodes that belong to a cluster, and kind 7 only after a broker's setting was changed at run time, and
-//! kind 9 once somebody raises a feature's level, as the first record of kinds 10 to 15 does. Until then an earlier version of the program can read the log.
+//! Records use the oldest version that can express them, so that older releases can read the log for as long as
+//! possible:
+//! - Topic version 0 requires consecutive replica IDs, partition by partition. Version 1 is needed when partitions were
+//!   added after other topics were created, version 2 when replicas were added or the replication factor is fixed, and
+//!   version 3 during a reassignment.
+//! - Broker version 1 is written only for cluster members.
+//! - Kind 7 appears only after a dynamic broker config change.
+//! - Kind 9 appears once a feature level is raised, which the first record of kinds 10 to 15 also does.
 
 mod access;
 
@@ -61,19 +65,19 @@ use super::{
 pub(crate) enum MetadataRecord {
     /// The cluster's id.
     Cluster { id: String },
-    /// A new broker, or its changed description.
+    /// Registers or updates a broker.
     Broker(BrokerInfo),
-    /// A new topic, or its changed description.
+    /// Creates or updates a topic.
     Topic(TopicInfo),
     /// A topic was deleted, and with it its replicas.
     TopicDeleted { id: Uuid },
-    /// Producer ids below `next` were given out.
+    /// Producer IDs below `next` are allocated.
     ProducerIds { next: i64 },
-    /// Replica ids below `next` were given out.
+    /// Replica IDs below `next` are allocated.
     Replicas { next: u64 },
-    /// Settings changed at run time, of one broker or (`None`) of all.
+    /// The dynamic configs of one broker, or the cluster-wide defaults for `None`.
     BrokerConfigs { broker: Option<i32>, configs: Configs },
-    /// A node was taken out of the cluster. Its data directory never comes back.
+    /// A node was decommissioned. Its data directory may never rejoin.
     BrokerGone { directory: Uuid, gone: Gone },
     /// The cluster's feature levels.
     Features(FeatureLevels),
@@ -83,7 +87,7 @@ pub(crate) enum MetadataRecord {
     GroupConfigs { group: String, configs: Configs },
 }
 
-/// Stands for all brokers instead of a broker's id.
+/// The broker ID that encodes cluster-wide configs.
 const ALL_BROKERS: i32 = -1;
 
 const MARK_VALUE: u64 = (1 << 56) - 1;
@@ -218,14 +222,14 @@ impl MetadataRecord {
             (10..=14, 0) => Self::Access(access::get(bytes, kind)?),
             _ => {
                 return Err(malformed(format!(
-                    "a record of kind {kind} in version {version}, which this version of the program does not know: \
-                     a later one wrote it, use that or a newer one"
+                    "unsupported record of kind {kind}, version {version}: it was written by a newer release; use that \
+                     release or a later one"
                 )));
             }
         };
         match bytes.is_empty() {
             true => Ok(record),
-            false => Err(malformed(format!("{} bytes behind a record of kind {kind}", bytes.len()))),
+            false => Err(malformed(format!("{} trailing bytes after a record of kind {kind}", bytes.len()))),
         }
     }
 }
@@ -270,8 +274,7 @@ fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
         let partitions = get_list(bytes, 4, |bytes| get_list(bytes, 4, |bytes| Ok(bytes.try_get_i32()?)))?;
         let mut number = |_: &i32| {
             let replica = ReplicaId(next);
-            next =
-                next.checked_add(1).ok_or_else(|| malformed("numbers of replicas are used up".to_owned()))?;
+            next = next.checked_add(1).ok_or_else(|| malformed("replica ID overflow".to_owned()))?;
             Ok(replica)
         };
         let numbers = partitions.iter().map(|nodes| nodes.iter().map(&mut number).collect());
@@ -279,7 +282,7 @@ fn get_topic(bytes: &mut &[u8], version: u16) -> io::Result<TopicInfo> {
         (partitions, replicas)
     } else {
         let placement = |bytes: &mut &[u8]| match (bytes.try_get_i32()?, bytes.try_get_u64()?) {
-            (_, u64::MAX) => Err(malformed("numbers of replicas are used up".to_owned())),
+            (_, u64::MAX) => Err(malformed("replica ID overflow".to_owned())),
             (node, replica) => Ok((node, ReplicaId(replica))),
         };
         get_list(bytes, 4, |bytes| Ok(get_list(bytes, 12, placement)?.into_iter().unzip()))?
@@ -344,7 +347,8 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 
 fn get_bytes(bytes: &mut &[u8]) -> io::Result<Vec<u8>> {
     let len = bytes.try_get_u32()? as usize;
-    let taken = bytes.split_off(..len).ok_or_else(|| malformed(format!("a text of {len} bytes")))?;
+    let taken =
+        bytes.split_off(..len).ok_or_else(|| malformed(format!("truncated string of {len} bytes")))?;
     Ok(taken.to_vec())
 }
 
@@ -353,7 +357,7 @@ fn get_uuid(bytes: &mut &[u8]) -> io::Result<Uuid> {
 }
 
 /// Reads a list whose elements have at least `element` bytes each. A count that the remaining bytes cannot contain is
-/// refused before any memory is allocated for it.
+/// rejected before any memory is allocated for it.
 fn get_list<T>(
     bytes: &mut &[u8],
     element: usize,

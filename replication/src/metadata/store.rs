@@ -13,25 +13,26 @@ use tokio::time::Instant;
 use super::{Configs, MetadataImage, MetadataRecord, PRODUCER_ID_BLOCK, REWRITE_BATCH};
 use crate::{Partition, ReplicationError, lock};
 
-/// The right to change the metadata. Without it, two changes planned on the same image could use the same names and ids. It
-/// holds for one leader epoch: after that another node may have made other changes.
-pub(crate) type Turn<'a> = tokio::sync::MutexGuard<'a, i32>;
+/// Guard of the metadata change lock. Without the lock, two changes planned on the same image could pick the same names
+/// and IDs. Valid for one leader epoch only, since another controller may have made changes after that.
+pub(crate) type ChangeGuard<'a> = tokio::sync::MutexGuard<'a, i32>;
 
-/// This node's replica of the metadata, and the image of the records that it applied. Only the leader changes it.
+/// This node's metadata replica and the image built from its applied records. Only the active controller writes
+/// records.
 pub(crate) struct MetadataStore {
     metadata: Arc<Partition>,
     image: ArcSwap<MetadataImage>,
     /// Locked while the image is replaced by a newer one.
     advancing: Mutex<()>,
-    /// Has the epoch in which this node led the group when the turn was taken, or -1.
+    /// The change lock. Holds this node's metadata leader epoch at the time of locking, or -1 if it was not the leader.
     changing: tokio::sync::Mutex<i32>,
     taking_producer_ids: tokio::sync::Mutex<()>,
-    /// How long changes took lately until they were committed, microseconds.
+    /// Moving average of the commit latency, in microseconds.
     commit_micros: AtomicU64,
 }
 
 impl MetadataStore {
-    /// Reads the image from the group's log.
+    /// Builds the image from the metadata log.
     pub(crate) fn new(metadata: Arc<Partition>, static_settings: Configs) -> Result<Self, ReplicationError> {
         let mut image = MetadataImage::default();
         image.static_settings = Arc::new(static_settings);
@@ -50,11 +51,11 @@ impl MetadataStore {
         self.image.load_full()
     }
 
-    /// Waits for the right to change the metadata.
-    pub(crate) async fn turn(&self) -> Turn<'_> {
-        let mut turn = self.changing.lock().await;
-        *turn = self.metadata.offsets().map_or(-1, |offsets| offsets.epoch);
-        turn
+    /// Acquires the metadata change lock.
+    pub(crate) async fn change_lock(&self) -> ChangeGuard<'_> {
+        let mut change_lock = self.changing.lock().await;
+        *change_lock = self.metadata.offsets().map_or(-1, |offsets| offsets.epoch);
+        change_lock
     }
 
     /// Applies the records that were committed since the last call.
@@ -71,10 +72,9 @@ impl MetadataStore {
         Ok(image)
     }
 
-    /// Whether a record is committed that the image lacks. This happens if a change was reported as failed but was
-    /// committed.
+    /// Whether the image lacks a committed record. This happens when a change was reported as failed but did commit.
     pub(super) fn is_behind(&self) -> bool {
-        // if the group is stopped, the next change fails by itself and requests a restart
+        // If the Raft group has stopped, the next change fails anyway and triggers its restart.
         self.metadata.offsets().is_ok_and(|offsets| offsets.high_watermark > self.image().next_offset)
     }
 
@@ -86,7 +86,7 @@ impl MetadataStore {
         let begun = Instant::now();
         self.metadata.append_in(epoch, MetadataRecord::batch(records, self.metadata.now_ms())).await?;
         let took = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-        // the last ten or so count; if two threads do this at once, one of them is not counted
+        // Exponential moving average over about ten samples. A race may lose a sample.
         let before = self.commit_micros.load(Ordering::Relaxed);
         let average = if before == 0 { took } else { before - before / 10 + took / 10 };
         self.commit_micros.store(average, Ordering::Relaxed);
@@ -96,19 +96,19 @@ impl MetadataStore {
     /// Commits records; returns the image that includes them.
     pub(crate) async fn commit(
         &self,
-        turn: &Turn<'_>,
+        change_lock: &ChangeGuard<'_>,
         records: &[MetadataRecord],
     ) -> Result<Arc<MetadataImage>, ReplicationError> {
-        let image = self.append(**turn, records).await?;
-        self.shorten(turn).await;
+        let image = self.append(**change_lock, records).await?;
+        self.compact_metadata_log(change_lock).await;
         Ok(image)
     }
 
-    /// If the metadata log is long, writes the whole image to its end and cuts off everything before.
-    async fn shorten(&self, turn: &Turn<'_>) {
+    /// Compacts a long metadata log by appending the whole image and deleting everything before it.
+    async fn compact_metadata_log(&self, change_lock: &ChangeGuard<'_>) {
         // the change itself is committed, even if this fails
-        if let Err(error) = self.rewrite_if_long(**turn).await {
-            tracing::warn!(%error, "the metadata log could not be rewritten: it is tried again with the next change");
+        if let Err(error) = self.rewrite_if_long(**change_lock).await {
+            tracing::warn!(%error, "failed to compact the metadata log; will retry after the next change");
         }
     }
 
@@ -125,22 +125,22 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Takes a block of producer ids that were never given out before; returns the first. Needs no turn: only this function
-    /// takes them, one call at a time, and only in the epoch in which it has looked which is next.
+    /// Allocates a new block of producer IDs and returns the first. Does not need the change lock: calls are
+    /// serialized, nothing else allocates IDs, and the append succeeds only in the epoch in which the next ID was read.
     pub(crate) async fn take_producer_ids(&self) -> Result<i64, ReplicationError> {
         let _one_at_a_time = self.taking_producer_ids.lock().await;
         let epoch = self.metadata.offsets()?.epoch;
         let first = self.advance()?.next_producer_id;
         self.append(epoch, &[MetadataRecord::ProducerIds { next: first + PRODUCER_ID_BLOCK }]).await?;
-        // if the turn is taken, its owner will shorten the log
-        if let Ok(mut turn) = self.changing.try_lock() {
-            *turn = epoch;
-            self.shorten(&turn).await;
+        // If the change lock is held, its holder will compact the log.
+        if let Ok(mut change_lock) = self.changing.try_lock() {
+            *change_lock = epoch;
+            self.compact_metadata_log(&change_lock).await;
         }
         Ok(first)
     }
 
-    /// How long changes of the metadata that this node decided took lately until they were committed.
+    /// Moving average of the metadata commit latency while this node was controller.
     pub(crate) fn commit_latency(&self) -> Duration {
         Duration::from_micros(self.commit_micros.load(Ordering::Relaxed))
     }

@@ -1,4 +1,4 @@
-//! Starts a node: recovers its data directory, finds its place in the cluster, and opens its replicas.
+//! Node startup: recovers the data directory, joins the cluster and opens the replicas.
 
 use std::sync::{Arc, Weak};
 
@@ -17,30 +17,30 @@ use crate::{
     ClusterOptions, ReplicationError,
     cleaner::{Cleaner, compact_logs},
     cluster::{
-        bootstrap::{Bootstrap, Founding},
+        bootstrap::{Bootstrap, BootstrapQuorum},
         dispatch::Dispatcher,
         elections::{Elections, balance_leaders, unclean::UncleanElections, watch_leaders},
         isr::{IsrTracker, watch_replicas},
-        local_replicas::{follow, rest_followers, revive_groups},
+        local_replicas::{follow, hibernate_followers, restart_groups},
         placement::{Placement, place},
         reconfiguration::Reconfiguration,
         registration::Registration,
-        repair::{Repair, mend_replicas},
-        scrub::read_through,
+        repair::{Repair, repair_replicas},
+        scrub::scrub_segments,
     },
     context::{NodeContext, events::Events},
-    membership::{Membership, heartbeat::take_pulses, liveness::watch_nodes, progress::watch_progress},
+    membership::{Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress},
     metadata::{
         BrokerInfo, METADATA_REPLICA, METADATA_REPLICAS, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo,
         controller::Controller, controller_client::ControllerClient, features, store::MetadataStore,
     },
     options::NodeOptions,
-    partition::replicas::{Fate, Replicas, end_cores},
+    partition::replicas::{Fate, Replicas, stop_raft_tasks},
     peers::{
         Wire, cannot_return,
         frame::Hello,
         known_loss,
-        lost_writes::{Promises, Run},
+        lost_writes::{LostWriteDetector, Run},
     },
     raft::transport::{NoPeers, Transport},
     recover,
@@ -52,7 +52,7 @@ use crate::{
     supervise,
 };
 
-/// A node whose storage runs, and whose replicas are not open yet.
+/// A starting node whose storage is running but whose replicas are not open yet.
 pub(crate) struct Unopened {
     options: NodeOptions,
     pub(crate) directory: DataDirectory,
@@ -62,15 +62,16 @@ pub(crate) struct Unopened {
     wire: Option<Arc<Wire>>,
     pub(crate) groups: Vec<RecoveredGroup>,
     lost: Vec<ReplicaId>,
-    /// The replica of the metadata that another survivor's replaces. It is not among `groups`.
+    /// After `alluvium recover`: the local metadata replica, if another survivor's metadata supersedes it. Not included
+    /// in `groups`.
     superseded: Option<RecoveredGroup>,
     /// The metadata in the log, committed or not.
     pub(crate) known: Arc<MetadataImage>,
-    /// This node's replica of the metadata.
+    /// This node's metadata replica ID.
     own: ReplicaId,
-    /// Whether that replica joins a Raft group that exists.
+    /// Whether the metadata replica joins an existing Raft group instead of initializing one.
     joins: bool,
-    left_in_rounds: bool,
+    has_replayed_records: bool,
     revived: mpsc::UnboundedReceiver<ReplicaId>,
 }
 
@@ -79,7 +80,7 @@ fn is_metadata(group: &&RecoveredGroup) -> bool {
 }
 
 impl Unopened {
-    /// For `recover`: connects to nobody.
+    /// Opens the storage without any peer connections, for `alluvium recover`.
     pub(crate) fn offline(options: NodeOptions) -> Result<Self, ReplicationError> {
         Self::new(NodeOptions { cluster: None, ..options }, Faults::new(Arc::new(abort)), Arc::new(NoPeers))
     }
@@ -109,13 +110,13 @@ impl Unopened {
                 directory: directory.meta().directory_id,
                 replica: own,
                 address: cluster.address.clone(),
-                founders: cluster.founders(),
+                initial_voters: cluster.initial_voters(),
                 run: Some(Run { id: (options.entropy)(), after: recovered.last_round }),
                 features: features::known(),
                 is_suspect: Some(false),
                 ..Hello::default()
             };
-            let promises = Promises::read(&*options.disk, &options.data_dir);
+            let promises = LostWriteDetector::read(&*options.disk, &options.data_dir);
             let (net, runtime) = (Arc::clone(&cluster.net), options.runtimes[0].clone());
             Wire::new(hello, options.cluster_id.clone(), promises, net, runtime)
         });
@@ -126,7 +127,7 @@ impl Unopened {
             options.wal_file_bytes * RING_FILES as u64,
             Arc::clone(&options.now),
         ));
-        let left_in_rounds = !recovered.touched.is_empty();
+        let has_replayed_records = !recovered.touched.is_empty();
         let flusher = Flusher::start(FlusherSetup {
             wal: recovered.wal,
             states: recovered.states,
@@ -141,7 +142,9 @@ impl Unopened {
             tuning: options.tuning,
             faults,
         })
-        .map_err(|error| ReplicationError::Storage(format!("threads of the flusher: {error}")))?;
+        .map_err(|error| {
+            ReplicationError::Storage(format!("failed to start the flusher threads: {error}"))
+        })?;
         let (revive, revived) = mpsc::unbounded_channel();
         let replicas = Replicas::new(
             options.clone(),
@@ -166,68 +169,68 @@ impl Unopened {
             known,
             own,
             joins: false,
-            left_in_rounds,
+            has_replayed_records,
             revived,
         })
     }
 
-    /// Greets the other nodes, and gets a replica of the metadata if this node needs one.
-    async fn greet(&mut self) -> Result<(), ReplicationError> {
+    /// Handshakes with the other nodes, and obtains a metadata replica ID if needed.
+    async fn contact_cluster(&mut self) -> Result<(), ReplicationError> {
         let is_new = self.groups.iter().find(is_metadata).is_none_or(|it| it.state.end.last.is_none());
         let has_partitions = self.groups.iter().any(|group| !is_metadata(&group));
-        let (Some(wire), Some(ClusterOptions { seeds, founds_with_all, .. })) =
+        let (Some(wire), Some(ClusterOptions { seeds, requires_all_seeds, .. })) =
             (&self.wire, &self.options.cluster)
         else {
             return if is_new && has_partitions { Err(needs_peers(&self.options)) } else { Ok(()) };
         };
         wire.book.learn(&self.known);
-        wire.book.shun_former_addresses(seeds);
-        wire.expect_founders();
+        wire.book.block_former_addresses(seeds);
+        wire.register_initial_voters();
         wire.listen(&self.replicas);
         let founding = if has_partitions || !self.directory.meta().cluster_id.is_empty() {
-            Founding::Never
-        } else if *founds_with_all || self.options.cluster_id.is_some() {
-            Founding::All
+            BootstrapQuorum::Never
+        } else if *requires_all_seeds || self.options.cluster_id.is_some() {
+            BootstrapQuorum::All
         } else {
-            Founding::Majority
+            BootstrapQuorum::Majority
         };
         let bootstrap = Bootstrap { wire };
-        let greeted = if is_new { bootstrap.meet(founding).await } else { bootstrap.greet_seeds().await };
+        let contacted = if is_new { bootstrap.meet(founding).await } else { bootstrap.contact_seeds().await };
         let known_loss = known_loss::read(&self.options, self.own)?.filter(|_| !is_new);
-        let greeted = greeted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
-        let greeted = wire.book.why_disowned().map_or(greeted, Err);
-        if let Err(ReplicationError::Suspect(loss)) = greeted {
-            tracing::warn!("{loss}. It rejoins, and gets its records from the others");
+        let contacted = contacted.and(known_loss.map(ReplicationError::Suspect).map_or(Ok(()), Err));
+        let contacted = wire.book.reported_loss().map_or(contacted, Err);
+        if let Err(ReplicationError::Suspect(loss)) = contacted {
+            tracing::warn!("{loss}. The node will rejoin and replicate its records from the others");
             known_loss::write(&self.options, self.own, &loss);
             self.own = bootstrap.rejoin(&self.replicas, &mut self.groups).await?;
             recover::remove(&self.options, REJOINING)?;
             self.joins = true;
-        } else if greeted.map(|()| is_new)? && wire.book.has_met_cluster() {
+        } else if contacted.map(|()| is_new)? && wire.book.has_met_cluster() {
             let Hello { address, directory, .. } = wire.book.own();
             let peer = Some(PeerInfo { address, replica: NO_REPLICA, directory });
-            let own = bootstrap.enlist(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
+            let own = bootstrap.register_new_node(BrokerInfo { peer, ..self.options.broker.clone() }).await?;
             wire.book.tell(|hello| hello.replica = own);
             (self.own, self.joins) = (own, true);
         }
         self.drop_superseded().await
     }
 
-    /// Sets the old metadata aside, now that the first survivor has given this node a new replica.
+    /// Moves superseded metadata aside once the recovered cluster has assigned this node a new metadata replica.
     async fn drop_superseded(&mut self) -> Result<(), ReplicationError> {
         match self.superseded.take() {
-            // the old cluster has responded, and counts on this replica's votes
+            // The original cluster responded and still relies on this replica's votes, so keep it.
             Some(held) if held.state.replica == self.own => {
                 self.groups.push(held);
                 self.joins = false;
             }
-            Some(held) => self.replicas.give_up(self.replicas.unopened(&held), Fate::Replaced).await?,
+            Some(held) => self.replicas.remove_replica(self.replicas.unopened(&held), Fate::Replaced).await?,
             None if !recover::is_superseded(&self.options) => return Ok(()),
             None => {}
         }
         Ok(recover::remove(&self.options, SUPERSEDED)?)
     }
 
-    /// Ends a start that was rejected. A directory that it created is removed again.
+    /// Cleans up after a rejected start, removing the data directory if this start created it.
     pub(crate) async fn close(self) {
         if let Some(wire) = &self.wire {
             wire.stop();
@@ -240,7 +243,7 @@ impl Unopened {
         }
     }
 
-    /// Opens all replicas. Returns the node, and the requests to restart a replica.
+    /// Opens all replicas. Returns the node and the receiver of replica restart requests.
     pub(crate) async fn open(
         self,
     ) -> Result<(Arc<Node>, mpsc::UnboundedReceiver<ReplicaId>), ReplicationError> {
@@ -258,18 +261,18 @@ impl Unopened {
             revived,
             ..
         } = self;
-        let founders = match &options.cluster {
-            Some(cluster) => (1..).map(ReplicaId).take(cluster.founders().len()).collect(),
+        let initial_voters = match &options.cluster {
+            Some(cluster) => (1..).map(ReplicaId).take(cluster.initial_voters().len()).collect(),
             None => vec![own],
         };
         let (metadata, openings) =
-            replicas.open_recovered(groups, lost, own, (!joins).then_some(&founders[..]))?;
+            replicas.open_recovered(groups, lost, own, (!joins).then_some(&initial_voters[..]))?;
         for opening in openings {
             let partition = Arc::clone(&opening.partition);
             if let Err(error) = opening.serves().await {
-                // only this partition is offline; a failure of the metadata group ends the start
+                // Only this partition goes offline. If it is the metadata, startup fails below.
                 partition.fail(&error.to_string());
-                end_cores(&[partition]).await;
+                stop_raft_tasks(&[partition]).await;
             }
         }
         let store = MetadataStore::new(Arc::clone(&metadata), options.settings.clone()).map_err(|error| {
@@ -288,25 +291,26 @@ impl Unopened {
 }
 
 fn needs_peers(options: &NodeOptions) -> ReplicationError {
-    ReplicationError::Refused(format!(
-        "{} belongs to node {} of a cluster with several nodes: start it with --peer-listen, so that the others reach it. If they are lost \
-         for good, see 'alluvium recover --help'",
+    ReplicationError::Rejected(format!(
+        "{} belongs to node {} of a cluster with several nodes: start it with --peer-listen, so that the others reach \
+         it. If they are permanently lost, see 'alluvium recover --help'",
         options.data_dir.display(),
         options.broker.id
     ))
 }
 
-/// Rejects a directory of another cluster than `cluster.id`, or one whose recovery was interrupted, before anything is written.
+/// Rejects a directory that does not match `cluster.id` or whose recovery was interrupted. Runs before anything is
+/// written.
 fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
     let dir = options.data_dir.display();
     if recover::is_interrupted(options) {
-        return Err(ReplicationError::Refused(format!(
+        return Err(ReplicationError::Rejected(format!(
             "'alluvium recover' was interrupted on {dir}: run it again"
         )));
     }
     let held = identity(&*options.disk, &options.data_dir)?.map(|meta| meta.cluster_id).unwrap_or_default();
     match options.cluster_id.as_ref().filter(|pinned| !held.is_empty() && **pinned != held) {
-        Some(pinned) => Err(ReplicationError::Refused(format!(
+        Some(pinned) => Err(ReplicationError::Rejected(format!(
             "cluster.id is {pinned}, but {dir} belongs to cluster {held}: correct the setting, or choose that cluster's directory"
         ))),
         None => Ok(()),
@@ -314,17 +318,18 @@ fn check_identity(options: &NodeOptions) -> Result<(), ReplicationError> {
 }
 
 impl Node {
-    /// Locks and checks the data directory (creating it if it is missing), recovers, and opens every group. Returns once
-    /// every partition serves.
+    /// Locks and validates the data directory (creating it if needed), recovers, and opens every Raft group. Returns
+    /// once all partitions are online.
     ///
     /// # Errors
-    /// The data directory is refused, or recovery failed. After [`ReplicationError::Suspect`] the node has to be started again.
+    /// The data directory is rejected, or recovery failed. After [`ReplicationError::Suspect`] the node has to be
+    /// started again.
     pub async fn start(options: NodeOptions) -> Result<Arc<Self>, ReplicationError> {
         Self::start_with(options, Faults::new(Arc::new(abort)), Arc::new(NoPeers)).await
     }
 
-    /// [`Node::start`], but `faults` says what to do on the first final error instead of aborting, and `transport` reaches
-    /// the other nodes, unless the options name a cluster.
+    /// `Node::start` with test hooks: `faults` handles fatal errors instead of aborting, and `transport` is used unless
+    /// the options configure a cluster.
     pub(crate) async fn start_with(
         options: NodeOptions,
         faults: Faults,
@@ -332,25 +337,25 @@ impl Node {
     ) -> Result<Arc<Self>, ReplicationError> {
         check_identity(&options)?;
         let mut unopened = Unopened::new(options, faults, transport)?;
-        if let Err(error) = unopened.greet().await {
+        if let Err(error) = unopened.contact_cluster().await {
             unopened.close().await;
             return Err(error);
         }
-        let (own, left_in_rounds) = (unopened.own, unopened.left_in_rounds);
+        let (own, has_replayed_records) = (unopened.own, unopened.has_replayed_records);
         let (node, revived) = unopened.open().await?;
         if let Err(error) = node.enter(own).await {
             node.remember_loss(&error);
             node.shutdown().await;
             return Err(error);
         }
-        if left_in_rounds {
-            node.context.flusher.cover_recovered();
+        if has_replayed_records {
+            node.context.flusher.checkpoint_recovered();
         }
         let (weak, requests) = (Arc::downgrade(&node.context), Arc::new(tokio::sync::Mutex::new(revived)));
-        let restarts = move || revive_groups(Weak::clone(&weak), Arc::clone(&requests));
+        let restarts = move || restart_groups(Weak::clone(&weak), Arc::clone(&requests));
         node.context.replicas.lanes()[0].runtime().spawn(supervise("partition restarts", restarts));
         node.context.spawn_loop("progress checks", &node.membership, watch_progress);
-        node.context.spawn_loop("segment checks", &node.context, read_through);
+        node.context.spawn_loop("segment checks", &node.context, scrub_segments);
         node.context.spawn_loop("log cleaner", &node.cleaner, compact_logs);
         Ok(node)
     }
@@ -403,21 +408,21 @@ impl Node {
     /// Starts the loops that only a registered member of a cluster runs.
     fn start_control_loops(&self) {
         self.context.spawn_loop("metadata updates", &self.context, follow);
-        self.context.spawn_loop("heartbeats", &self.membership, take_pulses);
+        self.context.spawn_loop("heartbeats", &self.membership, poll_heartbeats);
         self.context.spawn_loop("liveness", &self.membership, watch_nodes);
         self.context.spawn_loop("in-sync replicas", &self.isr, watch_replicas);
         self.context.spawn_loop("elections", &self.elections, watch_leaders);
         self.context.spawn_loop("leader balance", &self.elections, balance_leaders);
-        self.context.spawn_loop("hibernation", &self.context, rest_followers);
+        self.context.spawn_loop("hibernation", &self.context, hibernate_followers);
         self.context.spawn_loop("replica placement", &self.placement, place);
-        self.context.spawn_loop("replica repair", &self.repair, mend_replicas);
+        self.context.spawn_loop("replica repair", &self.repair, repair_replicas);
     }
 
-    /// Registers the node. `own` is its replica of the metadata.
+    /// Registers the node. `own` is its metadata replica ID.
     async fn enter(&self, own: ReplicaId) -> Result<(), ReplicationError> {
         let (image, directory) = (self.metadata(), self.context.directory.meta().directory_id);
         if image.gone.contains_key(&directory) {
-            return Err(ReplicationError::Refused(cannot_return(self.context.node_id())));
+            return Err(ReplicationError::Rejected(cannot_return(self.context.node_id())));
         }
         let (Some(wire), Some(ClusterOptions { address, .. })) =
             (&self.context.wire, &self.context.options.cluster)
@@ -426,23 +431,23 @@ impl Node {
                 || !self.context.metadata.is_alone() && self.context.metadata.is_online();
             return if has_peers { Err(needs_peers(&self.context.options)) } else { self.settle().await };
         };
-        wire.answer_for(Arc::downgrade(&self.dispatcher) as _);
+        wire.attach_node(Arc::downgrade(&self.dispatcher) as _);
         let peer = Some(PeerInfo { address: address.clone(), replica: own, directory });
         let joined = tokio::select! {
             biased;
-            why = wire.book.disowned() => Err(why),
-            () = wire.book.taken_out() => Err(ReplicationError::Refused(cannot_return(self.context.node_id()))),
+            reason = wire.book.disowned() => Err(reason),
+            () = wire.book.wait_until_decommissioned() => Err(ReplicationError::Rejected(cannot_return(self.context.node_id()))),
             joined = self.registration.join(wire, BrokerInfo { peer, ..self.context.options.broker.clone() }) => {
                 joined.map(|()| self.start_control_loops())
             }
         };
-        wire.book.why_disowned().map_or(joined, Err)
+        wire.book.reported_loss().map_or(joined, Err)
     }
 
     /// Writes this broker into the metadata if its entry is missing or different, and reconciles the recovered replicas
     /// with the metadata.
     async fn settle(&self) -> Result<(), ReplicationError> {
-        let turn = self.context.store.turn().await;
+        let change_lock = self.context.store.change_lock().await;
         let image = self.metadata();
         let mut records = Vec::new();
         if image.cluster_id.is_empty() {
@@ -452,11 +457,11 @@ impl Node {
             records.push(MetadataRecord::Broker(self.context.options.broker.clone()));
         }
         if !records.is_empty() {
-            self.context.store.commit(&turn, &records).await?;
+            self.context.store.commit(&change_lock, &records).await?;
         }
         // a topic may be in the metadata although the node stopped before its groups were created
         if let Err(error) = self.context.replicas.reconcile(&self.metadata()).await.serve().await {
-            tracing::error!(%error, "a topic that was half created is made at the next start, unless it is deleted");
+            tracing::error!(%error, "failed to finish creating a topic; will retry at the next start unless it is deleted");
         }
         Ok(())
     }
@@ -474,7 +479,7 @@ impl Opened {
         let entropy = || u128::from((options.entropy)()) << 64 | u128::from((options.entropy)());
         let opener = Opener {
             node_id: options.broker.id,
-            // a node with others learns it from them
+            // A cluster member learns the cluster ID when it joins.
             new_cluster_id: match &options.cluster {
                 Some(_) => String::new(),
                 None => options.cluster_id.clone().unwrap_or_else(|| kafka_uuid(Uuid::from_u128(entropy()))),
@@ -492,7 +497,7 @@ impl Opened {
             let begins =
                 phase.replace(std::mem::discriminant(&progress)) != Some(std::mem::discriminant(&progress));
             if begins && !directory_is_fresh {
-                tracing::info!("recovery: {}", in_words(&progress));
+                tracing::info!("recovery: {}", describe_phase(&progress));
             }
             (options.progress)(progress);
         };
@@ -505,7 +510,7 @@ impl Opened {
                 now_ms: (options.now)(),
                 config: &|_| options.log_defaults.clone(),
                 progress: &mut progress,
-                vital: Some((METADATA_REPLICAS, "the cluster's metadata (which topics there are)")),
+                vital: Some((METADATA_REPLICAS, "the cluster's metadata (the list of topics)")),
                 mutation: recovery::Mutation::None,
             },
         )?;
@@ -513,23 +518,23 @@ impl Opened {
     }
 }
 
-/// The phase of recovery that begins, in words.
-fn in_words(progress: &Progress) -> String {
+/// Describes a recovery phase for the log.
+fn describe_phase(progress: &Progress) -> String {
     match progress {
         Progress::Reading(_) => "reading the write-ahead log".to_owned(),
         Progress::Comparing(_, bytes) => {
-            format!("comparing {bytes} bytes of the write-ahead log with what partitions have on the disk")
+            format!("comparing {bytes} bytes of the write-ahead log with the segment files")
         }
         Progress::Writing(_, bytes) => {
-            format!("writing what partitions lack of {bytes} bytes of the write-ahead log")
+            format!("restoring missing segment data from {bytes} bytes of the write-ahead log")
         }
         Progress::Opening(_, logs) => format!("opening the logs of {logs} partitions"),
-        Progress::Syncing => "making all of it durable".to_owned(),
+        Progress::Syncing => "syncing the recovered data".to_owned(),
     }
 }
 
-/// The metadata in the log, committed or not. Refuses a data directory with the metadata of another cluster, before any group
-/// is opened.
+/// Reads the metadata log, including uncommitted records. Rejects a directory that holds another cluster's metadata,
+/// before any Raft group is opened.
 fn known_metadata(
     directory: &DataDirectory,
     groups: &[RecoveredGroup],
@@ -544,17 +549,16 @@ fn known_metadata(
         return Ok(image);
     }
     let dir = directory.path().display();
-    Err(LogStoreError::Refused(format!(
-        "{dir} belongs to cluster {named} by its {META}, but what it holds is of cluster {held}: files of two data \
-         directories were mixed. Nothing was removed: put the {META} of cluster {held} back, or choose the data \
-         directory of cluster {named}"
+    Err(LogStoreError::Rejected(format!(
+        "{dir} belongs to cluster {named} according to its {META}, but holds the metadata of cluster {held}: files of \
+         two data directories were mixed. Nothing was removed: put the {META} of cluster {held} back, or choose the \
+         data directory of cluster {named}"
     ))
     .into())
 }
 
-/// Aborts the process: nothing may be acknowledged any more, and it is unknown what is on the disk (durability rule 6).
+/// Aborts the process: the state of the disk is unknown, so nothing more may be acknowledged (durability rule 6).
 fn abort(error: &LogStoreError) {
-    tracing::error!(%error, "a sync, a write or a thread failed that everything depends on: aborting; the next start \
-                             recovers what was acknowledged");
+    tracing::error!(%error, "a critical sync, write or thread failed: aborting; acknowledged data will be recovered at the next start");
     std::process::abort();
 }

@@ -1,7 +1,7 @@
-//! The aborted transactions that readers of committed records have to be told of.
+//! Looks up aborted transactions for `read_committed` fetches.
 //!
-//! Those whose markers are in the active segment are in the producers' state. Those of a closed segment are in the `.snapshot` file at its
-//! end, which is read once somebody reads committed records there.
+//! Transactions aborted in the active segment are kept in the producer state. Those aborted in a closed segment are in
+//! the `.snapshot` file at its end offset, which is loaded on first use.
 
 use std::{
     collections::BTreeMap,
@@ -18,28 +18,28 @@ use log_store::{
 use super::{Boundary, Partition, recover::producers_at};
 use crate::{ReplicationError, lock};
 
-/// What is known at the end of a closed segment.
+/// Transaction state at the end of a closed segment.
 #[derive(Clone, Debug)]
 pub(super) struct Closed {
-    /// The transactions whose markers are in it.
+    /// The transactions whose abort markers are in the segment.
     aborted: Arc<[EndedTransaction]>,
-    /// Where the earliest transaction begins that is still open there.
+    /// The first offset of the earliest transaction still open at the segment's end.
     first_unstable: Option<i64>,
 }
 
 impl Closed {
-    /// Takes what the next segment does not need out of the producers' state.
+    /// Moves the closed segment's aborted transactions out of the producer state.
     pub(super) fn take(state: &mut ProducerState) -> Self {
         Self { first_unstable: state.first_unstable_offset(), aborted: state.begin_segment().into() }
     }
 }
 
-/// By the offset at which each closed segment ends.
+/// Keyed by segment end offset.
 pub(super) type ClosedSegments = Mutex<BTreeMap<i64, Closed>>;
 
 impl Partition {
-    /// The aborted transactions with batches in a range that was applied: (producer id, first offset), by offset. `None`: a file would have
-    /// to be read, and the caller may not wait for it.
+    /// The aborted transactions that overlap an applied offset range, as (producer ID, first offset), sorted by offset.
+    /// Returns `None` if that needs a disk read and `waiting` disallows it.
     pub(super) fn aborted_in(
         &self,
         range: Range<i64>,
@@ -49,7 +49,7 @@ impl Partition {
         Ok(Some(ended.into_iter().map(|it| (it.producer_id, it.first_offset)).collect()))
     }
 
-    /// [`Partition::aborted_in`] with the markers.
+    /// Like `Partition::aborted_in`, but includes each abort marker's offset.
     pub(crate) fn ended_in(
         &self,
         range: Range<i64>,
@@ -60,7 +60,8 @@ impl Partition {
             let here = ended.iter().filter(|it| it.last_offset >= range.start && it.first_offset < range.end);
             found.extend(here.copied());
         };
-        // First these and then the high watermark: if a segment closes between, its transactions are found in both places.
+        // Read the active segment's list before the high watermark: if the segment rolls in between, its transactions
+        // are found twice rather than missed.
         add(lock(&self.producers).aborted());
         let applied = lock(&self.marks).high_watermark;
         let ends = self.log().segments().into_iter().map(|segment| segment.base_offset);
@@ -88,7 +89,7 @@ impl Partition {
         let Some(first) = first.and_then(|segment| segment.first_index) else {
             return Err(ReplicationError::Storage(format!("no segment begins at offset {end} any more")));
         };
-        // the term is not looked at
+        // The term is unused.
         let at = Boundary { log_id: LogId { term: 0, index: first - 1 }, next_offset: end };
         let mut state = producers_at(at, &self.directory(), &log, &self.files, self.now_ms())?;
         let read = Closed::take(&mut state);
@@ -100,7 +101,7 @@ impl Partition {
     }
 }
 
-/// The marker in a control batch of the log; `None` if it holds something else, which ends no transaction.
+/// Reads the transaction marker from a control batch; `None` if the entry is not a marker.
 pub(super) fn marker_at(log: &Log, log_id: LogId) -> Result<Option<Marker>, ReplicationError> {
     let entry = log.entries(log_id.index..log_id.index + 1, 0)?.pop();
     Ok(match entry {

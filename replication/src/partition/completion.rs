@@ -1,4 +1,4 @@
-//! How the result of an append reaches its caller.
+//! Delivers append results to callers.
 
 use std::{
     sync::{Arc, Mutex},
@@ -15,14 +15,14 @@ use crate::{
     raft::entry::{Applied, TypeConfig},
 };
 
-/// When an append counts as done.
+/// When an append is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acks {
-    /// Once it is readable in memory; an error is still reported.
+    /// When the batch is readable in memory. Errors are still reported.
     None,
-    /// Once it is on the leader's disk.
+    /// When the batch is durable on the leader.
     Leader,
-    /// Once it is committed: on the disks of a majority.
+    /// When the batch is committed, that is, durable on a majority.
     All,
 }
 
@@ -31,17 +31,16 @@ pub enum Acks {
 pub struct Appended {
     /// Offset of the batch's first record (of the original batch for a duplicate).
     pub base_offset: i64,
-    /// The log's start at that moment.
+    /// The log start offset at the time of the append.
     pub log_start: i64,
-    /// `max_timestamp` of the stored batch where it is LogAppendTime, else -1.
+    /// The stored batch's `max_timestamp` if the topic uses LogAppendTime, otherwise -1.
     pub log_append_time: i64,
 }
 
-/// The result of an append.
 pub type AppendResult = Result<Appended, ReplicationError>;
 
-/// Results of the appends of one connection, or of several callers that share the queue. They are collected so that the
-/// owner is woken only once per turn.
+/// Collects append results for one connection, or for several callers that share the queue, so that one wakeup delivers
+/// many results.
 #[derive(Debug, Default)]
 pub struct CompletionQueue {
     finished: Mutex<Vec<(u64, AppendResult)>>,
@@ -52,7 +51,7 @@ impl CompletionQueue {
     /// Adds the result of the append with `token`, and wakes the owner.
     pub fn push(&self, token: u64, result: AppendResult) {
         lock(&self.finished).push((token, result));
-        // The first result of a turn takes the waker and wakes the owner; the others find no waker.
+        // Only the first result since the last poll finds a waker and wakes the owner.
         self.owner.wake();
     }
 
@@ -61,7 +60,7 @@ impl CompletionQueue {
         into.append(&mut lock(&self.finished));
     }
 
-    /// Ready while there are results that were not drained. Otherwise the next result wakes the task that called this.
+    /// Ready if the queue is not empty. Otherwise the next result wakes the calling task.
     pub fn poll_finished(&self, context: &mut Context<'_>) -> Poll<()> {
         self.owner.register(context.waker());
         if lock(&self.finished).is_empty() { Poll::Pending } else { Poll::Ready(()) }
@@ -76,12 +75,12 @@ impl CompletionQueue {
 /// Where the result of an append goes.
 #[derive(Debug)]
 pub enum Completion {
-    /// Into a shared queue, under the caller's token.
+    /// Pushed to a shared queue with the caller's token.
     Queue(Arc<CompletionQueue>, u64),
-    /// To one waiter.
+    /// Sent to a single waiter.
     Once(oneshot::Sender<AppendResult>),
-    /// Nowhere.
-    Nowhere,
+    /// Discarded.
+    Discard,
 }
 
 impl Completion {
@@ -90,24 +89,24 @@ impl Completion {
             Self::Queue(queue, token) => queue.push(token, result),
             // the waiter may have been dropped
             Self::Once(sender) => _ = sender.send(result),
-            Self::Nowhere => {}
+            Self::Discard => {}
         }
     }
 }
 
 /// Identifies a batch in flight by its producer and sequence.
-pub(crate) struct InFlightPlace {
+pub(crate) struct InFlightKey {
     pub(crate) producers: Arc<Mutex<Producers>>,
     pub(crate) producer_id: i64,
     pub(crate) base_sequence: i32,
 }
 
-/// Reports the result of an append. A ticket that is dropped without a result reports [`ReplicationError::NotLeader`]: a
-/// core that stops or refuses an entry simply drops the ticket.
+/// Reports the result of an append. Dropping an unfinished ticket reports `ReplicationError::NotLeader`, which covers a
+/// Raft task that stops or rejects the entry.
 pub(crate) struct Ticket {
     completion: Completion,
     acks: Acks,
-    in_flight: Option<InFlightPlace>,
+    in_flight: Option<InFlightKey>,
     done: bool,
 }
 
@@ -120,15 +119,15 @@ impl Ticket {
         self.acks
     }
 
-    /// Notes the producer of the batch. If the append fails, this producer's later batches in flight fail, too.
-    pub(crate) fn in_flight(&mut self, place: InFlightPlace) {
+    /// Records the batch's producer, so that a failure also fails that producer's later in-flight batches.
+    pub(crate) fn in_flight(&mut self, place: InFlightKey) {
         self.in_flight = Some(place);
     }
 
-    /// Takes the completion out of the ticket, so that another ticket can answer it.
+    /// Extracts the completion without reporting a result, so that another ticket can complete it.
     pub(crate) fn into_completion(mut self) -> Completion {
         self.done = true;
-        std::mem::replace(&mut self.completion, Completion::Nowhere)
+        std::mem::replace(&mut self.completion, Completion::Discard)
     }
 
     pub(crate) fn succeed(self, appended: Appended) {
@@ -149,7 +148,7 @@ impl Ticket {
                 completion.complete(Err(error.clone()));
             }
         }
-        std::mem::replace(&mut self.completion, Completion::Nowhere).complete(Err(error.clone()));
+        std::mem::replace(&mut self.completion, Completion::Discard).complete(Err(error.clone()));
     }
 
     /// Reports openraft's result of a write that waited for its commit.

@@ -1,5 +1,6 @@
-//! Finds corruption that readers have met. Records go to consumers without a check, and Kafka's protocol has no request to report a wrong CRC.
-//! But a consumer that is stuck at a corrupt batch fetches it again, so what is read repeatedly gets checked.
+//! Detects corruption that consumers run into. Fetches are served without a CRC check, and Kafka's protocol cannot
+//! report a bad CRC to the broker. However, a consumer stuck on a corrupt batch fetches it again, so repeated reads are
+//! verified.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,12 +9,13 @@ use tokio::time::Instant;
 use super::Partition;
 use crate::{lock, storage::background::Check};
 
-/// A read that is repeated after this time is checked. Consumers at the end of the log read the same offsets sooner.
+/// A read is verified if it is repeated after at least this long. Quicker repeats are normal when several consumers
+/// tail the log.
 const REPEATED_AFTER: Duration = Duration::from_secs(1);
-/// For so long an offset is watched although higher ones are read.
+/// How long an offset stays tracked before a read at a higher offset replaces it.
 const WATCHED_FOR: Duration = Duration::from_secs(3);
 
-/// The lowest offset that was read lately, and since when it is watched.
+/// The lowest recently read offset, and when tracking it began.
 #[derive(Default)]
 pub(super) struct RepeatedReads(Option<(i64, Instant)>);
 
@@ -29,8 +31,8 @@ impl RepeatedReads {
 }
 
 impl Partition {
-    /// Has the bytes of a read checked in the background, because its reader could not decode them. If they are corrupt, the replica gives
-    /// up its leadership and is replaced.
+    /// Queues a background CRC check of a range that a consumer could not decode. If it is corrupt, the replica gives
+    /// up leadership and is replaced.
     pub fn check_read(self: &Arc<Self>, offset: i64, bytes: usize) {
         self.files.check(self, Check::Read { offset, bytes });
     }

@@ -1,8 +1,8 @@
-//! A follower of an idle group ends its core, which is most of its memory, and starts another one when it is needed.
+//! Hibernation: an idle follower stops its Raft task, which accounts for most of its memory, and restarts it on demand.
 //!
-//! To openraft that is a restart. A core that starts takes the whole log for durable, so the old one ends only while no request uses
-//! it, and the new one starts only after all that the old one queued is on the disk. A leader keeps its core: a new one would need an
-//! election.
+//! To openraft this is a restart. A new Raft task assumes that the whole log is durable, so the old task stops only
+//! when no request is using it, and the new one starts only after the old one's writes are durable. Leaders never
+//! hibernate, because a restart would need an election.
 
 use std::{
     ops::Deref,
@@ -14,22 +14,22 @@ use std::{
 
 use tokio::sync::{Mutex, oneshot};
 
-use super::{Core, Partition, Role, replicas::CoreSetup};
+use super::{Partition, RaftHandle, Role, replicas::RaftSetup};
 use crate::{lock, storage::flusher::Work};
 
-/// Whether a replica rests, and whether it may.
+/// A replica's hibernation state.
 #[derive(Default)]
-pub(super) struct Rest {
-    /// How to start the next core, while the replica rests. Locked while a core ends or starts.
-    next: Mutex<Option<CoreSetup>>,
-    /// Requests that use the core now.
+pub(super) struct Hibernation {
+    /// While hibernating: the setup for restarting the Raft task. Locked while the task stops or starts.
+    next: Mutex<Option<RaftSetup>>,
+    /// The number of requests using the Raft task.
     users: AtomicUsize,
-    /// Nothing has used the core since the last call of [`Partition::was_idle`].
+    /// Nothing has used the Raft task since the last call of [`Partition::was_idle`].
     is_idle: AtomicBool,
 }
 
-/// Counts a request among the users of a core.
-struct User<'a>(&'a Rest);
+/// A guard that counts one request as a user of the Raft task.
+struct User<'a>(&'a Hibernation);
 
 impl Drop for User<'_> {
     fn drop(&mut self) {
@@ -38,22 +38,22 @@ impl Drop for User<'_> {
     }
 }
 
-/// A core that does not go to rest while this exists.
+/// A Raft handle that prevents hibernation while it is held.
 pub(crate) struct Awake<'a> {
-    core: Core,
+    core: RaftHandle,
     _user: User<'a>,
 }
 
 impl Deref for Awake<'_> {
-    type Target = Core;
+    type Target = RaftHandle;
 
-    fn deref(&self) -> &Core {
+    fn deref(&self) -> &RaftHandle {
         &self.core
     }
 }
 
 impl Partition {
-    /// The core, which is started first if the replica rests.
+    /// Returns the Raft handle, waking the replica from hibernation if needed.
     pub(crate) async fn awake(self: &Arc<Self>) -> Option<Awake<'_>> {
         self.rest.users.fetch_add(1, SeqCst);
         let user = User(&self.rest);
@@ -66,19 +66,21 @@ impl Partition {
             let Some(setup) = next.clone().filter(|_| this.is_online()) else { return };
             match setup.open(&this).await {
                 Ok(()) => *next = None,
-                Err(error) => tracing::warn!(%error, partition = ?this, "the replica does not follow yet"),
+                Err(error) => {
+                    tracing::warn!(%error, partition = ?this, "failed to wake the replica from hibernation")
+                }
             }
         });
         starts.await.ok()?;
         Some(Awake { core: self.core()?, _user: user })
     }
 
-    /// Whether this is a follower with a core that nothing has used since the last call.
+    /// Whether this is an awake follower that has been idle since the last call.
     pub(crate) fn was_idle(&self) -> bool {
         self.rest.is_idle.swap(true, SeqCst) && self.core().is_some() && self.has_nothing_to_do()
     }
 
-    /// Whether it follows another replica, and has stored and applied its whole log.
+    /// Whether this is a follower whose whole log is durable and applied.
     fn has_nothing_to_do(&self) -> bool {
         let marks = lock(&self.marks);
         matches!(marks.role, Role::Waiting)
@@ -88,25 +90,26 @@ impl Partition {
             && [marks.durable, self.log().last_log_id()] == [marks.applied; 2]
     }
 
-    /// Ends the core, unless it was used since [`Partition::was_idle`].
-    pub(crate) async fn rest(&self, setup: CoreSetup) {
+    /// Hibernates, unless the Raft task was used since `Partition::was_idle`.
+    pub(crate) async fn rest(&self, setup: RaftSetup) {
         let mut next = self.rest.next.lock().await;
-        let is_unused = |_: &mut Core| self.rest.users.load(SeqCst) == 0 && self.rest.is_idle.load(SeqCst);
+        let is_unused =
+            |_: &mut RaftHandle| self.rest.users.load(SeqCst) == 0 && self.rest.is_idle.load(SeqCst);
         let Some(core) = lock(&self.core).take_if(is_unused) else { return };
-        // it may have ended by itself
+        // The Raft task may have exited already.
         let _ = core.shutdown().await;
         let (sender, written) = oneshot::channel();
         self.lane.push(Work::barrier(sender));
         *next = written.await.ok().map(|()| setup);
     }
 
-    /// Ends the core of a replica that no longer serves. No request starts another one.
-    pub(crate) async fn end_core(&self) {
+    /// Stops the Raft task of a stopped replica, and prevents requests from waking it.
+    pub(crate) async fn stop_raft_task(&self) {
         let mut next = self.rest.next.lock().await;
         *next = None;
         let core = lock(&self.core).take();
         if let Some(core) = core {
-            // it may have ended by itself
+            // The Raft task may have exited already.
             let _ = core.shutdown().await;
         }
     }

@@ -8,16 +8,16 @@
 //! ```
 //!
 //! A batch is checked against the newer of both layers. If it duplicates a batch in flight, its completion joins that
-//! batch's waiters: it is not appended, and gets the offset of the original. Batches in flight are not promised, so losing
-//! them only causes a retry, and truncating the log never requires rebuilding this state.
+//! batch's waiters: it is not appended, and gets the offset of the original. Batches in flight are not committed, so
+//! losing them only causes a retry, and truncating the log never requires rebuilding this state.
 //!
-//! A batch of a transaction is taken only if the producer has one here: it is open in the log, or its coordinator was asked after the last
-//! marker ([`Question`]). A batch that was under way for long would else open a transaction that nobody ends (KIP-890).
+//! A transactional batch is accepted only if its transaction is open in this partition, or the coordinator has verified
+//! it since the last marker. Otherwise a delayed batch could open a hanging transaction (KIP-890).
 //!
-//! A producer that is not known may begin anywhere: it may have been idle for long. But if its first batch was refused and one sent
-//! behind it were taken, the first could never follow. So the partition remembers such a refusal, and refuses later batches until the
-//! producer has sent the first again. A replica that was just elected may not have seen the refusal; for a moment it takes only sequence 0
-//! from unknown producers.
+//! An unknown producer may start at any sequence, since its state may have expired. But if its first batch is rejected
+//! and a pipelined later one accepted, the first can never be retried. The partition therefore remembers the rejection
+//! and rejects later batches until the first is resent. A newly elected leader may not know of earlier rejections, so
+//! it briefly accepts only sequence 0 from unknown producers.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -33,28 +33,28 @@ use tokio::time::Instant;
 use super::completion::Completion;
 use crate::ReplicationError;
 
-/// How long batches may still arrive that were sent before their leader was elected, behind others that it refused.
-const SENT_BEFORE: Duration = Duration::from_secs(1);
-/// How long the partition waits for a refused first batch to come again.
-const SENT_AGAIN: Duration = Duration::from_secs(30);
-/// A question is kept for at least this long, which is longer than a coordinator may take to respond.
-const QUESTION_KEPT: Duration = Duration::from_secs(60);
-/// Most producers of a partition whose refused first batches are remembered.
-const MOST_REFUSED: usize = 1024;
+/// How long after an election batches may still arrive that were pipelined behind ones rejected before the election.
+const ELECTION_GRACE: Duration = Duration::from_secs(1);
+/// How long the partition waits for the retry of a producer's rejected first batch.
+const RETRY_WINDOW: Duration = Duration::from_secs(30);
+/// Minimum lifetime of a pending transaction verification. Longer than a coordinator may take to respond.
+const VERIFICATION_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of rejected first batches tracked per partition.
+const MAX_REFUSED: usize = 1024;
 
 /// The result of checking a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It continues the sequence, and is now in flight.
+    /// The batch continues the sequence and is now in flight.
     New,
-    /// It was appended before.
+    /// The batch duplicates a committed one.
     Duplicate {
         /// Offset of the original.
         base_offset: i64,
-        /// Its largest timestamp. Kafka returns it here whatever the topic's timestamp type is.
+        /// The original's max timestamp. Kafka returns it for duplicates regardless of the topic's timestamp type.
         timestamp: i64,
     },
-    /// The original is in flight, and its result will also answer this batch.
+    /// The batch duplicates an in-flight one and will share its result.
     Joined,
 }
 
@@ -68,19 +68,20 @@ struct InFlight {
     joined: Vec<Completion>,
 }
 
-/// Which producers may begin a transaction here.
+/// Transaction verification state (KIP-890): which producers may start a transaction in this partition.
 #[derive(Debug, Default)]
-struct Entries {
-    /// Producers with a marker on its way into the log: their transactions take no more batches.
+struct VerificationState {
+    /// Producers with a marker in flight. Their transactions accept no more batches.
     ending: HashSet<i64>,
-    /// The last question about each producer and epoch without a transaction here.
-    questions: BTreeMap<(i64, i16), u64>,
-    /// The epoch of each producer that has begun a transaction with a batch without sequences, until its marker.
-    unnumbered: HashMap<i64, i16>,
+    /// The pending verification number for each (producer ID, epoch) without an open transaction.
+    verifications: BTreeMap<(i64, i16), u64>,
+    /// The epoch of each producer whose open transaction began with an unsequenced batch.
+    unsequenced: HashMap<i64, i16>,
     next: u64,
-    /// Questions up to this number may have been dropped without a marker: leadership was lost, or they were old.
+    /// Verifications up to this number may have been dropped through expiry or loss of leadership, rather than by a
+    /// marker.
     forgotten: u64,
-    /// When old questions were last dropped, and what `next` was then.
+    /// When verifications were last expired, and the value of `next` at that time.
     swept: Option<(Instant, u64)>,
 }
 
@@ -90,23 +91,23 @@ fn is_open(committed: Option<&Producer>, in_flight: &VecDeque<InFlight>, epoch: 
         || in_flight.iter().any(|batch| batch.is_transactional && batch.epoch == epoch)
 }
 
-/// Whether the batch of an unknown producer may have been sent behind one that was refused.
+/// Whether an unknown producer's batch may be overtaking an earlier, rejected batch.
 fn overtakes(
-    refused: &HashMap<(i64, i16), (i32, Instant)>,
-    unnoted: Option<Instant>,
+    rejected: &HashMap<(i64, i16), (i32, Instant)>,
+    untracked_until: Option<Instant>,
     header: &BatchHeader,
 ) -> bool {
-    let earliest = refused.get(&(header.producer_id, header.producer_epoch));
-    earliest.is_some_and(|(sequence, at)| *sequence < header.base_sequence && at.elapsed() < SENT_AGAIN)
-        || header.base_sequence != 0 && unnoted.is_some_and(|at| at.elapsed() < SENT_BEFORE)
+    let earliest = rejected.get(&(header.producer_id, header.producer_epoch));
+    earliest.is_some_and(|(sequence, at)| *sequence < header.base_sequence && at.elapsed() < RETRY_WINDOW)
+        || header.base_sequence != 0 && untracked_until.is_some_and(|at| at.elapsed() < ELECTION_GRACE)
 }
 
-impl Entries {
-    /// Checks whether a batch may be appended that continues its producer's sequence.
+impl VerificationState {
+    /// Checks the transaction state for a batch that has passed the sequence check.
     fn check(
         &mut self,
         header: &BatchHeader,
-        asked: Option<Question>,
+        verification: Option<VerificationGuard>,
         is_known: bool,
         is_open: bool,
     ) -> Result<(), ReplicationError> {
@@ -115,36 +116,40 @@ impl Entries {
         if header.is_transactional() == is_open {
             return Ok(());
         }
-        let answered = asked.filter(|asked| self.questions.get(&(producer, epoch)) == Some(&asked.number));
-        let Some(asked) = answered.filter(|_| header.is_transactional()) else {
-            // INVALID_TXN_STATE is fatal to a producer. If only the verification is lost, its retry is verified anew.
-            return Err(match asked.is_some_and(|asked| asked.number <= self.forgotten) {
-                true => ReplicationError::NotLeader,
-                false => ReplicationError::NotInTransaction { producer },
-            });
+        let responded = verification
+            .filter(|verification| self.verifications.get(&(producer, epoch)) == Some(&verification.number));
+        let Some(verification) = responded.filter(|_| header.is_transactional()) else {
+            // INVALID_TXN_STATE is fatal to a producer. If the verification was merely dropped, return a retriable
+            // error, so that the retry is verified again.
+            return Err(
+                match verification.is_some_and(|verification| verification.number <= self.forgotten) {
+                    true => ReplicationError::NotLeader,
+                    false => ReplicationError::NotInTransaction { producer },
+                },
+            );
         };
         let sequence = header.base_sequence;
-        if asked.begins_anew && !is_known && sequence != 0 {
+        if verification.requires_zero_sequence && !is_known && sequence != 0 {
             return Err(ReplicationError::OutOfOrderSequence { producer, sequence, expected: 0 });
         }
-        self.questions.remove(&(producer, epoch));
+        self.verifications.remove(&(producer, epoch));
         self.ending.remove(&producer);
         Ok(())
     }
 }
 
-/// Stands for a question to the coordinator of a producer's transaction, from before it was asked. Its answer counts until a marker
-/// ends the transactions of its epoch.
+/// A token obtained before asking the coordinator to verify a transaction, like Kafka's `VerificationGuard`. Valid
+/// until a marker ends the transactions of its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct VerificationGuard {
     number: u64,
-    begins_anew: bool,
+    requires_zero_sequence: bool,
 }
 
-impl Question {
-    /// The same, but a producer that is not known here has to begin with sequence 0 (KIP-890).
+impl VerificationGuard {
+    /// Additionally requires an unknown producer to start at sequence 0 (KIP-890).
     pub fn for_new_producer(self) -> Self {
-        Self { begins_anew: true, ..self }
+        Self { requires_zero_sequence: true, ..self }
     }
 }
 
@@ -153,52 +158,52 @@ impl Question {
 pub(crate) struct Producers {
     committed: ProducerState,
     in_flight: HashMap<i64, VecDeque<InFlight>>,
-    entries: Entries,
-    /// The earliest refused sequence of each unknown producer and epoch, and when it was refused.
-    refused: HashMap<(i64, i16), (i32, Instant)>,
-    /// When batches may last have been refused that are not in `refused`.
-    unnoted: Option<Instant>,
+    entries: VerificationState,
+    /// The lowest rejected sequence of each unknown (producer ID, epoch), and when it was rejected.
+    rejected: HashMap<(i64, i16), (i32, Instant)>,
+    /// The latest time at which batches may have been rejected without being tracked.
+    untracked_until: Option<Instant>,
 }
 
 impl Producers {
-    /// Notes that this replica leads from now on, and may have refused batches until now.
+    /// Records that this replica became leader, and may have untracked rejections from before.
     pub(crate) fn elected(&mut self) {
-        self.unnoted = Some(Instant::now());
+        self.untracked_until = Some(Instant::now());
     }
 
-    /// Notes that a batch was refused for a reason that passes, so that its producer will send it again.
-    pub(crate) fn refused(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
+    /// Records that a batch was rejected with a retriable error.
+    pub(crate) fn rejected(&mut self, (producer, epoch): (i64, i16), sequence: i32) {
         if producer < 0 || sequence < 0 || self.committed.get(producer).is_some() {
             return;
         }
         let now = Instant::now();
-        if self.refused.len() >= MOST_REFUSED && !self.refused.contains_key(&(producer, epoch)) {
-            self.refused.clear();
-            self.unnoted = Some(now);
+        if self.rejected.len() >= MAX_REFUSED && !self.rejected.contains_key(&(producer, epoch)) {
+            self.rejected.clear();
+            self.untracked_until = Some(now);
         }
-        let earliest = self.refused.entry((producer, epoch)).or_insert((sequence, now));
-        if sequence <= earliest.0 || now - earliest.1 >= SENT_AGAIN {
+        let earliest = self.rejected.entry((producer, epoch)).or_insert((sequence, now));
+        if sequence <= earliest.0 || now - earliest.1 >= RETRY_WINDOW {
             *earliest = (sequence, now);
         }
     }
 
-    /// What to ask the producer's coordinator before a batch of a transaction is appended; `None` if the transaction is open here.
-    pub(crate) fn question(&mut self, producer: i64, epoch: i16) -> Option<Question> {
+    /// Starts a transaction verification. Returns `None` if the transaction is already open in this partition.
+    pub(crate) fn start_verification(&mut self, producer: i64, epoch: i16) -> Option<VerificationGuard> {
         let (committed, none) = (self.committed.get(producer), VecDeque::new());
         let in_flight = self.in_flight.get(&producer).unwrap_or(&none);
         if is_open(committed, in_flight, epoch) && !self.entries.ending.contains(&producer) {
             return None;
         }
-        let Entries { questions, next, .. } = &mut self.entries;
-        let number = *questions.entry((producer, epoch)).or_insert_with(|| {
+        let VerificationState { verifications, next, .. } = &mut self.entries;
+        let number = *verifications.entry((producer, epoch)).or_insert_with(|| {
             *next += 1;
             *next
         });
-        Some(Question { number, begins_anew: false })
+        Some(VerificationGuard { number, requires_zero_sequence: false })
     }
 
-    /// Checks a marker that is about to be appended; from then on the transaction takes no more batches. With `bumped` the marker has a later
-    /// epoch than the transaction's batches (KIP-890).
+    /// Validates a marker before it is appended, and closes the transaction to further batches. `bumped` means that the
+    /// marker has a higher epoch than the transaction's batches (KIP-890).
     ///
     /// # Errors
     /// [`ReplicationError::CoordinatorFenced`], [`ReplicationError::ProducerFenced`].
@@ -214,11 +219,11 @@ impl Producers {
             return Err(ReplicationError::CoordinatorFenced { epoch: marker.coordinator_epoch, current });
         }
         let in_flight = self.in_flight.get(&producer).unwrap_or(&none);
-        let unnumbered = self.entries.unnumbered.get(&producer).copied();
-        let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unnumbered);
+        let unsequenced = self.entries.unsequenced.get(&producer).copied();
+        let epochs = in_flight.iter().map(|batch| batch.epoch).chain(unsequenced);
         if let Some(current) = epochs.chain(committed.map(|state| state.epoch)).max() {
-            // a marker that comes again must not end the next transaction, which has its epoch
-            let has_begun_next = unnumbered == Some(epoch) || is_open(committed, in_flight, epoch);
+            // A retried marker must not end the next transaction, which shares its epoch.
+            let has_begun_next = unsequenced == Some(epoch) || is_open(committed, in_flight, epoch);
             if epoch < current || bumped && has_begun_next {
                 return Err(ReplicationError::ProducerFenced { producer, epoch, current });
             }
@@ -226,26 +231,27 @@ impl Producers {
         // The producer may have begun its next transaction already, under the marker's epoch. That verification stays valid.
         let last_ended = if bumped { epoch.saturating_sub(1) } else { epoch };
         let ended =
-            self.entries.questions.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
+            self.entries.verifications.extract_if((producer, i16::MIN)..=(producer, last_ended), |_, _| true);
         ended.for_each(drop);
-        self.entries.unnumbered.remove(&producer);
+        self.entries.unsequenced.remove(&producer);
         self.entries.ending.insert(producer);
         Ok(())
     }
 
     /// Checks a batch with a producer id. If it duplicates a batch in flight, takes `completion` and leaves
-    /// [`Completion::Nowhere`] in its place.
+    /// [`Completion::Discard`] in its place.
     ///
     /// # Errors
-    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`], [`ReplicationError::NotInTransaction`],
-    /// [`ReplicationError::NotLeader`] for a batch that may have come before an earlier one.
+    /// [`ReplicationError::ProducerFenced`], [`ReplicationError::OutOfOrderSequence`],
+    /// [`ReplicationError::NotInTransaction`], [`ReplicationError::NotLeader`] for a batch that may have overtaken an
+    /// earlier one.
     ///
     /// Source: KIP-98; `ProducerAppendInfo.checkSequence` of Kafka.
     pub(crate) fn admit(
         &mut self,
         header: &BatchHeader,
         completion: &mut Completion,
-        asked: Option<Question>,
+        verification: Option<VerificationGuard>,
     ) -> Result<Admission, ReplicationError> {
         let (producer, epoch) = (header.producer_id, header.producer_epoch);
         let (first, last) = (header.base_sequence, header.last_sequence());
@@ -255,19 +261,19 @@ impl Producers {
             (Some(batch), _) => Some((batch.epoch, batch.last)),
             (None, state) => state.map(|state| (state.epoch, state.last_sequence())),
         };
-        let flying =
+        let pending =
             in_flight.iter_mut().find(|batch| (batch.epoch, batch.first, batch.last) == (epoch, first, last));
         let appended = committed.and_then(|state| state.find(epoch, first, last));
         let is_newest_epoch = newest.is_some_and(|(current, _)| current == epoch);
-        let outcome = match (flying, appended) {
+        let outcome = match (pending, appended) {
             (Some(original), _) if is_newest_epoch => {
-                original.joined.push(std::mem::replace(completion, Completion::Nowhere));
+                original.joined.push(std::mem::replace(completion, Completion::Discard));
                 Ok(Admission::Joined)
             }
             (_, Some(batch)) if is_newest_epoch => {
                 Ok(Admission::Duplicate { base_offset: batch.base_offset(), timestamp: batch.timestamp })
             }
-            _ if newest.is_none() && overtakes(&self.refused, self.unnoted, header) => {
+            _ if newest.is_none() && overtakes(&self.rejected, self.untracked_until, header) => {
                 Err(ReplicationError::NotLeader)
             }
             _ => match check_sequence(newest, epoch, first) {
@@ -283,7 +289,7 @@ impl Producers {
         let outcome = outcome.and_then(|admission| {
             if admission == Admission::New {
                 let is_open = is_open(committed, in_flight, epoch);
-                self.entries.check(header, asked, newest.is_some(), is_open)?;
+                self.entries.check(header, verification, newest.is_some(), is_open)?;
             }
             Ok(admission)
         });
@@ -296,19 +302,21 @@ impl Producers {
         outcome
     }
 
-    /// Checks a batch of a transaction without sequences, as coordinators write them.
-    pub(crate) fn admit_unnumbered(
+    /// Checks a transactional batch without sequence numbers, as written by coordinators.
+    pub(crate) fn admit_unsequenced(
         &mut self,
         header: &BatchHeader,
-        asked: Option<Question>,
+        verification: Option<VerificationGuard>,
     ) -> Result<(), ReplicationError> {
         let is_open =
             is_open(self.committed.get(header.producer_id), &VecDeque::new(), header.producer_epoch);
-        self.entries.check(header, asked, true, is_open)?;
-        if let Some(asked) = asked {
-            // such batches are not noted as in flight, so the next one of the transaction needs the answer once more
-            self.entries.questions.insert((header.producer_id, header.producer_epoch), asked.number);
-            self.entries.unnumbered.insert(header.producer_id, header.producer_epoch);
+        self.entries.check(header, verification, true, is_open)?;
+        if let Some(verification) = verification {
+            // Unsequenced batches are not tracked in flight, so keep the verification for the transaction's next batch.
+            self.entries
+                .verifications
+                .insert((header.producer_id, header.producer_epoch), verification.number);
+            self.entries.unsequenced.insert(header.producer_id, header.producer_epoch);
         }
         Ok(())
     }
@@ -329,7 +337,7 @@ impl Producers {
         self.committed.aborted()
     }
 
-    /// The state that only applied batches change.
+    /// The committed producer state.
     pub(crate) fn committed_mut(&mut self) -> &mut ProducerState {
         &mut self.committed
     }
@@ -342,11 +350,11 @@ impl Producers {
         let Some(in_flight) = self.in_flight.get_mut(&producer) else { return Vec::new() };
         let Some(at) = in_flight
             .iter()
-            .position(|flying| (flying.epoch, flying.first, flying.last) == (epoch, first, last))
+            .position(|pending| (pending.epoch, pending.first, pending.last) == (epoch, first, last))
         else {
             return Vec::new();
         };
-        let joined = in_flight.remove(at).map(|flying| flying.joined).unwrap_or_default();
+        let joined = in_flight.remove(at).map(|pending| pending.joined).unwrap_or_default();
         if in_flight.is_empty() {
             self.in_flight.remove(&producer);
         }
@@ -362,7 +370,7 @@ impl Producers {
         let joined = in_flight.drain(at..).flat_map(|batch| batch.joined).collect();
         if in_flight.is_empty() {
             self.in_flight.remove(&producer);
-            self.refused((producer, epoch), sequence);
+            self.rejected((producer, epoch), sequence);
         }
         joined
     }
@@ -370,27 +378,27 @@ impl Producers {
     /// Removes all batches in flight, because leadership was lost. Returns the waiters of duplicates.
     pub(crate) fn lose_in_flight(&mut self) -> Vec<Completion> {
         self.entries.ending.clear();
-        self.entries.questions.clear();
+        self.entries.verifications.clear();
         self.entries.forgotten = self.entries.next;
-        self.entries.unnumbered.clear();
+        self.entries.unsequenced.clear();
         self.in_flight.drain().flat_map(|(_, batches)| batches).flat_map(|batch| batch.joined).collect()
     }
 
     /// Removes producers that appended nothing since `before_ms` (`producer.id.expiration.ms`).
     pub(crate) fn expire(&mut self, before_ms: i64) {
         self.committed.expire(before_ms, |producer| self.in_flight.contains_key(&producer));
-        self.refused.retain(|_, (_, at)| at.elapsed() < SENT_AGAIN);
-        let Entries { questions, next, forgotten, swept, .. } = &mut self.entries;
-        if swept.is_none_or(|(at, _)| at.elapsed() >= QUESTION_KEPT) {
+        self.rejected.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
+        let VerificationState { verifications, next, forgotten, swept, .. } = &mut self.entries;
+        if swept.is_none_or(|(at, _)| at.elapsed() >= VERIFICATION_TTL) {
             let old = swept.replace((Instant::now(), *next)).map_or(0, |(_, number)| number);
-            questions.retain(|_, number| *number > old);
+            verifications.retain(|_, number| *number > old);
             *forgotten = old.max(*forgotten);
         }
     }
 
     /// How many producers are committed or being verified.
     pub(crate) fn count(&self) -> usize {
-        self.committed.len() + self.entries.questions.len()
+        self.committed.len() + self.entries.verifications.len()
     }
 
     pub(crate) fn marker_only_count(&self) -> usize {

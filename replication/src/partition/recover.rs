@@ -26,7 +26,7 @@ use crate::{
 };
 
 impl Partition {
-    /// Opens the partition with a recovered (or new) log. It serves once its group has elected it.
+    /// Opens the partition with a recovered or new log. It serves clients once elected leader.
     ///
     /// # Errors
     /// The recovered state cannot be decoded, or the log cannot be read.
@@ -35,7 +35,7 @@ impl Partition {
         Ok(Self::assemble(setup, Some(log), marks, producers))
     }
 
-    /// A partition that lacks promised data: it answers everything with the storage error.
+    /// Creates an offline partition that has lost acknowledged data. Every request fails with a storage error.
     pub(crate) fn offline(setup: PartitionSetup<'_>, reason: &str) -> Arc<Self> {
         let mut marks = Marks::new(setup.state, None);
         // the role's error adds this prefix again
@@ -90,7 +90,7 @@ impl Partition {
         })
     }
 
-    /// Restarts at the durable end, after a write into a segment failed and the core ended.
+    /// Reopens the partition at its durable end, after a failed segment write stopped the Raft task.
     ///
     /// # Errors
     /// As [`Partition::new`].
@@ -106,8 +106,8 @@ impl Partition {
     }
 }
 
-/// Derives the partition's marks and producers from a recovered state and its log. Everything up to the last entry that is
-/// known to be committed counts as applied.
+/// Derives the partition's watermarks and producer state from a recovered state and its log. Everything up to the last
+/// entry that is known to be committed counts as applied.
 fn recovered(
     state: &GroupState,
     log: &Log,
@@ -125,7 +125,7 @@ fn recovered(
         marks.membership = snapshot.membership.clone();
         marks.log_start = marks.log_start.max(snapshot.log_start);
     }
-    // a membership counts as soon as it is in the log, committed or not
+    // A Raft membership takes effect as soon as it is in the log, committed or not.
     let mut voters: BTreeSet<u64> = marks.membership.voter_ids().collect();
     for control in &state.controls {
         let is_applied = Some(control.log_id) <= applied;
@@ -153,7 +153,8 @@ fn recovered(
     let producers = match applied {
         Some(applied) => {
             let at = Boundary { log_id: applied, next_offset: marks.high_watermark };
-            // the file at the start of a later segment is newer
+            // Use the checkpointed producer state only if it is newer than the snapshot at the last segment's base
+            // offset.
             let begun = log.segments().iter().map(|it| it.base_offset).rfind(|base| *base <= at.next_offset);
             let saved = saved_producers::read(state, log, files, (floor.max(covered), applied), now_ms);
             match saved.filter(|(saved, _)| Some(saved.next_offset) > begun) {
@@ -196,7 +197,7 @@ pub(super) fn producers_at(
     let applied = at.log_id;
     let (mut next, purged) = log.purged().map_or((0, 0), |(floor, offset)| (floor.index + 1, offset));
     let mut producers = ProducerState::default();
-    // a segment may begin before the purged entry: its file does not know the batches between
+    // Skip a segment that starts before the purge point: the batches after its snapshot can no longer all be replayed.
     let segments = log.segments();
     let places = segments.iter().filter(|segment| segment.base_offset > purged).rev();
     let places =
@@ -210,7 +211,7 @@ pub(super) fn producers_at(
         if let Some(known) = bytes.and_then(|bytes| ProducerState::from_snapshot(&bytes, now_ms).ok()) {
             (producers, next) = (known, first_index);
             if offset < at.next_offset {
-                // what it says of the segment before it is not needed behind it
+                // Drop the previous segment's aborted transactions, which are not needed past this offset.
                 producers.begin_segment();
             }
             break;
@@ -219,7 +220,7 @@ pub(super) fn producers_at(
     replayed(producers, log, next, applied, now_ms)
 }
 
-/// The state after the entries from `next` to `applied`.
+/// Replays the entries from `next` through `applied` into the producer state.
 fn replayed(
     mut producers: ProducerState,
     log: &Log,

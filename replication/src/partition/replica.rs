@@ -1,5 +1,5 @@
-//! The calls by which the group's storage and state machine report to the partition: votes, entries, durability, commits,
-//! snapshots, and the group's end.
+//! Callbacks from the Raft log storage and state machine into the partition: votes, appends, durability, commits,
+//! snapshots and shutdown.
 
 use std::{
     ops::Range,
@@ -15,7 +15,7 @@ use openraft::{EmptyNode, Membership, StoredMembership};
 use tokio::sync::oneshot;
 
 use super::{
-    Boundary, Commits, Core, EIO, Marks, Partition, Role, Unreadable,
+    Boundary, Commits, EIO, Marks, Partition, RaftHandle, Role, Unreadable,
     aborted::{Closed, marker_at},
     completion::{Acks, Appended, Completion, Ticket},
     epoch_of,
@@ -46,9 +46,9 @@ impl Partition {
     /// The log.
     ///
     /// # Panics
-    /// If the partition has been offline since the start. It then has no core that could call this.
+    /// If the partition has been offline since startup. No Raft task exists in that case to call this.
     pub(crate) fn log(&self) -> Arc<Log> {
-        self.log.load_full().expect("a partition without a log has no core and does not serve")
+        self.log.load_full().expect("a partition without a log has no Raft task and is offline")
     }
 
     /// Runs `write` to write derived files, unless the directory no longer belongs to this replica.
@@ -74,13 +74,13 @@ impl Partition {
         (self.now)()
     }
 
-    /// The handle to the core, as long as it exists.
-    pub(crate) fn core(&self) -> Option<Core> {
+    /// The Raft handle, if a Raft task is running.
+    pub(crate) fn core(&self) -> Option<RaftHandle> {
         lock(&self.core).clone()
     }
 
-    /// Sets the group's core.
-    pub(crate) fn attach(&self, core: Core) {
+    /// Sets the Raft handle.
+    pub(crate) fn attach(&self, core: RaftHandle) {
         *lock(&self.core) = Some(core);
     }
 
@@ -89,17 +89,17 @@ impl Partition {
         lock(&self.marks).alone
     }
 
-    /// Whether it serves, or follows a replica that does.
+    /// Whether this replica is a working leader or follower.
     pub(crate) fn is_online(&self) -> bool {
         matches!(lock(&self.marks).role, Role::Serving | Role::Waiting)
     }
 
-    /// Notes the first voters of a new group.
+    /// Records the initial voters of a new Raft group.
     pub(crate) fn starts_with(&self, voters: &[ReplicaId]) {
         lock(&self.marks).alone = voters == [self.replica];
     }
 
-    /// Whether the log never had an entry, so that its group has to begin.
+    /// Whether the log has never had an entry, so the Raft group is uninitialized.
     pub(crate) fn is_blank(&self) -> bool {
         self.log.load().as_ref().is_some_and(|log| log.last_log_id().is_none())
     }
@@ -110,7 +110,7 @@ impl Partition {
         lock(&self.marks).invariants.gaps_allowed = true;
     }
 
-    /// Makes everything up to an entry count as applied.
+    /// Marks everything up to `log_id` as applied.
     #[cfg(test)]
     pub(crate) fn pretend_applied(&self, log_id: LogId) {
         lock(&self.marks).applied = Some(log_id);
@@ -140,7 +140,7 @@ impl Partition {
 
     /// Called before a vote is saved. If the vote ends this replica's leadership, it stops serving before the vote is
     /// durable.
-    pub(crate) fn vote_comes(&self, vote: Vote) -> Result<(), Violation> {
+    pub(crate) fn before_save_vote(&self, vote: Vote) -> Result<(), Violation> {
         let deposed = {
             let mut marks = lock(&self.marks);
             marks.invariants.vote(vote)?;
@@ -162,8 +162,9 @@ impl Partition {
         }
     }
 
-    /// Called when a batch is in the log's memory. Checks it, answers `acks=0`, and notes an append that waits for the
-    /// disk. `starts_segment`: it is the first batch of its segment, so applying it writes the producer state to a file.
+    /// Called when a batch has been appended in memory. Checks invariants, completes an `acks=0` append, or queues the
+    /// ticket until the batch is durable. If `starts_segment` is set, applying the batch will write a producer
+    /// snapshot.
     pub(crate) fn appended(
         &self,
         log_id: LogId,
@@ -179,7 +180,7 @@ impl Partition {
             marks.invariants.entry(log_id, batch.header().crc)?;
             if !marks.alone && marks.leading == Some(log_id.term) {
                 let followers = marks.membership.nodes().count().saturating_sub(1);
-                lock(&self.unsent).keep(log_id, batch, followers, self.lane.unsent_room());
+                lock(&self.unsent).keep(log_id, batch, followers, self.lane.unsent_budget());
             }
             marks.log_start
         };
@@ -202,13 +203,14 @@ impl Partition {
         lock(&self.unsent).take(term, indexes, max_bytes)
     }
 
-    /// Drops the batches up to an index from memory: followers that are this far behind get them from the files.
+    /// Evicts cached batches up to an index. Followers that still need them are served from disk.
     pub(crate) fn forget_unsent(&self, upto: u64) {
         lock(&self.unsent).forget(upto);
     }
 
-    /// Answers an append once it is on this disk. If the replica no longer serves, the append fails at once: the core may
-    /// still append batches that it took earlier, but these never reach the disk, and another entry will get their index.
+    /// Completes an append once it is locally durable. Fails it immediately if the replica is no longer serving: the
+    /// Raft task may still append batches that it accepted earlier, but they never reach the disk and their indexes
+    /// will be reused.
     fn await_durable(&self, log_id: LogId, appended: Appended, ticket: Ticket) {
         let marks = lock(&self.marks);
         match marks.role.error() {
@@ -220,8 +222,8 @@ impl Partition {
         }
     }
 
-    /// Called when a membership is about to be in the log: it counts from then on, committed or not.
-    pub(crate) fn membership_comes(&self, membership: &Membership<u64, EmptyNode>) {
+    /// Called before a membership entry is appended. It takes effect from then on, committed or not.
+    pub(crate) fn before_append_membership(&self, membership: &Membership<u64, EmptyNode>) {
         if membership.voter_ids().any(|voter| voter != self.replica.0) {
             lock(&self.marks).alone = false;
         }
@@ -232,12 +234,12 @@ impl Partition {
         lock(&self.marks).invariants.entry(log_id, crc32c(payload))
     }
 
-    /// Called when everything up to `last` is on this disk.
+    /// Called when everything up to `last` is locally durable.
     pub(crate) fn durable(&self, last: LogId, next_offset: i64) -> Result<(), Violation> {
         {
             let mut marks = lock(&self.marks);
             marks.invariants.told(last)?;
-            // the log may have been cut before the answer of an earlier append arrived
+            // The log may have been truncated before an earlier append's completion arrived.
             marks.durable = marks.durable.max(Some(last));
             marks.durable_end = marks.durable_end.max(next_offset);
         }
@@ -250,7 +252,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Called when the log was cut after `last`.
+    /// Called when the log has been truncated after `last`.
     pub(crate) fn cut(&self, last: Option<LogId>, next_offset: i64) {
         lock(&self.local).retain(|(index, ..)| last.is_some_and(|last| *index <= last.index));
         lock(&self.segment_starts).retain(|start| *start < next_offset);
@@ -260,7 +262,7 @@ impl Partition {
         marks.durable_end = next_offset;
     }
 
-    /// Called when openraft counts everything up to `committed` as committed.
+    /// Called when openraft advances the commit index.
     pub(crate) fn commit(&self, committed: Option<LogId>) -> Result<(), Violation> {
         let mut marks = lock(&self.marks);
         let durable = (marks.alone && marks.leading.is_some()).then_some(marks.durable);
@@ -269,7 +271,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Applies entries in order, moves the high watermark, and only then answers the appends.
+    /// Applies entries in order, moves the high watermark, and only then acknowledges the appends.
     pub(crate) fn apply(
         &self,
         entries: &mut Vec<(LogId, Payload)>,
@@ -292,7 +294,7 @@ impl Partition {
                 results.push(match payload {
                     Payload::Blank => Applied::Nothing,
                     Payload::Membership(membership) => {
-                        // they may be kept for a follower that has left
+                        // Evict cached batches, which may be waiting for a follower that was just removed.
                         self.forget_unsent(log_id.index);
                         removed =
                             marks.leading.is_some() && !membership.voter_ids().any(|it| it == self.replica.0);
@@ -334,7 +336,8 @@ impl Partition {
         }
         self.set_commits(Commits::Timely);
         if removed {
-            // openraft lets a learner lead on: `elections` or, for the metadata, `progress` replaces it
+            // openraft lets a leader that was demoted to learner keep leading. Stop serving, so that the election check
+            // (or, for the metadata, the progress watchdog) replaces it.
             self.leave(Role::Waiting);
         } else if serves {
             tracing::debug!(partition = ?self, replica = %self.replica, end = ?self.log().last_log_id(), "serves");
@@ -392,7 +395,7 @@ impl Partition {
         Ok(Applied::Appended(appended))
     }
 
-    /// Called when a trim was applied. On a leader, the caller that asked for it removes the segments.
+    /// Removes obsolete segments on a follower after a trim is applied. On the leader, `Partition::trim` does that.
     pub(crate) fn trimmed(self: &Arc<Self>, log_start: i64) {
         if matches!(lock(&self.marks).role, Role::Serving) {
             return;
@@ -404,12 +407,12 @@ impl Partition {
         });
     }
 
-    /// Which replicas are in sync, one bit for each in the order of the topic's placement.
+    /// The ISR as a bitmask, in replica assignment order.
     pub(crate) fn in_sync(&self) -> u32 {
         self.in_sync.load(Ordering::Relaxed)
     }
 
-    /// Notes which replicas are in sync.
+    /// Updates the ISR bitmask.
     pub(crate) fn set_in_sync(&self, replicas: u32) {
         if self.in_sync.swap(replicas, Ordering::Relaxed) != replicas {
             self.changes.fetch_add(1, Ordering::Relaxed);
@@ -427,9 +430,9 @@ impl Partition {
         });
     }
 
-    /// Stops serving. All waiting appends are answered with the role's error before any watermark moves.
+    /// Stops serving. All waiting appends fail with the role's error before any watermark moves.
     fn leave(&self, role: Role) {
-        tracing::debug!(partition = ?self, replica = %self.replica, ?role, "stops serving");
+        tracing::debug!(partition = ?self, replica = %self.replica, ?role, "stopped serving");
         *lock(&self.submit) = None;
         self.changes.fetch_add(1, Ordering::Relaxed);
         let error = role.error().unwrap_or(ReplicationError::NotLeader);
@@ -454,8 +457,8 @@ impl Partition {
         self.wake();
     }
 
-    /// Called when the group's storage failed or an invariant was violated. From now on the partition answers with the
-    /// storage error.
+    /// Takes the partition offline after a storage failure or invariant violation. All later requests get a storage
+    /// error.
     pub(crate) fn fail(&self, reason: &str) {
         tracing::error!(partition = ?self, reason, "partition is offline");
         self.leave(Role::Failed(reason.to_owned()));
@@ -479,15 +482,15 @@ impl Partition {
         }
     }
 
-    /// Makes the flusher drop everything that the core still queues, and all answers with it. `false`: this was done
-    /// before.
+    /// Stops the Raft task and makes the flusher drop this replica's queued appends and completions. Returns `false` if
+    /// already stopped.
     pub(super) fn stop_writing(&self, role: Role) -> bool {
         if self.broken.swap(true, Ordering::AcqRel) {
             return false;
         }
         self.leave(role);
         if let Some(core) = self.core() {
-            // callers that wait for the core notice its end
+            // Shutting down unblocks callers that are waiting on the Raft task.
             self.lane.runtime().spawn(async move {
                 let _ = core.shutdown().await;
             });
@@ -495,11 +498,11 @@ impl Partition {
         true
     }
 
-    /// Checks the batches of a segment from before the node's start. From then on, readers get an error for a damaged
-    /// batch. `go_on` is called with the size of each batch, and ends the check by returning `false`.
-    pub(crate) fn check_segment(&self, segment: i64, go_on: impl FnMut(usize) -> bool) {
+    /// Verifies the batch CRCs of a segment; later reads of a corrupt batch fail. The callback receives each batch's
+    /// size and returns `false` to stop early.
+    pub(crate) fn check_segment(&self, segment: i64, should_continue: impl FnMut(usize) -> bool) {
         let Some(log) = self.log.load_full() else { return };
-        if let Err(error) = log.scrub(segment, go_on) {
+        if let Err(error) = log.scrub(segment, should_continue) {
             self.read_failed(error);
         }
     }
@@ -521,7 +524,7 @@ impl Partition {
                 tracing::error!(
                     partition = ?self,
                     reason,
-                    "records cannot be read: clients that ask for them are answered with an error, all others are served"
+                    "records cannot be read: fetches of these records will fail; other records are still served"
                 );
             }
         }
@@ -533,19 +536,19 @@ impl Partition {
         self.broken.load(Ordering::Acquire)
     }
 
-    /// Ends the partition because its topic was deleted.
+    /// Stops the partition because its topic was deleted.
     pub(crate) fn delete(&self) {
         self.leave(Role::Deleted);
     }
 
-    /// Ends the partition because the node is stopping.
+    /// Stops the partition for node shutdown.
     pub(crate) fn stop(&self) {
         self.leave(Role::Stopping);
     }
 
-    /// Takes a snapshot at the requested boundary; `None` if there is none. openraft asks once for each of several releases
-    /// that run at the same time, and the first call uses the boundary. Another snapshot would end at a later entry, and
-    /// openraft would purge everything up to there.
+    /// Takes a snapshot at the pending boundary, or returns `None` if there is none. Concurrent `Partition::release`
+    /// calls each trigger a request, and the first consumes the boundary. The others must not take a snapshot at a
+    /// later entry, because openraft would purge up to it.
     pub(crate) fn take_snapshot(&self) -> Option<SnapshotContents> {
         let mut marks = lock(&self.marks);
         let (Boundary { log_id, next_offset }, members) = marks.boundary.take()?;
@@ -553,8 +556,9 @@ impl Partition {
         is_newer.then(|| marks.take_snapshot(Some(log_id), next_offset, members))
     }
 
-    /// Takes a snapshot at the last applied entry. openraft requests this when it starts with a purged log and no snapshot.
-    /// Only its storage suite does that, because here each purge writes its snapshot, too.
+    /// Takes a snapshot at the last applied entry. openraft requests this when it starts with a purged log and no
+    /// snapshot. That happens only in its storage test suite, because in production every purge also persists its
+    /// snapshot.
     pub(crate) fn take_snapshot_now(&self) -> SnapshotContents {
         let mut marks = lock(&self.marks);
         let (applied, high_watermark) = (marks.applied, marks.high_watermark);
@@ -562,9 +566,9 @@ impl Partition {
         marks.take_snapshot(applied, high_watermark, members)
     }
 
-    /// Makes the producer state at a boundary durable; `told` is that of a leader's snapshot. Once the batches before the
-    /// boundary are purged, nothing else has it.
-    pub(super) async fn keep_producers(
+    /// Persists the producer state at a snapshot boundary, using the state from a leader's snapshot if given. It cannot
+    /// be rebuilt once the earlier batches are purged.
+    pub(super) async fn persist_producers(
         self: &Arc<Self>,
         at: Boundary,
         told: Option<Bytes>,
@@ -585,9 +589,9 @@ impl Partition {
             kept.map_err(|error| ReplicationError::Storage(error.to_string()))
         };
         let this = Arc::clone(self);
-        // on the worker, because it waits for the disk
+        // Run on the background worker, because this blocks on the disk.
         self.files.add(Job::Run(Box::new(move |_| {
-            // the caller may no longer wait
+            // The receiver may have been dropped.
             let _ = sender.send(this.in_directory(keep).unwrap_or(Err(ReplicationError::TopicDeleted)));
         })));
         kept.await.unwrap_or(Err(ReplicationError::Stopping))
@@ -602,7 +606,7 @@ impl Partition {
         format!("{}-{}", self.topic, self.index)
     }
 
-    /// The last snapshot, with the producers' state, for another replica.
+    /// The last snapshot with the producer state attached, for sending to a follower.
     pub(crate) fn snapshot_to_send(&self) -> Result<Option<SnapshotContents>, ReplicationError> {
         let Some(mut snapshot) = self.snapshot() else { return Ok(None) };
         test_hook! {
@@ -630,13 +634,13 @@ impl Partition {
             none if none.is_empty() => ProducerState::default(),
             told => ProducerState::from_snapshot(&told, self.now_ms()).map_err(std::io::Error::other)?,
         };
-        self.keep_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
+        self.persist_producers(at, Some(known.to_snapshot().into())).await.map_err(std::io::Error::other)?;
         let replica = self.replica;
         let (sender, durable) = oneshot::channel();
         let snapshot = contents.encode();
         let work = if self.log().last_log_id().is_some_and(|end| end.index >= last.index) {
             // the log already has these entries and later ones
-            Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Tell(sender))
+            Work::record(WalRecord::Snapshot { replica, snapshot }, AfterDurable::Signal(sender))
         } else {
             let next_offset = contents.next_offset;
             let mut files = self.log().install(last, next_offset).map_err(std::io::Error::other)?;
@@ -663,7 +667,7 @@ impl Partition {
         marks.durable = marks.durable.max(contents.log_id);
         marks.committed = marks.committed.max(contents.log_id);
         marks.membership = contents.membership.clone();
-        // the leader's log start may lie behind the snapshot: the entry that moved it there is applied later
+        // The leader's log start may be past the snapshot; the trim entry that moved it there is applied later.
         let start = contents.log_start.max(self.log().log_start()).min(contents.next_offset);
         marks.log_start = marks.log_start.max(start);
         marks.high_watermark = marks.high_watermark.max(contents.next_offset);
@@ -687,7 +691,7 @@ mod tests {
     ///
     /// Proves: fault D03.
     #[tokio::test]
-    async fn what_cannot_be_read_is_an_error_and_stays_known() {
+    async fn unreadable_records_fail_and_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let disk = TestDisk::over(Arc::new(RealDisk));
         let options = options_on(Arc::new(disk.clone()), dir.path(), &Clock::new());

@@ -1,17 +1,16 @@
 //! The replicas on this node. [`Replicas::reconcile`] makes them match the metadata.
 //!
 //! ```text
-//!  image ── reconcile ─┬─ placed here, found by recovery    serves it, with the topic's settings
-//!                      ├─ placed here, does not exist yet   creates it: Created record -> membership, votes, blank entry
-//!                      ├─ deleted                           answers "deleted" at once; then in the background: core ends -> Dropped
-//!                      │                                    record durable -> directory renamed -> files removed
-//!                      ├─ replaced by a new replica         the same, but its files are kept until the new one is a voter
-//!                      └─ unknown to the metadata           stops serving it; its files are kept under another name
+//!  image ── reconcile ─┬─ assigned here and recovered   serve it with the topic's config
+//!                      ├─ assigned here but missing     create it: Created record -> membership, votes, no-op entry
+//!                      ├─ deleted                       reject requests immediately; in the background: stop the Raft task ->
+//!                      │                                Dropped record durable -> rename the directory -> remove the files
+//!                      ├─ replaced by a new replica     the same, but keep the files until the new replica is a voter
+//!                      └─ unknown to the metadata       stop serving it; keep the files under another name
 //! ```
-//! *Opened* does not mean *serving*: `reconcile` returns when every replica is open, and returns those that do not serve
-//! yet.
+//! *Open* does not mean *serving*: `reconcile` returns once every replica is open, with the list of those that are not serving yet.
 //!
-//! [`Fate::of`] decides what becomes of the files of a replica that ends.
+//! `Fate::of` decides what happens to a removed replica's files.
 //!
 //! `raft_task` starts a replica's Raft task, `requests` passes Raft requests to it, and `removal` ends the replica.
 
@@ -38,8 +37,8 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 pub(crate) use self::{
-    raft_task::{CoreSetup, end_cores},
-    removal::{End, Fate},
+    raft_task::{RaftSetup, stop_raft_tasks},
+    removal::{Fate, Removal},
 };
 use self::{
     raft_task::{Timers, begin, of_metadata, settled, unwatched, watched},
@@ -59,8 +58,9 @@ use crate::{
     },
 };
 
-/// The count of changes begins so much higher for each millisecond that a node starts later.
-pub(crate) const CHANGES_APART: u64 = 1 << 20;
+/// The leadership change counter starts at the startup time in milliseconds multiplied by this, so that runs never
+/// share values.
+pub(crate) const CHANGES_PER_START_MS: u64 = 1 << 20;
 
 /// The replicas of this node.
 pub(crate) struct Replicas {
@@ -74,34 +74,35 @@ pub(crate) struct Replicas {
     metadata_timers: Timers,
     transport: Arc<dyn Transport>,
     throttle: Arc<Throttle>,
-    /// Gets the ids of groups that a full disk stopped and that can restart.
+    /// Requests the restart of a replica that was stopped, for example by a full disk.
     revive: mpsc::UnboundedSender<ReplicaId>,
-    /// Counts what other nodes have to hear of.
+    /// Counts leadership and ISR changes. Heartbeats carry it, so that peers know when to refresh their view.
     changes: Arc<AtomicU64>,
     /// The image that the replicas were last reconciled with.
     image: Mutex<Arc<MetadataImage>>,
-    /// Topics of which a replica could not be created.
-    unmade: Mutex<BTreeSet<Uuid>>,
-    /// Replicas from recovery, until the first image says which of them are still placed here.
+    /// Topics with a replica that could not be created.
+    failed_topics: Mutex<BTreeSet<Uuid>>,
+    /// Recovered replicas, held until the first metadata image shows which are still assigned to this node.
     found: Mutex<Found>,
     partitions: RwLock<HashMap<(Uuid, i32), Arc<Partition>>>,
     leaving: Arc<Leaving>,
     progress: NodeProgress,
-    /// What the replicas knew to be committed when the node's last run ended. A checkpoint has that too, but may be much older.
+    /// Each replica's last known commit from the previous run. Usually more recent than the checkpoint's.
     committed_before: HashMap<ReplicaId, LogId>,
 }
 
 #[derive(Default)]
 struct Found {
     open: HashMap<ReplicaId, Arc<Partition>>,
-    /// Replicas whose states are damaged in the checkpoint and in its copy.
+    /// Replicas whose state is corrupt in both copies of the checkpoint.
     lost: HashSet<ReplicaId>,
-    /// Whether the node started without metadata of its own. What it gets may then be older than these replicas.
+    /// Whether the node started without local metadata. The metadata that it receives may then be older than these
+    /// replicas.
     may_be_newer: bool,
 }
 
-/// A replica that is being opened. It is ready once it serves, or once it is open if its group has other voters, too: these
-/// may be down, and another one may lead.
+/// A replica that is being opened. A sole voter is ready once it serves as leader. Any other replica is ready once
+/// open, since its peers may be down or may lead.
 pub(crate) struct Opening {
     pub(crate) partition: Arc<Partition>,
     serves: oneshot::Receiver<Result<(), ReplicationError>>,
@@ -116,7 +117,7 @@ impl Opening {
         let (sender, serves) = oneshot::channel();
         let opening = open(Arc::clone(&partition));
         partition.lane().runtime().spawn(async move {
-            // the caller may no longer wait
+            // The receiver may have been dropped.
             let _ = sender.send(opening.await);
         });
         Self { partition, serves }
@@ -138,7 +139,7 @@ pub(crate) struct Reconciled {
 }
 
 impl Reconciled {
-    /// Waits until every created replica serves.
+    /// Waits until every created replica is ready.
     pub(crate) async fn serve(self) -> Result<(), ReplicationError> {
         let mut failed = self.failed;
         for opening in self.made {
@@ -155,7 +156,7 @@ impl fmt::Debug for Replicas {
 }
 
 impl Replicas {
-    /// The last round of the write-ahead log that is durable.
+    /// The sequence number of the last durable WAL round.
     pub(crate) fn durable_round(&self) -> u64 {
         self.flusher.durable_round()
     }
@@ -194,10 +195,11 @@ impl Replicas {
             transport,
             throttle: Arc::default(),
             revive,
-            // others must not take what this run leads for what they heard of the last one, so no count comes again
-            changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_APART))),
+            // Seed from the clock, so that values never repeat across restarts and peers do not keep a stale list of
+            // leaders.
+            changes: Arc::new(AtomicU64::new((now_ms as u64).wrapping_mul(CHANGES_PER_START_MS))),
             image: Mutex::default(),
-            unmade: Mutex::default(),
+            failed_topics: Mutex::default(),
             found: Mutex::default(),
             partitions: RwLock::default(),
             progress: NodeProgress::default(),
@@ -213,7 +215,7 @@ impl Replicas {
         &self.lanes
     }
 
-    /// What holds back entries for replicas that are far behind.
+    /// The throttle for replicas that are far behind.
     #[cfg(test)]
     pub(crate) fn throttle(&self) -> &Throttle {
         &self.throttle
@@ -235,7 +237,7 @@ impl Replicas {
         self.flusher.partition(replica)
     }
 
-    /// Counts the changes that other nodes have to hear of.
+    /// The counter of leadership and ISR changes that heartbeats carry.
     pub(crate) fn changes(&self) -> &AtomicU64 {
         &self.changes
     }
@@ -250,7 +252,7 @@ impl Replicas {
         partition.committed().max(self.committed_before.get(&partition.replica()).copied())
     }
 
-    /// [`Replicas::last_commit`] of each replica that may get another leader.
+    /// `Replicas::last_commit` of each replica that is not its Raft group's only voter.
     pub(crate) fn last_commits(&self) -> LastCommits {
         let shared = self.flusher.partitions().into_iter().filter(|it| !it.is_alone());
         shared.filter_map(|it| Some((it.replica(), self.last_commit(&it)?))).collect()
@@ -261,15 +263,15 @@ impl Replicas {
         read(&self.partitions).len()
     }
 
-    /// Opens all recovered groups at once, so that they share their rounds. Creates this node's replica of the metadata, whose
-    /// first voters are the `founders` (`None`: it joins an existing group), if there is none. The first image decides later which of the partitions are still
-    /// needed.
+    /// Opens all recovered Raft groups concurrently, so that they share group commits. Creates the metadata replica if
+    /// it is missing, with the given initial voters, or to join an existing group if `None`. The first metadata image
+    /// later determines which partitions are still needed.
     pub(crate) fn open_recovered(
         &self,
         groups: Vec<RecoveredGroup>,
         lost: Vec<ReplicaId>,
         own: ReplicaId,
-        founders: Option<&[ReplicaId]>,
+        initial_voters: Option<&[ReplicaId]>,
     ) -> Result<(Arc<Partition>, Vec<Opening>), ReplicationError> {
         let mut openings = Vec::new();
         let mut found = lock(&self.found);
@@ -285,7 +287,7 @@ impl Replicas {
                     continue;
                 }
             };
-            let partition = match self.open(&state, log, founders) {
+            let partition = match self.open(&state, log, initial_voters) {
                 Ok(opening) => {
                     let partition = Arc::clone(&opening.partition);
                     openings.push(opening);
@@ -294,8 +296,8 @@ impl Replicas {
                 Err(error) => {
                     tracing::error!(
                         topic = state.topic, partition = state.partition, %error,
-                        "partition is offline: what was promised of it is damaged; nothing of it was removed, restore \
-                         its directory from a backup or delete the topic"
+                        "partition is offline: acknowledged data is damaged; nothing was removed: restore its \
+                         directory from a backup or delete the topic"
                     );
                     Partition::offline(self.setup(&state, self.lane()), &error.to_string())
                 }
@@ -307,13 +309,13 @@ impl Replicas {
         }
         let state = GroupState::new(own, METADATA_TOPIC_ID, METADATA_TOPIC.to_owned(), 0);
         let config = LogConfig { retention_ms: None, ..LogConfig::default() };
-        let opening = self.create(&state, config, founders.map(<[_]>::to_vec))?;
+        let opening = self.create(&state, config, initial_voters.map(<[_]>::to_vec))?;
         let metadata = Arc::clone(&opening.partition);
         openings.push(opening);
         Ok((metadata, openings))
     }
 
-    /// A recovered replica without a core: it answers nobody.
+    /// Wraps a recovered replica without starting a Raft task, so it handles no requests.
     pub(crate) fn unopened(&self, RecoveredGroup { state, log, .. }: &RecoveredGroup) -> Arc<Partition> {
         let whole = log
             .as_ref()
@@ -322,8 +324,7 @@ impl Replicas {
         whole.unwrap_or_else(|| Partition::offline(self.setup(state, self.lane()), "it is damaged"))
     }
 
-    /// Makes the replicas and their settings match the image. Only one call at a time: the caller has the turn to change
-    /// the metadata.
+    /// Makes the replicas and their configs match the image. The caller must hold the metadata change lock.
     pub(crate) async fn reconcile(&self, image: &Arc<MetadataImage>) -> Reconciled {
         self.transport.learn(image);
         self.throttle.set(image.move_rate(self.options.broker.id));
@@ -338,11 +339,11 @@ impl Replicas {
                 DiffItem::Remove(_, former) => (Some(former), None),
             };
             if let Some(former) = former {
-                self.give_up_unplaced(image, former, topic.filter(|topic| topic.id == former.id));
+                self.remove_unassigned(image, former, topic.filter(|topic| topic.id == former.id));
             }
             topics.extend(topic.cloned());
         }
-        for id in std::mem::take(&mut *lock(&self.unmade)) {
+        for id in std::mem::take(&mut *lock(&self.failed_topics)) {
             let topic = image.topics_by_id.get(&id).filter(|_| topics.iter().all(|topic| topic.id != id));
             topics.extend(topic.cloned());
         }
@@ -355,32 +356,32 @@ impl Replicas {
         let mut reconciled = Reconciled::default();
         for topic in &topics {
             for (partition, replica) in topic.placed_on(node) {
-                if let Some(there) = self.partition(topic.id, partition) {
-                    there.configure(log_config(topic, &defaults));
+                if let Some(existing) = self.partition(topic.id, partition) {
+                    existing.configure(log_config(topic, &defaults));
                 } else if let Some(found) = self.take_found(topic, partition, replica) {
                     found.configure(log_config(topic, &defaults));
                     if found.is_blank() && topic.begins(replica) {
-                        // the node stopped after the replica was created, and before its group began
-                        reconciled.made.push(self.begin(found, topic.founders(partition)));
+                        // The node stopped after creating the replica but before initializing its Raft group.
+                        reconciled.made.push(self.begin(found, topic.initial_voters(partition)));
                     }
                 } else {
                     missing.push((topic, partition, replica));
                 }
             }
         }
-        self.give_up_found(image);
+        self.remove_unassigned_recovered(image);
         for (topic, partition, replica) in missing {
             let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
-            let made = self.leaving.make_way(&state.directory()).await;
-            // one that was added to a group gets its leader's entries
-            let voters = topic.begins(replica).then(|| topic.founders(partition));
+            let made = self.leaving.free_directory_name(&state.directory()).await;
+            // A replica added to an existing Raft group does not initialize it, but waits for the leader's entries.
+            let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
             match made.and_then(|()| self.create(&state, log_config(topic, &defaults), voters)) {
                 Ok(opening) => {
                     self.insert(Arc::clone(&opening.partition));
                     reconciled.made.push(opening);
                 }
                 Err(error) => {
-                    lock(&self.unmade).insert(topic.id);
+                    lock(&self.failed_topics).insert(topic.id);
                     _ = reconciled.failed.get_or_insert(error);
                 }
             }
@@ -388,18 +389,18 @@ impl Replicas {
         reconciled
     }
 
-    /// Whether a replica could not be created, which [`Replicas::reconcile`] tries again.
+    /// Whether creating a replica failed. `Replicas::reconcile` will retry.
     pub(crate) fn lacks_replicas(&self) -> bool {
-        !lock(&self.unmade).is_empty()
+        !lock(&self.failed_topics).is_empty()
     }
 
-    /// The settings for topics of an image that set nothing themselves.
+    /// This broker's default topic config according to `image`.
     pub(crate) fn log_defaults(&self, image: &MetadataImage) -> LogConfig {
         image.log_defaults(self.options.broker.id, &self.options.log_defaults)
     }
 
-    /// Ends the replicas of a topic that are no longer placed here; all of them if the topic was deleted.
-    fn give_up_unplaced(&self, image: &MetadataImage, former: &TopicInfo, topic: Option<&Arc<TopicInfo>>) {
+    /// Removes a topic's replicas that are no longer assigned to this node, or all of them if the topic was deleted.
+    fn remove_unassigned(&self, image: &MetadataImage, former: &TopicInfo, topic: Option<&Arc<TopicInfo>>) {
         for (partition, replica) in former.placed_on(self.options.broker.id) {
             if topic.and_then(|topic| topic.replica(partition, self.options.broker.id)) == Some(replica) {
                 continue;
@@ -407,7 +408,7 @@ impl Replicas {
             let taken = write(&self.partitions).remove(&(former.id, partition));
             if let Some(partition) = taken {
                 let fate = Fate::of(image, &partition);
-                drop(self.give_up(partition, fate));
+                drop(self.remove_replica(partition, fate));
             }
         }
     }
@@ -415,56 +416,55 @@ impl Replicas {
     /// Starts serving a replica that recovery found.
     fn take_found(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Option<Arc<Partition>> {
         let mut found = lock(&self.found);
-        let there = match found.open.remove(&replica) {
-            Some(there) => there,
+        let existing = match found.open.remove(&replica) {
+            Some(existing) => existing,
             None if found.lost.remove(&replica) => self.lost(topic, partition, replica),
             None => return None,
         };
-        self.insert(Arc::clone(&there));
-        Some(there)
+        self.insert(Arc::clone(&existing));
+        Some(existing)
     }
 
     /// A partition whose state is damaged in the checkpoint and in its copy. It is offline, and none of its files may be
     /// changed.
     fn lost(&self, topic: &TopicInfo, partition: i32, replica: ReplicaId) -> Arc<Partition> {
-        let reason = "the checkpoint and its copy are both damaged where they tell of this partition";
+        let reason = "this partition's state is damaged in both the checkpoint and its copy";
         tracing::error!(
             topic = %topic.name, partition, reason,
-            "partition is offline: nothing of it was removed, restore the data directory from a backup or delete the \
-             topic"
+            "partition is offline: nothing was removed: restore the data directory from a backup or delete the topic"
         );
         let state = GroupState::new(replica, topic.id, topic.name.to_string(), partition);
         Partition::offline(self.setup(&state, self.lane()), reason)
     }
 
-    /// Ends the recovered replicas that the image does not place here.
-    fn give_up_found(&self, image: &MetadataImage) {
+    /// Removes the recovered replicas that the image does not assign to this node.
+    fn remove_unassigned_recovered(&self, image: &MetadataImage) {
         let found = std::mem::take(&mut *lock(&self.found));
         for partition in found.open.into_values() {
             let fate = if found.may_be_newer { Fate::Kept } else { Fate::of(image, &partition) };
             match fate {
                 Fate::Removed => tracing::info!(
                     ?partition,
-                    "the files of a partition that was deleted before the last stop are removed"
+                    "removing the files of a partition that was deleted before the last shutdown"
                 ),
-                Fate::Kept if !image.has_given_out(partition.replica()) => tracing::error!(
+                Fate::Kept if !image.is_replica_id_allocated(partition.replica()) => tracing::error!(
                     ?partition,
                     "the cluster's metadata does not know this partition, so it is not served: the metadata is older than \
                      the partition. Its files are kept"
                 ),
                 Fate::Kept | Fate::Replaced => {}
             }
-            drop(self.give_up(partition, fate));
+            drop(self.remove_replica(partition, fate));
         }
         for replica in found.lost {
-            // checkpoints keep the state of all others, so that their files are not removed
-            if image.has_given_out(replica) {
+            // Forget only deleted replicas. Unknown ones stay in checkpoints, which protects their files from removal.
+            if image.is_replica_id_allocated(replica) {
                 self.flusher.files().forget_damaged(replica);
             }
         }
     }
 
-    /// Creates a replica of a new group with these voters, or of one that exists.
+    /// Creates a replica. With `voters` it initializes a new Raft group; otherwise it joins an existing one.
     fn create(
         &self,
         state: &GroupState,
@@ -473,7 +473,7 @@ impl Replicas {
     ) -> Result<Opening, ReplicationError> {
         let log = Log::create(&self.pool, &self.options.data_dir.join(state.directory()), state, config)?;
         let lane = self.lane();
-        // queued before everything that the group queues
+        // This must be the replica's first WAL record.
         let record = WalRecord::Created {
             replica: state.replica,
             topic_id: state.topic_id,
@@ -488,16 +488,16 @@ impl Replicas {
         &self,
         state: &GroupState,
         log: Arc<Log>,
-        founders: Option<&[ReplicaId]>,
+        initial_voters: Option<&[ReplicaId]>,
     ) -> Result<Opening, ReplicationError> {
-        // all other groups wait for the image, which knows their voters
+        // Only the metadata group is initialized here. Other groups get their voters from the metadata image later.
         let is_metadata = METADATA_REPLICAS.contains(&state.replica.0);
         let is_blank = state.end.last.is_none();
-        let voters = founders.filter(|_| is_metadata && is_blank).map(<[_]>::to_vec);
+        let voters = initial_voters.filter(|_| is_metadata && is_blank).map(<[_]>::to_vec);
         self.open_on(self.lane(), state, log, voters)
     }
 
-    /// Opens a replica on its runtime: starts its core and, if `voters` are given, begins their group.
+    /// Starts a replica's Raft task on its runtime, and initializes the Raft group if `voters` is given.
     fn open_on(
         &self,
         lane: Arc<Lane>,
@@ -507,7 +507,7 @@ impl Replicas {
     ) -> Result<Opening, ReplicationError> {
         let partition = Partition::new(self.setup(state, lane), log)?;
         self.flusher.add_partition(&partition);
-        let started = self.start_core(Arc::clone(&partition));
+        let started = self.start_raft_task(Arc::clone(&partition));
         let timers = self.timers_of(&partition);
         Ok(Opening::of(partition, async move |partition| {
             started.await?;
@@ -518,7 +518,7 @@ impl Replicas {
         }))
     }
 
-    /// Begins a group whose replica here is open and has an empty log.
+    /// Initializes the Raft group of an open replica with an empty log.
     fn begin(&self, partition: Arc<Partition>, voters: Vec<ReplicaId>) -> Opening {
         let timers = self.timers_of(&partition);
         Opening::of(partition, async move |partition| {
@@ -542,34 +542,34 @@ impl Replicas {
         }
     }
 
-    /// Starts the core of a group.
-    fn start_core(
+    /// Starts a replica's Raft task.
+    fn start_raft_task(
         &self,
         partition: Arc<Partition>,
     ) -> impl Future<Output = Result<(), ReplicationError>> + Send + 'static {
-        let setup = self.core_setup(&partition);
+        let setup = self.raft_setup(&partition);
         async move { setup.open(&partition).await }
     }
 
-    fn core_setup(&self, partition: &Arc<Partition>) -> CoreSetup {
+    fn raft_setup(&self, partition: &Arc<Partition>) -> RaftSetup {
         let (transport, topic) = (Arc::clone(&self.transport), partition.topic_id());
         let (throttle, own) = (Arc::clone(&self.throttle), Arc::downgrade(partition));
         let peers = Peers { transport, throttle, own, topic, partition: partition.index() };
-        CoreSetup { timers: self.timers_of(partition), peers }
+        RaftSetup { timers: self.timers_of(partition), peers }
     }
 
-    /// Lets the followers rest that had nothing to do since the last call. Returns how many.
-    pub(crate) async fn rest_idle(&self) -> usize {
+    /// Hibernates the followers that have been idle since the last call. Returns their number.
+    pub(crate) async fn hibernate_idle(&self) -> usize {
         let mut idle = self.partitions();
         idle.retain(|partition| partition.was_idle());
         // a few at a time, so that clients are served in between
         for some in idle.chunks(32) {
-            join_all(some.iter().map(|partition| partition.rest(self.core_setup(partition)))).await;
+            join_all(some.iter().map(|partition| partition.rest(self.raft_setup(partition)))).await;
         }
         idle.len()
     }
 
-    /// Whether `elections` decides when this replica stands, and not openraft's timers.
+    /// Whether this replica's elections are driven by node heartbeats rather than by openraft's timers.
     fn is_watched(&self, replica: ReplicaId) -> bool {
         self.options.cluster.is_some() && !METADATA_REPLICAS.contains(&replica.0)
     }
@@ -589,8 +589,8 @@ impl Replicas {
     }
 
     async fn reopen(&self, partition: Arc<Partition>, image: &MetadataImage) -> Result<(), ReplicationError> {
-        // the flusher drops what the core still queues
-        partition.end_core().await;
+        // The flusher drops anything that the old Raft task still queues.
+        partition.stop_raft_task().await;
         let (sender, drained) = oneshot::channel();
         partition.lane().push(Work::barrier(sender));
         drained.await.map_err(|_| ReplicationError::Stopping)?;
@@ -604,13 +604,13 @@ impl Replicas {
         };
         let dir = self.options.data_dir.join(state.directory());
         let (pool, now_ms, reopened) = (Arc::clone(&self.pool), (self.options.now)(), Arc::clone(&partition));
-        // on a thread that may block, because it reads and checks a whole segment
+        // Use a blocking thread, because this reads and verifies a whole segment.
         let reopening = tokio::task::spawn_blocking(move || {
             let log = Log::open(&pool, &dir, &state, None, config, now_ms)?;
             reopened.reopen(&state, log)
         });
         reopening.await.unwrap_or_else(|panic| Err(ReplicationError::Storage(panic.to_string())))?;
-        let started = self.start_core(Arc::clone(&partition));
+        let started = self.start_raft_task(Arc::clone(&partition));
         Opening::of(Arc::clone(&partition), async move |partition| {
             started.await?;
             settled(&partition).await
@@ -619,10 +619,10 @@ impl Replicas {
         .await
     }
 
-    /// Ends a replica: it answers "deleted" from now on. Its files are removed in the background, or kept under another
-    /// name, even if the caller drops the returned future.
-    pub(crate) fn give_up(&self, partition: Arc<Partition>, fate: Fate) -> End {
-        self.leaving.give_up(partition, fate)
+    /// Removes a replica: requests now fail with `TopicDeleted`. Its files are deleted or moved aside in the
+    /// background, even if the returned future is dropped.
+    pub(crate) fn remove_replica(&self, partition: Arc<Partition>, fate: Fate) -> Removal {
+        self.leaving.remove_replica(partition, fate)
     }
 
     /// Deletes the files of replaced replicas that `image` shows to be no longer needed, and those of the `dispensable` partitions.
@@ -630,7 +630,7 @@ impl Replicas {
         self.leaving.delete_replaced(image, dispensable).await;
     }
 
-    /// Whether files that were set aside wait for an operator.
+    /// Whether `unclaimed/` has files that need an operator's attention.
     pub(crate) async fn has_unclaimed(&self) -> bool {
         self.leaving.has_unclaimed().await
     }
@@ -645,7 +645,7 @@ impl Replicas {
         async move { join_all(ends).await.into_iter().collect() }
     }
 
-    /// Ends all groups, and waits until the files of deleted ones are removed.
+    /// Stops all replicas, and waits until the files of deleted ones are removed.
     pub(crate) async fn stop(&self, metadata: &Arc<Partition>) {
         self.leaving.finish().await;
         let mut partitions = self.partitions();
@@ -653,7 +653,7 @@ impl Replicas {
         for partition in &partitions {
             partition.stop();
         }
-        end_cores(&partitions).await;
+        stop_raft_tasks(&partitions).await;
         for lane in &self.lanes {
             lane.drain().await;
         }
@@ -661,7 +661,8 @@ impl Replicas {
 
     fn insert(&self, partition: Arc<Partition>) {
         write(&self.partitions).insert((partition.topic_id(), partition.index()), partition);
-        // one without peers may have begun to lead before it stood in this list, and other nodes may have asked in between
+        // A sole voter may have become leader before it was inserted, so peers may have fetched a leader list without
+        // it.
         self.changes.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -671,11 +672,11 @@ impl Replicas {
     }
 }
 
-/// The settings of a topic. They were checked when they were set; if they cannot be read all the same, the defaults are
-/// better than an offline partition.
+/// A topic's effective log config. It was validated when set; if parsing fails anyway, falls back to the defaults
+/// rather than taking the partition offline.
 pub(crate) fn log_config(topic: &TopicInfo, defaults: &LogConfig) -> LogConfig {
     LogConfig::from_settings(&topic.configs, defaults).unwrap_or_else(|error| {
-        tracing::warn!(topic = %topic.name, %error, "the defaults hold for this topic");
+        tracing::warn!(topic = %topic.name, %error, "invalid topic settings; using the defaults");
         defaults.clone()
     })
 }

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
-use super::{Core, Partition, Role, ended};
+use super::{Partition, RaftHandle, Role, ended};
 use crate::{ReplicationError, lock};
 
 /// A replica whose Raft task crashes more often than this within [`CRASH_WINDOW`] stays offline.
@@ -21,9 +21,9 @@ const CRASH_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Restart {
-    /// An append has requested the restart, and it was not tried yet.
+    /// An append has requested a restart that has not been attempted yet.
     is_requested: AtomicBool,
-    /// A timer is going to request it.
+    /// A background task is waiting to request a restart.
     is_scheduled: Arc<AtomicBool>,
     /// Failed attempts since the last successful one.
     failures: AtomicU32,
@@ -32,15 +32,15 @@ pub(super) struct Restart {
 
 impl Partition {
     /// Stops the partition after a write into a segment failed. It restarts once there is space.
-    pub(crate) fn break_off(&self, reason: &str) {
+    pub(crate) fn stop_after_write_error(&self, reason: &str) {
         if self.stop_writing(Role::Broken(reason.to_owned())) {
-            tracing::error!(partition = ?self, reason, "a write failed: the partition stops, and starts again by itself");
+            tracing::error!(partition = ?self, reason, "a write failed: the partition is stopped and will restart automatically");
             self.schedule_restart();
         }
     }
 
-    /// Restarts the partition if its Raft task has ended by itself, in a panic or with an error.
-    pub(crate) fn check(&self, core: &Core) {
+    /// Restarts the partition if its Raft task has panicked or exited with an error.
+    pub(crate) fn check(&self, core: &RaftHandle) {
         if ended(core).now_or_never().is_none() || self.core().is_none() || !self.is_online() {
             return;
         }
@@ -68,13 +68,13 @@ impl Partition {
         }
     }
 
-    /// Why an append is rejected. Requests a restart at once if the partition waits for one.
-    pub(crate) fn refuse(&self) -> ReplicationError {
+    /// The error for a rejected append. Also requests an immediate restart if the partition needs one.
+    pub(crate) fn reject(&self) -> ReplicationError {
         if self.is_broken() && !self.restart.is_requested.swap(true, Ordering::AcqRel) {
-            // a node that is stopping ignores it
+            // The send fails only during shutdown.
             let _ = self.revive.send(self.replica);
         }
-        self.refusal()
+        self.rejection()
     }
 
     /// Called when a restart is about to be tried. Returns whether it is needed.
@@ -83,14 +83,15 @@ impl Partition {
         self.is_broken() && !lock(&self.marks).role.is_final()
     }
 
-    /// Called with the result of a restart. After a failure another one follows: clients send nothing to a partition without a leader.
+    /// Handles a restart's result. Schedules a retry on failure, because no client request would trigger one on a
+    /// leaderless partition.
     pub(crate) fn restart_ended(&self, result: Result<(), ReplicationError>) {
         match result {
             Ok(()) => {
                 self.restart.failures.store(0, Ordering::Relaxed);
-                // elections have to look at it again
+                // Make the election check rescan the partitions.
                 self.changes.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(partition = ?self, "the partition serves again");
+                tracing::info!(partition = ?self, "the partition is back online");
             }
             Err(ReplicationError::Stopping) => {}
             Err(error) => {

@@ -1,11 +1,11 @@
-//! Saves the producers' state with checkpoints, so that a start need not read the header of each batch in the active segment. With an
-//! empty page cache each of these is a read of the disk, and a segment has tens of thousands.
+//! Saves the producer state with checkpoints, so that startup need not read every batch header in the active segment.
+//! With a cold page cache, that would be tens of thousands of disk reads.
 //!
 //! ```text
-//!  producers.raft   u64 replica | u64 term | u64 index | i64 next offset | a `.snapshot` | u32 CRC-32C of all before
+//!  producers.raft   u64 replica | u64 term | u64 index | i64 next offset | a `.snapshot` | u32 CRC-32C of the preceding bytes
 //! ```
-//! The file is a cache: a start passes over one that is damaged or does not fit the log. Earlier programs do not read it, and know
-//! by its extension that they may remove it with the partition.
+//! The file is a cache: startup ignores it if it is corrupt or does not match the log. Older versions do not read it, but its
+//! extension lets them delete it with the partition.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ use crate::{
 };
 
 impl Partition {
-    /// A job that saves the present state, if that is due. It runs after a checkpoint in which the log ends at `end`.
+    /// Returns a job that saves the current producer state, if due. Run it after the checkpoint in which the log ends
+    /// at `end`.
     pub(crate) fn save_producers(self: &Arc<Self>, end: Option<LogId>, tuning: &Tuning) -> Option<Job> {
         test_hook! {
             if planted::has(Bug::ProducersNotKept) {
@@ -32,7 +33,7 @@ impl Partition {
         }
         let mut marks = lock(&self.marks);
         let applied = marks.applied.filter(|applied| Some(*applied) <= end)?;
-        // after a failure, entries may count as applied that the state lacks
+        // After a failure, the producer state may lack entries that are marked applied.
         let is_whole =
             matches!(marks.role, Role::Serving | Role::Waiting | Role::Stopping) && !self.is_broken();
         let saved = marks.producers_saved;
@@ -53,13 +54,14 @@ impl Partition {
             if let Some(Err(error)) =
                 this.in_directory(|_| this.files.replace(&this.directory(), SAVED_PRODUCERS, &bytes))
             {
-                tracing::debug!(%error, partition = ?this, "producer state is rebuilt from headers");
+                tracing::debug!(%error, partition = ?this, "failed to save the producer state; it will be rebuilt from batch headers");
             }
         })))
     }
 }
 
-/// The saved state and its place, if the log has that entry, and it lies behind `purged` and not behind `applied`.
+/// Reads the saved state and its position. Valid only if that entry is in the log, after `purged` and at or before
+/// `applied`.
 pub(super) fn read(
     state: &GroupState,
     log: &Log,
@@ -91,9 +93,10 @@ mod tests {
         tests::{Clock, options_on, partition, sequenced},
     };
 
-    /// A start takes the file if it is whole, and knows the producers either way: also by batches that came after it was saved.
+    /// Startup uses the saved file if it is intact, and recovers the full producer state either way, including batches
+    /// appended after the save.
     #[tokio::test]
-    async fn a_start_goes_on_from_the_saved_producers() {
+    async fn startup_resumes_from_saved_producer_state() {
         let dir = tempfile::tempdir().unwrap();
         let start =
             async || Node::start(options_on(Arc::new(RealDisk), dir.path(), &Clock::new())).await.unwrap();

@@ -1,4 +1,4 @@
-//! What a replica knows in any role, leader or not: who leads, and what was applied here.
+//! Queries on a replica's leadership, membership and applied state, for both leaders and followers.
 
 use std::{
     cmp,
@@ -26,11 +26,11 @@ use crate::{
     },
 };
 
-/// How long a leader waits for the others to confirm that it leads.
-const CONFIRMED: Duration = Duration::from_millis(1500);
+/// Timeout for confirming leadership with a quorum.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Partition {
-    /// The replica that leads as far as this one knows, and its epoch.
+    /// The last known leader replica and its epoch.
     pub(crate) fn leader(&self) -> Option<(ReplicaId, i32)> {
         let vote = lock(&self.marks).vote.filter(|vote| vote.committed)?;
         Some((ReplicaId(vote.node), epoch_of(vote.term)))
@@ -41,23 +41,23 @@ impl Partition {
         lock(&self.marks).leading.is_some()
     }
 
-    /// Whether it neither serves nor has ended: another replica leads, or nobody.
+    /// Whether this replica is online but not serving as leader.
     pub(crate) fn is_waiting(&self) -> bool {
         matches!(lock(&self.marks).role, Role::Waiting)
     }
 
-    /// Whether another replica leads, or may lead: the one that a client asks is not the one to answer.
-    pub fn is_led_elsewhere(&self) -> bool {
+    /// Whether another replica is or may be the leader, so that clients should be redirected.
+    pub fn has_remote_leader(&self) -> bool {
         let marks = lock(&self.marks);
         !marks.alone && matches!(marks.role, Role::Waiting)
     }
 
-    /// The offsets of a replica that another one leads. Its high watermark is that of the leader a moment ago.
+    /// A follower's offsets. Its high watermark slightly trails the leader's.
     ///
     /// # Errors
-    /// It follows nobody, or not yet with all records that the leader has kept.
+    /// The replica has no leader, or is still catching up after a snapshot.
     pub fn follower_offsets(&self) -> Result<Offsets, ReplicationError> {
-        let applied = self.applied_offsets()?.filter(|_| self.is_led_elsewhere());
+        let applied = self.applied_offsets()?.filter(|_| self.has_remote_leader());
         let (applied, (_, epoch)) = applied.zip(self.leader()).ok_or(ReplicationError::NotLeader)?;
         let marks = lock(&self.marks);
         Ok(Offsets {
@@ -70,7 +70,7 @@ impl Partition {
         })
     }
 
-    /// On the leader: how many replicas are in sync, itself among them. Those that a reassignment adds do not count yet.
+    /// On the leader: the ISR size, including the leader and excluding replicas that a reassignment is adding.
     pub fn replicas_in_sync(&self, topic: &TopicInfo) -> usize {
         let in_sync = self.in_sync();
         let counts = |(place, replica): &(usize, &ReplicaId)| {
@@ -79,25 +79,25 @@ impl Partition {
         topic.replicas_of(self.index).iter().enumerate().filter(counts).count()
     }
 
-    /// Asks the other replicas whether this one still leads. What it has committed after that is all there is.
+    /// Confirms leadership with a quorum (Raft ReadIndex). On success, this replica has every committed entry.
     ///
     /// # Errors
-    /// It does not, or a majority does not answer.
+    /// This replica is not the leader, or no majority responds.
     pub async fn confirm_leadership(&self) -> Result<(), ReplicationError> {
         if self.is_alone() {
             return self.offsets().map(drop);
         }
         let core = self.core().ok_or(ReplicationError::NotLeader)?;
-        let confirmed = timeout(CONFIRMED, core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
-        // replicas that do not answer could keep it waiting for ever
+        let confirmed = timeout(READ_INDEX_TIMEOUT, core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+        // Without the timeout, unresponsive replicas could block this forever.
         confirmed.is_ok_and(|confirmed| confirmed.is_ok()).then_some(()).ok_or(ReplicationError::NotLeader)
     }
 
-    /// The offsets of the records that were applied here. `None` while records before them are missing: after a snapshot the
-    /// log may begin within what the leader has removed, until the entry that removed it is applied.
+    /// The locally applied offset range. After a snapshot install, returns `None` until the trim entry that set the
+    /// leader's log start is applied; until then the log may start partway through records that the leader has deleted.
     ///
     /// # Errors
-    /// The replica is offline, or ends.
+    /// The replica is offline, stopping or deleted.
     pub(crate) fn applied_offsets(&self) -> Result<Option<Range<i64>>, ReplicationError> {
         let marks = lock(&self.marks);
         match &marks.role {
@@ -108,7 +108,7 @@ impl Partition {
         Ok(is_whole.then_some(marks.log_start..marks.high_watermark))
     }
 
-    /// Reads whole batches from `offset` up to `end`, which was applied.
+    /// Reads whole batches from `offset` up to `end`, which must already be applied.
     ///
     /// # Errors
     /// The records cannot be read.
@@ -123,11 +123,8 @@ impl Partition {
     }
 
     /// Appends a batch if this replica still leads in `epoch`, and waits until it is committed.
-    ///
-    /// # Errors
-    /// The error of the append.
     pub(crate) async fn append_in(self: &Arc<Self>, epoch: i32, batch: RecordBatch) -> AppendResult {
-        if self.offsets().map_err(|_| self.refuse())?.epoch != epoch {
+        if self.offsets().map_err(|_| self.reject())?.epoch != epoch {
             return Err(ReplicationError::NotLeader);
         }
         let core = self.core().ok_or(ReplicationError::NotLeader)?;
@@ -141,7 +138,8 @@ impl Partition {
         receiver.await.unwrap_or(Err(ReplicationError::Stopping))
     }
 
-    /// For a leader with other voters whose log has uncommitted entries, if only the first of its epoch: the last applied one.
+    /// The last applied entry, if this is a leader with other voters and has uncommitted entries (including its initial
+    /// no-op).
     pub(crate) fn awaits_commit_after(&self) -> Option<Option<LogId>> {
         let marks = lock(&self.marks);
         let leads = marks.leading.is_some() && !marks.alone;
@@ -174,13 +172,13 @@ impl Partition {
         is_late && self.voters().contains(&follower.0)
     }
 
-    /// Whether entries are on their way to this replica's disk.
+    /// Whether the log has entries that are not yet durable locally.
     pub(crate) fn is_flushing(&self) -> bool {
         self.open_log().is_some_and(|log| lock(&self.marks).durable < log.last_log_id())
     }
 
-    /// Checks the entries that a leader names against a committed one. A leader has every committed entry, unless
-    /// it, or a replica that voted for it, lost acknowledged writes unnoticed.
+    /// Checks the log IDs in a leader's request against a locally committed entry. A leader has every committed entry,
+    /// unless it or one of its voters silently lost acknowledged writes.
     pub(crate) fn check_leader(
         &self,
         leader: Vote,
@@ -218,31 +216,30 @@ impl Partition {
         log.terms().iter().rfind(|it| is_held && it.first_index <= index).map(|it| it.term)
     }
 
-    /// For the leader: about how many bytes of batches each other replica lacks, by its id.
+    /// On the leader: each follower's approximate lag in bytes.
     pub(crate) fn bytes_behind(&self) -> Vec<(ReplicaId, u64)> {
         let (progress, _) = self.progress().unwrap_or_default();
         let others = progress.into_iter().filter(|(replica, _)| *replica != self.replica);
         others.map(|(replica, index)| (replica, self.log().bytes_after(index))).collect()
     }
 
-    /// All replicas of the group, voters or not, as of the last entry that was applied.
+    /// All voters and learners as of the last applied entry.
     pub(crate) fn members(&self) -> Vec<u64> {
         lock(&self.marks).membership.membership().nodes().map(|(id, _)| *id).collect()
     }
 
-    /// How this replica is.
     pub(crate) fn health(&self) -> Health {
         match lock(&self.marks).role {
             Role::Failed(_) => Health::Damaged,
             Role::Serving | Role::Waiting if lock(&self.unreadable).values().any(|it| it.is_lost) => {
                 Health::Damaged
             }
-            Role::Serving | Role::Waiting => Health::Well,
-            _ => Health::Ends,
+            Role::Serving | Role::Waiting => Health::Healthy,
+            _ => Health::Inactive,
         }
     }
 
-    /// The segments that get no more batches, by their first offsets, with their bytes.
+    /// (base offset, size in bytes) of each closed segment.
     pub(crate) fn closed_segments(&self) -> Vec<(i64, u64)> {
         let log = self.log.load();
         let segments = log.iter().flat_map(|log| log.segments());
@@ -252,20 +249,21 @@ impl Partition {
             .collect()
     }
 
-    /// Has a closed segment read. A damaged batch is then an error for its readers, and in [`Partition::damage`].
-    pub(crate) fn check_at_rest(self: &Arc<Self>, segment: i64) {
+    /// Queues a background CRC check of a segment. Reads of a corrupt batch then fail, and `Partition::damage` reports
+    /// it.
+    pub(crate) fn schedule_segment_check(self: &Arc<Self>, segment: i64) {
         self.files.check(self, crate::storage::background::Check::Segment(segment));
     }
 
-    /// The replicas that elect the group's leader, as far as this one knows; none if it knows of no group.
+    /// The current voters as known locally; empty if the Raft group is not initialized.
     pub(crate) fn voters(&self) -> BTreeSet<u64> {
-        self.electorates().into_iter().flatten().collect()
+        self.voter_sets().into_iter().flatten().collect()
     }
 
-    /// The sets of replicas of which a leader needs a majority each: two while the voters change, else one.
-    pub(crate) fn electorates(&self) -> Vec<BTreeSet<u64>> {
+    /// The voter sets that each need a majority: two during joint consensus, otherwise one.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
         let Some(core) = self.core() else {
-            // a replica that rests has applied its whole log
+            // A hibernating replica has applied its whole log, so the applied membership is current.
             return lock(&self.marks).membership.membership().get_joint_config().clone();
         };
         let metrics = core.metrics();
@@ -273,17 +271,18 @@ impl Partition {
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
-    /// For the leader: the other replicas that have answered nothing for so long.
+    /// On the leader: the followers that have not responded within `time`.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<ReplicaId> {
         let Some(core) = self.core() else { return Vec::new() };
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
-        let answers = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.replica().0);
-        let silent = answers.filter(|(_, at)| at.as_ref().is_none_or(|at| at.elapsed() > time));
+        let responses = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != self.replica().0);
+        let silent = responses.filter(|(_, at)| at.as_ref().is_none_or(|at| at.elapsed() > time));
         silent.map(|(id, _)| ReplicaId(*id)).collect()
     }
 
-    /// For the leader: whether a follower has an entry of this epoch. At first, a new leader counts all followers as in sync.
+    /// On the leader: whether a follower has replicated an entry of the current epoch. Stricter than the ISR, which
+    /// initially includes all followers.
     pub(crate) fn is_followed_by(&self, follower: ReplicaId) -> bool {
         let Some(core) = self.core() else { return false };
         let metrics = core.metrics();
@@ -292,7 +291,7 @@ impl Partition {
         last.is_some_and(|last| from_raft(last).term == metrics.current_term)
     }
 
-    /// For the leader: the last entry that each replica is known to have, by its id, and the last committed one.
+    /// On the leader: each replica's match index, and the commit index.
     pub(crate) fn progress(&self) -> Option<(Vec<(ReplicaId, u64)>, u64)> {
         let core = self.core()?;
         let metrics = core.metrics();

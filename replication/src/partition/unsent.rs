@@ -1,17 +1,18 @@
-//! Keeps a leader's newest batches in memory until each follower has got them.
+//! Caches a leader's newest batches until they have been sent to every follower.
 //!
-//! The log drops a batch from memory once it is in its segment, usually before the followers have answered the append before it.
-//! Each follower would then cost a read of the file, a checksum and a copy. A batch that is not here is read from the log.
+//! The log evicts a batch from memory once it is in its segment, usually before followers have acknowledged the
+//! previous append. Without this cache, each follower would cost a file read, a checksum and a copy. Cache misses are
+//! read from the log.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use log_store::{LogId, RecordBatch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most bytes that all partitions of a lane keep.
+/// The cache budget in bytes, shared by all partitions of a flush lane.
 pub(crate) const UNSENT_BYTES: usize = 32 << 20;
-/// A batch keeps the buffer in which it arrived, so it counts as at least so many bytes.
-const LEAST_BYTES: usize = 16 << 10;
+/// The minimum size charged per batch, because a batch pins its whole receive buffer.
+const MIN_BYTES: usize = 16 << 10;
 
 /// The batches of one partition, in the order of the log.
 #[derive(Debug, Default)]
@@ -21,13 +22,14 @@ pub(crate) struct Unsent(VecDeque<Kept>);
 struct Kept {
     log_id: LogId,
     batch: RecordBatch,
-    /// How many followers have not taken it.
+    /// The number of followers that still need the batch.
     followers: usize,
     _room: OwnedSemaphorePermit,
 }
 
 impl Unsent {
-    /// Keeps a batch for so many followers. If `room` is used up, older batches make way, or this one is not kept.
+    /// Caches a batch until `followers` have taken it. If the budget is exhausted, evicts this partition's older
+    /// batches, or else skips this one.
     pub(crate) fn keep(
         &mut self,
         log_id: LogId,
@@ -39,7 +41,7 @@ impl Unsent {
         if self.0.back().is_some_and(|last| last.log_id.term != log_id.term) {
             self.0.clear();
         }
-        let bytes = u32::try_from(batch.size().max(LEAST_BYTES)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(batch.size().max(MIN_BYTES)).unwrap_or(u32::MAX);
         loop {
             if let Ok(_room) = Arc::clone(room).try_acquire_many_owned(bytes) {
                 return self.0.push_back(Kept { log_id, batch: batch.clone(), followers, _room });
@@ -50,7 +52,7 @@ impl Unsent {
         }
     }
 
-    /// Takes batches of `term` for one follower: the first of `indexes` and those that follow it, as far as they fit `max_bytes`.
+    /// Returns consecutive cached batches of `term` for one follower, from the start of `indexes`, up to `max_bytes`.
     pub(crate) fn take(
         &mut self,
         term: u64,
@@ -71,7 +73,7 @@ impl Unsent {
         taken
     }
 
-    /// Drops the batches up to an index, although a follower lacks them.
+    /// Evicts batches up to an index, even if a follower still needs them.
     pub(crate) fn forget(&mut self, upto: u64) {
         while self.0.pop_front_if(|kept| kept.log_id.index <= upto).is_some() {}
         if self.0.is_empty() {
@@ -87,7 +89,7 @@ mod tests {
 
     #[test]
     fn batches_stay_until_all_have_them_or_room_is_needed() {
-        let room = Arc::new(Semaphore::new(3 * LEAST_BYTES));
+        let room = Arc::new(Semaphore::new(3 * MIN_BYTES));
         let mut unsent = Unsent::default();
         for index in [1, 2, 3, 5] {
             unsent.keep(LogId { term: 7, index }, &one_record_batch(), 2, &room);
@@ -99,8 +101,8 @@ mod tests {
         assert!(take(8, 2, 1000).is_empty(), "a later leader may have other entries there");
         assert_eq!(take(7, 2, 1000), [2, 3], "no entry is left out");
         assert_eq!(take(7, 2, 1), [2]);
-        assert_eq!(room.available_permits(), LEAST_BYTES, "both followers have taken one");
+        assert_eq!(room.available_permits(), MIN_BYTES, "both followers have taken one");
         unsent.forget(5);
-        assert_eq!(room.available_permits(), 3 * LEAST_BYTES);
+        assert_eq!(room.available_permits(), 3 * MIN_BYTES);
     }
 }

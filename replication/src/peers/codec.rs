@@ -1,23 +1,23 @@
-//! Raft requests and their answers as bytes. Numbers are big-endian.
+//! The wire format of Raft requests and responses. Integers are big-endian.
 //!
 //! ```text
 //!  vote          u64 term | u64 replica | u8 committed
-//!  log id        u8 there is one | u64 term | u64 index
+//!  log id        u8 present | u64 term | u64 index
 //!
-//!  append        vote | log id before | log id committed | u32 entries { u64 term | u64 index | u8 kind | body }
-//!                  kind 0 control   u32 bytes | a control entry, see `entry`
-//!                  kind 1 batch     i64 when it was appended, ms | the batch
-//!                | u32 CRC-32C of all this without the records of batches, which have a checksum of their own
-//!   answer       u8 0 all, 1 up to (log id), 2 conflict, 3 higher (vote)
-//!  vote          vote | log id last | u8 leadership is handed over
-//!   answer       vote | u8 granted | log id last
-//!  hand over     vote | u64 replica that is to lead | log id last
-//!   answer       nothing
-//!  snapshot      vote | u32 bytes | contents, see `snapshot` | state of the producers
-//!   answer       vote
+//!  append        vote | previous log id | committed log id | u32 entries { u64 term | u64 index | u8 kind | body }
+//!                  kind 0 control   u32 bytes | a control entry, see `Payload`
+//!                  kind 1 batch     i64 append time, ms | the batch
+//!                | u32 CRC-32C of all of the above except batch records, which have their own checksum
+//!   response     u8 0 success, 1 partial (log id), 2 conflict, 3 higher (vote)
+//!  vote          vote | last log id | u8 is leadership transfer
+//!   response     vote | u8 granted | last log id
+//!  transfer      vote | u64 target replica | last log id
+//!   response     empty
+//!  snapshot      vote | u32 bytes | `SnapshotContents` | producer state
+//!   response     vote
 //! ```
-//! After each answer: u64 run of its node | u64 last durable round there, see `lost_writes`; earlier programs end without it.
-//! The records of a batch are sent as the slices that the log has, and stay slices of the received frame.
+//! Each response ends with u64 run ID | u64 last durable WAL round (see `Promises`); older versions omit these.
+//! Batch records are not copied: they are sent as the log's slices and received as slices of the frame.
 
 use std::io;
 
@@ -41,10 +41,10 @@ use crate::raft::{
 
 const CONTROL: u8 = 0;
 const BATCH: u8 = 1;
-/// Fewest bytes of an entry.
+/// Minimum encoded size of an entry.
 const SMALLEST_ENTRY: usize = 21;
 
-/// The pieces of a message, which are sent one after the other.
+/// A message as a sequence of buffers.
 pub(super) type Pieces = Vec<Bytes>;
 
 pub(super) fn malformed(reason: impl Into<String>) -> io::Error {
@@ -76,10 +76,10 @@ fn get_log_id(bytes: &mut Bytes) -> io::Result<Option<LogIdOf<TypeConfig>>> {
     Ok(there.then(|| to_raft(log_id)))
 }
 
-/// Takes so many bytes off the front.
+/// Splits `len` bytes off the front.
 pub(super) fn take(bytes: &mut Bytes, len: usize) -> io::Result<Bytes> {
     if len > bytes.len() {
-        return Err(malformed(format!("{len} bytes of a part, and {} are left", bytes.len())));
+        return Err(malformed(format!("a field needs {len} bytes, but only {} remain", bytes.len())));
     }
     Ok(bytes.split_to(len))
 }
@@ -146,10 +146,10 @@ pub(super) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<Ty
                 let appended_ms = bytes.try_get_i64()?;
                 let records_at = at(bytes) + HEADER_BYTES;
                 let batch = RecordBatch::take_first(bytes).map_err(io::Error::other)?;
-                let batch = batch.ok_or_else(|| malformed("a batch that is cut short"))?;
-                if !batch.crc_holds() {
+                let batch = batch.ok_or_else(|| malformed("a truncated batch"))?;
+                if !batch.is_crc_valid() {
                     return Err(malformed(format!(
-                        "the batch at offset {} was damaged on its way",
+                        "the batch at offset {} was corrupted in transit",
                         batch.base_offset()
                     )));
                 }
@@ -157,20 +157,20 @@ pub(super) fn get_append(mut bytes: Bytes) -> io::Result<AppendEntriesRequest<Ty
                 covered = at(bytes);
                 Payload::Copy { batch, appended_ms }
             }
-            kind => return Err(malformed(format!("an entry of kind {kind}"))),
+            kind => return Err(malformed(format!("unknown entry kind {kind}"))),
         };
         entries.push(RaftEntry { log_id, payload });
     }
     crc.update(&whole[covered..at(bytes)]);
     if bytes.try_get_u32()? != crc.finish() {
-        return Err(malformed("an append that was damaged on its way"));
+        return Err(malformed("an append request was corrupted in transit"));
     }
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(super) fn put_appended(answer: &AppendEntriesResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_appended(response: &AppendEntriesResponse<TypeConfig>) -> Pieces {
     let mut out = BytesMut::with_capacity(18);
-    match answer {
+    match response {
         AppendEntriesResponse::Success => out.put_u8(0),
         AppendEntriesResponse::PartialSuccess(upto) => {
             out.put_u8(1);
@@ -191,7 +191,7 @@ pub(super) fn get_appended(bytes: &mut Bytes) -> io::Result<AppendEntriesRespons
         1 => AppendEntriesResponse::PartialSuccess(get_log_id(bytes)?),
         2 => AppendEntriesResponse::Conflict,
         3 => AppendEntriesResponse::HigherVote(get_vote(bytes)?),
-        kind => return Err(malformed(format!("an answer of kind {kind} to an append"))),
+        kind => return Err(malformed(format!("unknown append response kind {kind}"))),
     })
 }
 
@@ -209,11 +209,11 @@ pub(super) fn get_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeC
     Ok(VoteRequest { vote, last_log_id, leadership_transfer: bytes.try_get_u8()? != 0 })
 }
 
-pub(super) fn put_voted(answer: &VoteResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_voted(response: &VoteResponse<TypeConfig>) -> Pieces {
     let mut out = BytesMut::with_capacity(35);
-    put_vote(&mut out, &answer.vote);
-    out.put_u8(answer.vote_granted.into());
-    put_log_id(&mut out, answer.last_log_id.as_ref());
+    put_vote(&mut out, &response.vote);
+    out.put_u8(response.vote_granted.into());
+    put_log_id(&mut out, response.last_log_id.as_ref());
     vec![out.freeze()]
 }
 
@@ -222,7 +222,7 @@ pub(super) fn get_voted(bytes: &mut Bytes) -> io::Result<VoteResponse<TypeConfig
     Ok(VoteResponse { vote, vote_granted, last_log_id: get_log_id(bytes)? })
 }
 
-pub(super) fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Pieces {
+pub(super) fn put_transfer_leader(request: &TransferLeaderRequest<TypeConfig>) -> Pieces {
     let mut out = BytesMut::with_capacity(42);
     put_vote(&mut out, request.from_leader());
     out.put_u64(*request.to_node_id());
@@ -230,7 +230,7 @@ pub(super) fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Piec
     vec![out.freeze()]
 }
 
-pub(super) fn get_hand_over(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
+pub(super) fn get_transfer_leader(mut bytes: Bytes) -> io::Result<TransferLeaderRequest<TypeConfig>> {
     let bytes = &mut bytes;
     let (from, to) = (get_vote(bytes)?, bytes.try_get_u64()?);
     Ok(TransferLeaderRequest::new(from, to, get_log_id(bytes)?))
@@ -259,9 +259,9 @@ pub(super) fn get_snapshot(
     Ok((vote, SnapshotOf::<TypeConfig, SnapshotContents> { meta: snapshot.meta(), snapshot }))
 }
 
-pub(super) fn put_installed(answer: &SnapshotResponse<TypeConfig>) -> Pieces {
+pub(super) fn put_installed(response: &SnapshotResponse<TypeConfig>) -> Pieces {
     let mut out = BytesMut::with_capacity(17);
-    put_vote(&mut out, &answer.vote);
+    put_vote(&mut out, &response.vote);
     vec![out.freeze()]
 }
 
@@ -310,9 +310,9 @@ mod tests {
         }
     }
 
-    /// Requests and answers arrive as they were sent, and no shorter message is taken for one.
+    /// Requests and responses round-trip, and truncated messages are rejected.
     #[test]
-    fn messages_survive_the_wire() {
+    fn messages_round_trip() {
         let bytes = joined(put_append(append()).unwrap());
         let told = |request: AppendEntriesRequest<TypeConfig>| format!("{request:?}");
         assert_eq!(told(get_append(bytes.clone()).unwrap()), told(append()));
@@ -327,20 +327,20 @@ mod tests {
 
         let vote = vote_to_raft(Vote { term: 5, node: 3, committed: false });
         let last_log_id = Some(to_raft(LogId { term: 4, index: 77 }));
-        for answer in [
+        for response in [
             AppendEntriesResponse::Success,
             AppendEntriesResponse::PartialSuccess(last_log_id),
             AppendEntriesResponse::Conflict,
             AppendEntriesResponse::HigherVote(vote),
         ] {
-            assert_eq!(get_appended(&mut joined(put_appended(&answer))).unwrap(), answer);
+            assert_eq!(get_appended(&mut joined(put_appended(&response))).unwrap(), response);
         }
         let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
         assert_eq!(get_vote_request(joined(put_vote_request(&request))).unwrap(), request);
-        let answer = VoteResponse { vote, vote_granted: true, last_log_id: None };
-        assert_eq!(get_voted(&mut joined(put_voted(&answer))).unwrap(), answer);
+        let response = VoteResponse { vote, vote_granted: true, last_log_id: None };
+        assert_eq!(get_voted(&mut joined(put_voted(&response))).unwrap(), response);
         let request = TransferLeaderRequest::new(vote, 8, last_log_id);
-        assert_eq!(get_hand_over(joined(put_hand_over(&request))).unwrap(), request);
+        assert_eq!(get_transfer_leader(joined(put_transfer_leader(&request))).unwrap(), request);
         let snapshot = SnapshotContents {
             log_id: Some(LogId { term: 4, index: 77 }),
             next_offset: 12,
@@ -355,9 +355,9 @@ mod tests {
     }
 
     proptest! {
-        /// Any bytes are read or refused. Nothing panics, and no memory is allocated for a count that the bytes cannot contain.
+        /// On arbitrary input, decoding neither panics nor allocates for a count that exceeds the input.
         #[test]
-        fn no_bytes_are_too_much(
+        fn decoding_handles_arbitrary_bytes(
             cut in 0..400_usize,
             changes in vec((0..400_usize, any::<u8>()), 0..4),
             tail in vec(any::<u8>(), 0..40),
@@ -375,7 +375,7 @@ mod tests {
             let _ = get_vote_request(bytes.clone());
             let _ = get_voted(&mut bytes.clone());
             let _ = get_snapshot(bytes.clone());
-            let _ = get_hand_over(bytes.clone());
+            let _ = get_transfer_leader(bytes.clone());
             let _ = get_installed(&mut bytes.clone());
         }
     }

@@ -1,17 +1,16 @@
-//! What a connection between two nodes begins with, and how its messages are cut.
+//! The handshake and message framing of the peer protocol.
 //!
 //! ```text
-//!  both begin with   u32 magic | u16 newest version | u16 oldest version | u32 bytes | u32 checksum | hello: who this is
-//!  the one called    u32 bytes | u32 checksum | why it refuses the caller; nothing if it does not
-//!  request           u32 bytes | u32 checksum | u8 kind | u64 number | u64 replica | body
-//!  answer            u32 bytes | u32 checksum | u8 status | u64 number | body
+//!  both sides first  u32 magic | u16 newest version | u16 oldest version | u32 bytes | u32 checksum | `Hello`
+//!  then the server   u32 bytes | u32 checksum | rejection reason; empty if accepted
+//!  request           u32 bytes | u32 checksum | u8 kind | u64 correlation ID | u64 replica | body
+//!  response          u32 bytes | u32 checksum | u8 status | u64 correlation ID | body
 //! ```
-//! Answers come in any order; the number says whose they are. The checksum is the CRC-32C of all that follows it; the body of an
-//! append has one of its own instead, because its records are not read again for it. Whoever receives a damaged message ends the
-//! connection.
+//! Responses may arrive in any order. The checksum is the CRC-32C of the rest of the message. An append body is excluded and has
+//! its own checksum, which avoids another pass over its records. A corrupt message closes the connection.
 //!
-//! Two nodes speak the newest version that both know. What a later version adds to a hello stands at its end, where earlier ones do not
-//! look.
+//! Two nodes use the newest protocol version that both support. New `Hello` fields go at the end, where older versions
+//! ignore them.
 
 use std::{
     collections::VecDeque,
@@ -33,48 +32,48 @@ use super::{
 use crate::metadata::features::Levels;
 
 const MAGIC: u32 = 0x414c_5650;
-/// The newest and the oldest version of the messages that this program speaks.
+/// The range of supported peer protocol versions.
 const NEWEST: u16 = 1;
 const OLDEST: u16 = 1;
-/// The kind of requests that carry entries.
+/// The request kind of AppendEntries.
 pub(super) const APPEND: u8 = 1;
-/// Most bytes of a hello, which may come from anybody.
-const LARGEST_HELLO: usize = 64 << 10;
-/// Most bytes of a message: more than the largest batch, which fits into a file of the write-ahead log.
-const LARGEST: usize = (1 << 30) + (64 << 20);
-/// A new buffer has so much room behind the message that is cut, so that one read brings several messages.
+/// Maximum size of a handshake message, which is untrusted input.
+const MAX_HELLO_BYTES: usize = 64 << 10;
+/// Maximum message size. Exceeds the largest batch, which is bounded by the WAL file size.
+const MAX_MESSAGE_BYTES: usize = (1 << 30) + (64 << 20);
+/// Extra buffer capacity beyond the current message, so that one read can return several messages.
 const READ_BYTES: usize = 256 << 10;
-/// Bytes of a request in front of its body, without its length.
+/// Request header size, excluding the length prefix.
 const REQUEST_HEAD: usize = 21;
-/// Bytes of an answer in front of its body, without its length.
-const ANSWER_HEAD: usize = 13;
+/// Response header size, excluding the length prefix.
+const RESPONSE_HEAD: usize = 13;
 
-/// Who a node is.
+/// The handshake message, which identifies the sending node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// The cluster that it belongs to; empty if it belongs to none yet.
+    /// The cluster ID; empty if the node has not joined a cluster yet.
     pub(crate) cluster: String,
-    /// Its node id.
     pub(crate) node: i32,
-    /// The id of its data directory.
+    /// The data directory ID.
     pub(crate) directory: Uuid,
-    /// Its replica of the metadata.
+    /// The metadata replica ID.
     pub(crate) replica: ReplicaId,
-    /// Where the other nodes reach it.
+    /// The advertised peer address.
     pub(crate) address: String,
-    /// The nodes that found the cluster together with it, by their addresses, sorted.
-    pub(crate) founders: Vec<String>,
-    /// Its run; earlier programs do not say it, nor what follows.
+    /// The addresses of the initial voters, sorted.
+    pub(crate) initial_voters: Vec<String>,
+    /// Identifies this run of the process. Older versions omit this and all later fields.
     pub(crate) run: Option<Run>,
-    /// To a node that calls: above 0 if it lost what it had promised.
+    /// In a reply: nonzero if the connecting node has lost acknowledged writes.
     pub(crate) lost: u64,
-    /// The levels up to which it knows features.
+    /// The highest supported level of each feature.
     pub(crate) features: Levels,
-    /// To a node that calls: it was taken out of the cluster.
+    /// In a reply: the connecting node was decommissioned.
     pub(crate) is_gone: bool,
-    /// Whether it lost what it had promised, and only asks to rejoin. `None`: its program knows no rejoining.
+    /// Whether the sender lost acknowledged writes and only wants to rejoin. `None` from versions that do not support
+    /// rejoining.
     pub(crate) is_suspect: Option<bool>,
-    /// The address to which the caller wants this connection relayed; the node that it calls repeats it if it does so (`relay`).
+    /// The address to relay this connection to. The reply echoes it if the peer agrees to relay.
     pub(crate) relay_to: Option<String>,
 }
 
@@ -86,9 +85,9 @@ impl Hello {
         body.put_slice(self.directory.as_bytes());
         body.put_u64(self.replica.0);
         put_text(&mut body, &self.address);
-        body.put_u32(self.founders.len() as u32);
-        for founder in &self.founders {
-            put_text(&mut body, founder);
+        body.put_u32(self.initial_voters.len() as u32);
+        for initial_voter in &self.initial_voters {
+            put_text(&mut body, initial_voter);
         }
         if let Some(Run { id, after }) = self.run {
             body.put_u64(id);
@@ -122,10 +121,11 @@ impl Hello {
         let address = get_text(bytes)?;
         let count = bytes.try_get_u32()? as usize;
         if count > bytes.len() / 4 {
-            return Err(malformed(format!("{count} founders in {} bytes", bytes.len())));
+            return Err(malformed(format!("{count} initial voters in {} bytes", bytes.len())));
         }
-        let founders = (0..count).map(|_| get_text(bytes)).collect::<io::Result<_>>()?;
-        let mut hello = Self { cluster, node, directory, replica, address, founders, ..Self::default() };
+        let initial_voters = (0..count).map(|_| get_text(bytes)).collect::<io::Result<_>>()?;
+        let mut hello =
+            Self { cluster, node, directory, replica, address, initial_voters, ..Self::default() };
         if bytes.is_empty() {
             return Ok(hello);
         }
@@ -137,7 +137,7 @@ impl Hello {
         }
         let mut feature = || Ok((get_text(bytes)?, bytes.try_get_i16()?));
         hello.features = (0..count).map(|_| feature()).collect::<io::Result<_>>()?;
-        // the program of 1b9a3b5 and those before it end here
+        // Versions up to commit 1b9a3b5 omit the remaining fields.
         hello.is_gone = bytes.try_get_u8().is_ok_and(|gone| gone != 0);
         hello.is_suspect = bytes.try_get_u8().ok().map(|suspect| suspect != 0);
         hello.relay_to = get_text(bytes).ok().filter(|address| !address.is_empty());
@@ -155,36 +155,36 @@ pub(crate) fn get_text(bytes: &mut Bytes) -> io::Result<String> {
     String::from_utf8(take(bytes, len)?.to_vec()).map_err(io::Error::other)
 }
 
-/// Tells the other node who this is.
-pub(super) async fn say_hello(stream: &mut (impl AsyncWrite + Unpin), hello: &Hello) -> io::Result<()> {
+/// Sends the handshake message.
+pub(super) async fn write_hello(stream: &mut (impl AsyncWrite + Unpin), hello: &Hello) -> io::Result<()> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await
 }
 
-/// Reads who the other node is.
-pub(super) async fn hear_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
+/// Reads the peer's handshake message.
+pub(super) async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Hello> {
     if stream.read_u32().await? != MAGIC {
-        return Err(malformed("it does not speak as a node of Alluvium"));
+        return Err(malformed("the peer is not a node of Alluvium"));
     }
     let (newest, oldest) = (stream.read_u16().await?, stream.read_u16().await?);
     if newest < OLDEST || oldest > NEWEST {
         return Err(malformed(format!(
-            "it speaks versions {oldest} to {newest} of the nodes' protocol, this one {OLDEST} to {NEWEST}"
+            "the peer supports protocol versions {oldest} to {newest}, and this node {OLDEST} to {NEWEST}"
         )));
     }
     Hello::decode(read_short(stream).await?)
 }
 
-/// Answers a caller: why it is refused, or nothing.
-pub(super) async fn say_refusal(stream: &mut (impl AsyncWrite + Unpin), reason: &str) -> io::Result<()> {
+/// Sends the handshake result: a rejection reason, or an empty string to accept.
+pub(super) async fn write_rejection(stream: &mut (impl AsyncWrite + Unpin), reason: &str) -> io::Result<()> {
     let mut out = BytesMut::new();
     put_short(&mut out, reason.as_bytes());
     stream.write_all(&out).await?;
     stream.flush().await
 }
 
-/// Reads whether this node is refused.
-pub(super) async fn hear_refusal(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
+/// Reads the handshake result: a rejection reason, or an empty string if accepted.
+pub(super) async fn read_rejection(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     String::from_utf8(read_short(stream).await?.to_vec()).map_err(io::Error::other)
 }
 
@@ -196,8 +196,8 @@ fn put_short(out: &mut BytesMut, bytes: &[u8]) {
 
 async fn read_short(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     let (len, crc) = (stream.read_u32().await? as usize, stream.read_u32().await?);
-    if len > LARGEST_HELLO {
-        return Err(malformed(format!("a greeting of {len} bytes")));
+    if len > MAX_HELLO_BYTES {
+        return Err(malformed(format!("handshake message too large: {len} bytes")));
     }
     let mut bytes = vec![0; len];
     stream.read_exact(&mut bytes).await?;
@@ -210,20 +210,19 @@ async fn read_short(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> 
 pub(super) struct Messages(BytesMut);
 
 impl Messages {
-    /// Bytes that have arrived of the next messages.
+    /// The number of bytes received but not yet returned.
     pub(super) fn buffered(&self) -> usize {
         self.0.len()
     }
 
-    /// The next message, without its length; `None` at the end of the connection. Nothing is lost if the caller stops
-    /// waiting.
+    /// Reads the next message, without its length prefix. Returns `None` at end of stream. Cancel-safe.
     pub(super) async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
         loop {
             let missing = match self.0.first_chunk() {
                 Some(len) => {
                     let len = u32::from_be_bytes(*len) as usize;
-                    if len > LARGEST {
-                        return Err(malformed(format!("a message of {len} bytes")));
+                    if len > MAX_MESSAGE_BYTES {
+                        return Err(malformed(format!("message too large: {len} bytes")));
                     }
                     if self.0.len() >= 4 + len {
                         self.0.advance(4);
@@ -243,7 +242,7 @@ impl Messages {
     }
 }
 
-/// A request as it arrives.
+/// A received peer request.
 pub(super) struct Request {
     pub(super) kind: u8,
     pub(super) number: u64,
@@ -265,10 +264,10 @@ impl Request {
 }
 
 fn check(crc: u32, covered: &[u8]) -> io::Result<()> {
-    if crc32c(covered) == crc { Ok(()) } else { Err(malformed("a message that was damaged on its way")) }
+    if crc32c(covered) == crc { Ok(()) } else { Err(malformed("a message was corrupted in transit")) }
 }
 
-/// The head of a request with this body.
+/// Encodes the request header for `body`.
 pub(super) fn request_head(
     kind: u8,
     number: u64,
@@ -283,20 +282,20 @@ pub(super) fn request_head(
     seal(out, body, if kind == APPEND { &[] } else { body })
 }
 
-/// The head of an answer with this body.
-pub(super) fn answer_head(status: u8, number: u64, body: &[Bytes]) -> io::Result<Bytes> {
-    let mut out = BytesMut::with_capacity(4 + ANSWER_HEAD);
+/// Encodes the response header for `body`.
+pub(super) fn response_head(status: u8, number: u64, body: &[Bytes]) -> io::Result<Bytes> {
+    let mut out = BytesMut::with_capacity(4 + RESPONSE_HEAD);
     out.put_u64(0);
     out.put_u8(status);
     out.put_u64(number);
     seal(out, body, body)
 }
 
-/// Writes length and checksum at the front of a head.
+/// Fills in a header's length and checksum.
 fn seal(mut head: BytesMut, body: &[Bytes], covered: &[Bytes]) -> io::Result<Bytes> {
     let len = head.len() - 4 + body.iter().map(Bytes::len).sum::<usize>();
-    if len > LARGEST {
-        return Err(malformed(format!("a message of {len} bytes")));
+    if len > MAX_MESSAGE_BYTES {
+        return Err(malformed(format!("message too large: {len} bytes")));
     }
     let mut crc = Crc32c::default();
     crc.update(&head[8..]);
@@ -306,14 +305,14 @@ fn seal(mut head: BytesMut, body: &[Bytes], covered: &[Bytes]) -> io::Result<Byt
     Ok(head.freeze())
 }
 
-/// Status, number and body of an answer.
-pub(super) fn decode_answer(mut message: Bytes) -> io::Result<(u8, u64, Bytes)> {
+/// Decodes a response into (status, correlation ID, body).
+pub(super) fn decode_response(mut message: Bytes) -> io::Result<(u8, u64, Bytes)> {
     check(message.try_get_u32()?, &message)?;
     let (status, number) = (message.try_get_u8()?, message.try_get_u64()?);
     Ok((status, number, message))
 }
 
-/// Pieces that are written together, without being copied into one buffer.
+/// A queue of buffers for vectored writes.
 #[derive(Default)]
 pub(super) struct Outgoing {
     pieces: VecDeque<Bytes>,
@@ -371,7 +370,7 @@ mod tests {
             directory: Uuid::from_u128(4),
             replica: ReplicaId(5),
             address: "host:1".to_owned(),
-            founders: vec!["host:1".to_owned(), "other:2".to_owned()],
+            initial_voters: vec!["host:1".to_owned(), "other:2".to_owned()],
             run: Some(Run { id: 6, after: 7 }),
             lost: 8,
             features: Levels::from([("a".to_owned(), 1)]),
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_greet_each_other_and_strangers_are_refused() {
+    async fn handshake_round_trips_and_rejects_invalid_input() {
         let earlier = Hello {
             run: None,
             lost: 0,
@@ -393,29 +392,29 @@ mod tests {
             ..hello()
         };
         for hello in [hello(), earlier] {
-            assert_eq!(hear_hello(&mut &hello.encode()[..]).await.unwrap(), hello);
+            assert_eq!(read_hello(&mut &hello.encode()[..]).await.unwrap(), hello);
         }
         let bytes = hello().encode();
         for len in 0..bytes.len() {
-            assert!(hear_hello(&mut &bytes[..len]).await.is_err(), "cut to {len}");
+            assert!(read_hello(&mut &bytes[..len]).await.is_err(), "cut to {len}");
         }
-        let error = hear_hello(&mut &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..]).await.unwrap_err();
+        let error = read_hello(&mut &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..]).await.unwrap_err();
         assert!(error.to_string().contains("node of Alluvium"), "{error}");
         let mut later = bytes.to_vec();
         later[5] = 2;
         later.extend(b"more than this version knows");
-        assert_eq!(hear_hello(&mut &later[..]).await.unwrap(), hello(), "it still speaks this version");
+        assert_eq!(read_hello(&mut &later[..]).await.unwrap(), hello(), "it still speaks this version");
         later[7] = 2;
-        let error = hear_hello(&mut &later[..]).await.unwrap_err();
+        let error = read_hello(&mut &later[..]).await.unwrap_err();
         assert!(error.to_string().contains("versions 2 to 2"), "{error}");
         let mut long = bytes[..8].to_vec();
         long.extend([0xff; 8]);
-        assert!(hear_hello(&mut &long[..]).await.is_err());
+        assert!(read_hello(&mut &long[..]).await.is_err());
     }
 
-    /// Messages of any size arrive whole, however the connection cuts them.
+    /// Messages of any size are reassembled, however the stream is fragmented.
     #[tokio::test]
-    async fn messages_are_cut_as_they_were_sent() {
+    async fn message_boundaries_are_preserved() {
         let mut outgoing = Outgoing::default();
         let bodies: Vec<Vec<u8>> = [0, 1, 70_000, 5].map(|len| vec![len as u8; len]).into();
         for (number, body) in (0..).zip(&bodies) {
@@ -439,28 +438,29 @@ mod tests {
             read
         };
         assert_eq!(tokio::join!(written, read).1, bodies);
-        let answer = answer_head(1, 9, &[]).unwrap();
-        assert_eq!(decode_answer(answer.slice(4..)).unwrap(), (1, 9, Bytes::new()));
+        let response = response_head(1, 9, &[]).unwrap();
+        assert_eq!(decode_response(response.slice(4..)).unwrap(), (1, 9, Bytes::new()));
     }
 
     /// Proves: fault N05.
     #[test]
-    fn damaged_messages_are_refused() {
+    fn damaged_messages_are_rejected() {
         let body = [Bytes::from_static(b"body")];
         let request = [&request_head(7, 1, ReplicaId(2), &body).unwrap()[4..], b"body"].concat();
-        let answer = [&answer_head(0, 1, &body).unwrap()[4..], b"body"].concat();
+        let response = [&response_head(0, 1, &body).unwrap()[4..], b"body"].concat();
         assert!(
-            Request::decode(request.clone().into()).is_ok() && decode_answer(answer.clone().into()).is_ok()
+            Request::decode(request.clone().into()).is_ok()
+                && decode_response(response.clone().into()).is_ok()
         );
         for at in 0..request.len() {
             let mut damaged = request.clone();
             damaged[at] ^= 1;
             assert!(Request::decode(damaged.into()).is_err(), "byte {at} of a request");
         }
-        for at in 0..answer.len() {
-            let mut damaged = answer.clone();
+        for at in 0..response.len() {
+            let mut damaged = response.clone();
             damaged[at] ^= 1;
-            assert!(decode_answer(damaged.into()).is_err(), "byte {at} of an answer");
+            assert!(decode_response(damaged.into()).is_err(), "byte {at} of an answer");
         }
     }
 }

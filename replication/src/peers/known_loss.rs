@@ -1,5 +1,5 @@
-//! Remembers across restarts that this node was told that it lost records or votes (`cluster::registration::rejoin`). Its next start may reach only nodes that
-//! know nothing of the loss, and it must not form a majority with them.
+//! Persists the fact that a peer found this node to have lost records or votes. After a restart the node might reach
+//! only peers that are unaware of the loss, and it must not form a majority with them.
 //!
 //! ```text
 //!  <data>/rejoining   the node's metadata replica at the time, a space, and the reason, as text
@@ -14,7 +14,7 @@ use log_store::{
 
 use crate::NodeOptions;
 
-/// The reason why the node with this metadata replica has to rejoin, if an earlier run was told one.
+/// The stored reason why this node must rejoin, if there is one for metadata replica `own`.
 pub(crate) fn read(options: &NodeOptions, own: ReplicaId) -> Result<Option<String>, LogStoreError> {
     let path = options.data_dir.join(REJOINING);
     if !options.disk.exists(&path).map_err(LogStoreError::io("look for", &path))? {
@@ -25,7 +25,7 @@ pub(crate) fn read(options: &NodeOptions, own: ReplicaId) -> Result<Option<Strin
     Ok(String::from_utf8_lossy(&bytes).strip_prefix(&format!("{} ", own.0)).map(str::to_owned))
 }
 
-/// A failure is only logged: the node can still rejoin, which may be what frees its disk.
+/// Stores the reason. A failure is only logged: the node can still rejoin, and rejoining may free disk space.
 pub(crate) fn write(options: &NodeOptions, own: ReplicaId, reason: &str) {
     let path = options.data_dir.join(REJOINING);
     if let Err(error) = write_file_atomically(&*options.disk, &path, format!("{} {reason}", own.0).as_bytes())

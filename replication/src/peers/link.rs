@@ -1,8 +1,8 @@
-//! The connection over which this node asks another one.
+//! The client side of a peer connection.
 //!
-//! It is made when it is needed. A node that cannot be reached is tried again after [`PAUSE`]; requests until then fail at
-//! once. If a node owes a response and sends nothing for [`SILENCE`], or [`HEARTBEAT_SILENCE`], the connection ends, and
-//! with it everything that waits. A quiet connection is pinged, so that a dead one is found before it is needed.
+//! The connection is opened on demand. After a failure, requests fail immediately for `RECONNECT_BACKOFF`, and then it is retried.
+//! If a response is pending and the peer sends nothing for `READ_TIMEOUT` (`HEARTBEAT_READ_TIMEOUT` for a heartbeat), the
+//! connection is closed and all pending requests fail. Idle connections are pinged to detect dead ones early.
 
 use std::{
     collections::HashMap,
@@ -23,114 +23,128 @@ use tokio::{
 };
 
 use super::{
-    Book, Failure, Question, Status,
+    Failure, NodeRequest, PeerRegistry, Status,
     codec::Pieces,
-    frame::{Hello, Messages, Outgoing, decode_answer, hear_hello, hear_refusal, request_head, say_hello},
+    frame::{
+        Hello, Messages, Outgoing, decode_response, read_hello, read_rejection, request_head, write_hello,
+    },
     net::{Net, Stream},
 };
 use crate::lock;
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(1);
-/// How soon a node that could not be reached is tried again.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long a node may owe an answer and say nothing.
-const SILENCE: Duration = Duration::from_secs(5);
-/// The same for the response to a heartbeat, which waits for nothing. A new connection may work where one has stopped carrying bytes.
-const HEARTBEAT_SILENCE: Duration = Duration::from_millis(1500);
-/// A connection is pinged after so much silence.
+/// Timeout for connecting, including the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+/// How long a peer may send nothing while a response is pending.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shorter read timeout for heartbeats, which the peer handles without blocking. Reconnecting may fix a stalled
+/// connection.
+const HEARTBEAT_READ_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A connection is pinged after receiving nothing for this long.
 const PING_AFTER: Duration = Duration::from_millis(500);
-/// A ping behind fewer KiB of requests has the limit of a heartbeat.
+/// A ping uses the heartbeat timeout if fewer than this many KiB of requests are ahead of it.
 const SMALL_BACKLOG: usize = 64;
 /// How often a silent connection is checked.
 const SILENCE_CHECK: Duration = Duration::from_millis(250);
-/// So many new bytes between two checks are a large response on its way. Fewer may be small ones behind a corrupt length.
+/// Receiving this many bytes between two checks counts as progress on a large response. Fewer may just be small
+/// responses piling up behind a corrupt length prefix.
 const RECEIVING_BYTES: usize = 16 << 10;
-/// Most KiB of requests that wait for an answer. One request may be larger.
-const ROOM: usize = 64 << 10;
-/// A link is congested while so many KiB have no response, and the last response is no older than [`FLOWING`].
+/// Maximum KiB of in-flight requests. A single request may exceed it.
+const MAX_IN_FLIGHT_KIB: usize = 64 << 10;
+/// A link is congested if at least this many KiB are in flight and a response arrived within `RECENT_RESPONSE`.
 const BACKLOG: usize = 256;
-const FLOWING: Duration = Duration::from_secs(2);
-/// Most requests that are written together.
-const TOGETHER: usize = 64;
+const RECENT_RESPONSE: Duration = Duration::from_secs(2);
+/// Maximum number of requests per write.
+const MAX_REQUESTS_PER_WRITE: usize = 64;
 
 type Answer = Result<Bytes, Failure>;
 
-/// See the module.
+/// A handle to one outbound peer connection.
 #[derive(Debug)]
 pub(super) struct Link {
-    queue: mpsc::UnboundedSender<Asked>,
+    queue: mpsc::UnboundedSender<QueuedRequest>,
     room: Arc<Semaphore>,
-    /// The last try to reach the node failed.
+    /// Whether the last connection attempt failed.
     down: watch::Receiver<bool>,
     last_response: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct QueuedRequest {
     kind: u8,
     replica: ReplicaId,
     body: Pieces,
-    waiting: Waiting,
+    waiting: PendingResponse,
 }
 
-impl Asked {
-    /// A heartbeat request whose response nobody reads, behind these requests.
-    fn ping<'a>(before: impl Iterator<Item = &'a Waiting>) -> Self {
+impl QueuedRequest {
+    /// A heartbeat request whose response is discarded. `before` lists the in-flight requests ahead of it.
+    fn ping<'a>(before: impl Iterator<Item = &'a PendingResponse>) -> Self {
         let kib: usize = before.flat_map(|it| &it.room).map(OwnedSemaphorePermit::num_permits).sum();
-        let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_SILENCE } else { SILENCE });
-        let waiting = Waiting { answer: oneshot::channel().0, silence, asked: Instant::now(), room: None };
-        Self { kind: Question::Pulse.kind(), replica: ReplicaId(0), body: Vec::new(), waiting }
+        let silence = Some(if kib < SMALL_BACKLOG { HEARTBEAT_READ_TIMEOUT } else { READ_TIMEOUT });
+        let waiting = PendingResponse {
+            response: oneshot::channel().0,
+            silence,
+            requested: Instant::now(),
+            room: None,
+        };
+        Self { kind: NodeRequest::NodeHeartbeat.kind(), replica: ReplicaId(0), body: Vec::new(), waiting }
     }
 }
 
-/// A request without an answer, and its part of [`ROOM`].
+/// An in-flight request and its share of `MAX_IN_FLIGHT_KIB`.
 #[derive(Debug)]
-struct Waiting {
-    answer: oneshot::Sender<Answer>,
-    /// For how long the node may be silent after it was asked. No limit if a client wants a change of the cluster.
+struct PendingResponse {
+    response: oneshot::Sender<Answer>,
+    /// The read timeout while this request is pending; `None` for forwarded client requests.
     silence: Option<Duration>,
-    asked: Instant,
+    requested: Instant,
     room: Option<OwnedSemaphorePermit>,
 }
 
-impl Waiting {
-    /// A ping is none: it may wait behind a request that never arrives, while heartbeats pass.
+impl PendingResponse {
+    /// Excludes pings: one may be stuck behind an undeliverable request while real heartbeats still get through.
     fn is_heartbeat(&self) -> bool {
-        self.silence == Some(HEARTBEAT_SILENCE) && self.room.is_some()
+        self.silence == Some(HEARTBEAT_READ_TIMEOUT) && self.room.is_some()
     }
 
     fn is_overdue(&self, silent: Duration) -> bool {
-        self.silence.is_some_and(|limit| silent.min(self.asked.elapsed()) >= limit)
+        self.silence.is_some_and(|limit| silent.min(self.requested.elapsed()) >= limit)
     }
 
     fn fail(self, failure: &Failure) {
         // the caller may have given up
-        let _ = self.answer.send(Err(failure.clone()));
+        let _ = self.response.send(Err(failure.clone()));
     }
 }
 
 impl Link {
-    /// A link that connects through the node that `relay` names, if any. The links that share `silenced` all reconnect if a heartbeat is overdue.
+    /// Creates a link that connects through `relay`, if set. All links that share `silenced` reconnect when a heartbeat
+    /// times out.
     pub(super) fn new(
         dialer: Dialer,
         relay: watch::Receiver<Option<Arc<str>>>,
         silenced: Arc<Notify>,
         runtime: &tokio::runtime::Handle,
     ) -> Self {
-        let (queue, asked) = mpsc::unbounded_channel();
+        let (queue, requested) = mpsc::unbounded_channel();
         let (is_down, down) = watch::channel(false);
         let connection = Connection {
             dialer,
             relay,
             silenced,
-            asked,
+            requested,
             next: AtomicU64::new(0),
             waiting: Mutex::default(),
             down: is_down,
         };
         runtime.spawn(connection.run());
-        Self { queue, room: Arc::new(Semaphore::new(ROOM)), down, last_response: Mutex::default() }
+        Self {
+            queue,
+            room: Arc::new(Semaphore::new(MAX_IN_FLIGHT_KIB)),
+            down,
+            last_response: Mutex::default(),
+        }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -143,37 +157,38 @@ impl Link {
 
     /// Whether requests queue up although responses arrive: the link works, and is too slow for its load.
     pub(super) fn is_congested(&self) -> bool {
-        ROOM - self.room.available_permits() >= BACKLOG
-            && lock(&self.last_response).is_some_and(|at| at.elapsed() < FLOWING)
+        MAX_IN_FLIGHT_KIB - self.room.available_permits() >= BACKLOG
+            && lock(&self.last_response).is_some_and(|at| at.elapsed() < RECENT_RESPONSE)
     }
 
-    /// Waits until the node was reached, or this one stops.
+    /// Waits until the peer is connected or this node stops.
     pub(super) fn reached(&self) -> impl Future<Output = ()> + use<> {
         let mut down = self.down.clone();
         async move { _ = down.wait_for(|is_down| !is_down).await }
     }
 
-    /// Asks the node, and waits no longer than `patience`.
-    pub(super) async fn ask(&self, kind: u8, replica: ReplicaId, body: Pieces, patience: Duration) -> Answer {
+    /// Sends a request and waits for the response, up to the timeout.
+    pub(super) async fn ask(&self, kind: u8, replica: ReplicaId, body: Pieces, max_wait: Duration) -> Answer {
         let bytes: usize = body.iter().map(Bytes::len).sum();
-        let kib = (bytes >> 10).min(ROOM - 1) as u32 + 1;
-        let asked = async {
+        let kib = (bytes >> 10).min(MAX_IN_FLIGHT_KIB - 1) as u32 + 1;
+        let requested = async {
             let ended = || Failure::Unreachable("this node is stopping".to_owned());
             let room = Arc::clone(&self.room).acquire_many_owned(kib).await.map_err(|_| ended())?;
-            let (answer, answered) = oneshot::channel();
-            let silence = match Question::of(kind) {
-                Some(Question::Client) => None,
-                Some(Question::Pulse) => Some(HEARTBEAT_SILENCE),
-                _ => Some(SILENCE),
+            let (reply, responded) = oneshot::channel();
+            let silence = match NodeRequest::of(kind) {
+                Some(NodeRequest::Client) => None,
+                Some(NodeRequest::NodeHeartbeat) => Some(HEARTBEAT_READ_TIMEOUT),
+                _ => Some(READ_TIMEOUT),
             };
-            let waiting = Waiting { answer, silence, asked: Instant::now(), room: Some(room) };
-            self.queue.send(Asked { kind, replica, body, waiting }).map_err(|_| ended())?;
-            let response = answered.await.unwrap_or_else(|_| Err(ended()))?;
+            let waiting =
+                PendingResponse { response: reply, silence, requested: Instant::now(), room: Some(room) };
+            self.queue.send(QueuedRequest { kind, replica, body, waiting }).map_err(|_| ended())?;
+            let response = responded.await.unwrap_or_else(|_| Err(ended()))?;
             *lock(&self.last_response) = Some(Instant::now());
             Ok(response)
         };
-        timeout(patience, asked).await.unwrap_or_else(|_| {
-            Err(Failure::Unreachable(format!("no answer within {} ms", patience.as_millis())))
+        timeout(max_wait, requested).await.unwrap_or_else(|_| {
+            Err(Failure::Unreachable(format!("no response within {} ms", max_wait.as_millis())))
         })
     }
 }
@@ -181,12 +196,12 @@ impl Link {
 /// Makes connections to one node.
 pub(super) struct Dialer {
     pub(super) address: Arc<str>,
-    pub(super) book: Arc<Book>,
+    pub(super) book: Arc<PeerRegistry>,
     pub(super) net: Arc<dyn Net>,
 }
 
 impl Dialer {
-    /// Connects, directly or through a relay, and exchanges greetings.
+    /// Connects, directly or through a relay, and performs the handshake.
     pub(super) async fn connect(&self, relay: Option<&str>) -> Result<Box<dyn Stream>, Failure> {
         let connect = async {
             let mut stream = match relay {
@@ -196,65 +211,66 @@ impl Dialer {
                     _ => unreachable(error),
                 })?,
             };
-            self.greet(&mut stream).await?;
+            self.handshake(&mut stream).await?;
             Ok(stream)
         };
-        timeout(CONNECT, connect)
+        timeout(CONNECT_TIMEOUT, connect)
             .await
-            .unwrap_or_else(|_| Err(Failure::Unreachable("it does not answer".to_owned())))
+            .unwrap_or_else(|_| Err(Failure::Unreachable("the connection timed out".to_owned())))
     }
 
     async fn open_tunnel(&self, relay: &str) -> io::Result<Box<dyn Stream>> {
         let mut stream = self.net.connect(relay).await?;
         let own = Hello { relay_to: Some(self.address.to_string()), ..self.book.own() };
-        say_hello(&mut stream, &own).await?;
-        let other = hear_hello(&mut stream).await?;
-        // an older version ignores the request
-        match hear_refusal(&mut stream).await?.is_empty() && other.relay_to == own.relay_to {
+        write_hello(&mut stream, &own).await?;
+        let other = read_hello(&mut stream).await?;
+        // Check the echo, because older versions ignore relay requests.
+        match read_rejection(&mut stream).await?.is_empty() && other.relay_to == own.relay_to {
             true => Ok(stream),
             false => Err(io::Error::other(format!("{relay} does not relay to it"))),
         }
     }
 
-    async fn greet(&self, stream: &mut Box<dyn Stream>) -> Result<(), Failure> {
+    async fn handshake(&self, stream: &mut Box<dyn Stream>) -> Result<(), Failure> {
         let own = self.book.own();
-        say_hello(stream, &own).await.map_err(unreachable)?;
-        let other = hear_hello(stream).await.map_err(unreachable)?;
-        let refusal = hear_refusal(stream).await.map_err(unreachable)?;
-        if !refusal.is_empty() {
+        write_hello(stream, &own).await.map_err(unreachable)?;
+        let other = read_hello(stream).await.map_err(unreachable)?;
+        let rejection = read_rejection(stream).await.map_err(unreachable)?;
+        if !rejection.is_empty() {
             if other.address != *self.address && self.book.has_moved(&other) {
-                // a restored backup has no say about this node
+                // The peer may be a restored backup, so its rejection is not authoritative.
                 return Err(Failure::Unreachable(format!(
                     "the address leads to node {} at {}",
                     other.node, other.address
                 )));
             }
             if self.book.is_foreign(&other) {
-                // a member that has become a cluster of its own does not show that this node's seeds are wrong
+                // A rejection by a former member that became a separate cluster does not mean that this node's seeds
+                // are wrong.
                 return Err(match self.book.is_registered(&other) {
-                    true => Failure::Unreachable(refusal),
-                    false => Failure::Refused(refusal),
+                    true => Failure::Unreachable(rejection),
+                    false => Failure::Rejected(rejection),
                 });
             }
             if (other.is_gone || other.lost > 0) && self.book.has_dropped(&other) {
-                // neither has a say about the other
-                return Err(Failure::Refused(self.book.note_split(&other)));
+                // Split brain: each node has fenced the other, so neither rejection is authoritative.
+                return Err(Failure::Rejected(self.book.note_split(&other)));
             }
             if other.is_gone {
-                // it may have been away when that was decided, and now nobody else tells it
+                // This node may have been decommissioned while offline, and has no other way to find out.
                 self.book.leaves();
             }
             if other.lost > 0 {
-                self.book.disown(&own, &refusal, &other);
+                self.book.disown(&own, &rejection, &other);
             }
-            return Err(Failure::Refused(refusal));
+            return Err(Failure::Rejected(rejection));
         }
-        self.book.check_pin(&other).map_err(Failure::Refused)?;
-        // the other node accepts this one, so it is the one that does not belong here
+        self.book.check_pin(&other).map_err(Failure::Rejected)?;
+        // The peer accepted this node, so a failed check is the peer's fault. Treat it as unreachable.
         self.book.check(&other).map_err(Failure::Unreachable)?;
         self.book.check_address(&self.address, &other).map_err(Failure::Unreachable)?;
         let rejoins = (other.is_suspect == Some(true) || self.book.is_claimant(&other))
-            .then(|| "it waits to rejoin".to_owned());
+            .then(|| "it is waiting to rejoin".to_owned());
         if let Some(loss) = rejoins.or_else(|| self.book.loss(&other)) {
             return Err(Failure::Unreachable(loss));
         }
@@ -267,20 +283,20 @@ fn unreachable(error: io::Error) -> Failure {
     Failure::Unreachable(error.to_string())
 }
 
-/// The task of a link.
+/// The background task that drives a `Link`.
 struct Connection {
     dialer: Dialer,
     relay: watch::Receiver<Option<Arc<str>>>,
     silenced: Arc<Notify>,
-    asked: mpsc::UnboundedReceiver<Asked>,
+    requested: mpsc::UnboundedReceiver<QueuedRequest>,
     next: AtomicU64,
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    waiting: Mutex<HashMap<u64, PendingResponse>>,
     down: watch::Sender<bool>,
 }
 
 impl Connection {
     async fn run(mut self) {
-        while let Some(first) = self.asked.recv().await {
+        while let Some(first) = self.requested.recv().await {
             let mut route = self.relay.clone();
             let relay = route.borrow_and_update().clone();
             let rerouted = || Failure::Unreachable("the route to it has changed".to_owned());
@@ -293,7 +309,7 @@ impl Connection {
             let failure = match connected {
                 Ok(stream) => tokio::select! {
                     biased;
-                    carried = self.carry(stream, first) => match carried {
+                    carried = self.drive(stream, first) => match carried {
                         Ok(()) => return,
                         Err(error) => unreachable(error),
                     },
@@ -307,24 +323,24 @@ impl Connection {
             for (_, waiting) in lock(&self.waiting).drain() {
                 waiting.fail(&failure);
             }
-            let until = Instant::now() + PAUSE;
-            while let Ok(asked) = timeout_at(until, self.asked.recv()).await {
-                let Some(asked) = asked else { return };
-                asked.waiting.fail(&failure);
+            let until = Instant::now() + RECONNECT_BACKOFF;
+            while let Ok(requested) = timeout_at(until, self.requested.recv()).await {
+                let Some(requested) = requested else { return };
+                requested.waiting.fail(&failure);
             }
         }
     }
 
-    /// Sends requests and takes in answers. Ends without an error when this node stops.
-    async fn carry(&mut self, stream: Box<dyn Stream>, first: Asked) -> io::Result<()> {
-        let Self { asked, next, waiting, silenced, .. } = self;
-        let (is_quiet, silence) = (Notify::new(), || io::Error::other("it owes an answer and says nothing"));
+    /// Writes requests and reads responses. Returns `Ok` when this node stops.
+    async fn drive(&mut self, stream: Box<dyn Stream>, first: QueuedRequest) -> io::Result<()> {
+        let Self { requested, next, waiting, silenced, .. } = self;
+        let (is_quiet, silence) = (Notify::new(), || io::Error::other("timed out waiting for a response"));
         let (mut from, mut to) = tokio::io::split(stream);
         let send = async {
             let mut batch = vec![first];
             loop {
                 let mut outgoing = Outgoing::default();
-                for Asked { kind, replica, body, waiting: one } in batch.drain(..) {
+                for QueuedRequest { kind, replica, body, waiting: one } in batch.drain(..) {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     lock(waiting).insert(number, one);
                     outgoing.push(request_head(kind, number, replica, &body)?);
@@ -334,8 +350,8 @@ impl Connection {
                 to.flush().await?;
                 tokio::select! {
                     biased;
-                    () = is_quiet.notified() => batch.push(Asked::ping(lock(waiting).values())),
-                    count = asked.recv_many(&mut batch, TOGETHER) => if count == 0 {
+                    () = is_quiet.notified() => batch.push(QueuedRequest::ping(lock(waiting).values())),
+                    count = requested.recv_many(&mut batch, MAX_REQUESTS_PER_WRITE) => if count == 0 {
                         return Ok(());
                     },
                 }
@@ -347,7 +363,8 @@ impl Connection {
             loop {
                 let buffered = messages.buffered();
                 let Ok(message) = timeout(SILENCE_CHECK, messages.next(&mut from)).await else {
-                    // counted in checks, so that a process that was paused does not blame the other node
+                    // Count check intervals rather than elapsed time, so that a pause of this process is not blamed on
+                    // the peer.
                     let is_receiving = messages.buffered() >= buffered + RECEIVING_BYTES;
                     silent = if is_receiving { Duration::ZERO } else { silent + SILENCE_CHECK };
                     if silent == PING_AFTER {
@@ -356,27 +373,27 @@ impl Connection {
                     let mut waiting = lock(waiting);
                     let mut overdue = waiting.values().filter(|it| it.is_overdue(silent)).peekable();
                     if overdue.peek().is_some() {
-                        if overdue.any(Waiting::is_heartbeat) {
+                        if overdue.any(PendingResponse::is_heartbeat) {
                             silenced.notify_waiters();
                         }
                         return Err(silence());
                     }
-                    waiting.retain(|_, it| it.silence.is_some() || !it.answer.is_closed());
+                    waiting.retain(|_, it| it.silence.is_some() || !it.response.is_closed());
                     continue;
                 };
                 silent = Duration::ZERO;
                 let Some(message) = message? else {
                     return Err(io::Error::other("it closed the connection"));
                 };
-                let (status, number, body) = decode_answer(message)?;
-                let answer = match Status::of(status) {
+                let (status, number, body) = decode_response(message)?;
+                let response = match Status::of(status) {
                     Status::Done => Ok(body),
-                    Status::Refused => Err(Failure::Refused(String::from_utf8_lossy(&body).into_owned())),
+                    Status::Rejected => Err(Failure::Rejected(String::from_utf8_lossy(&body).into_owned())),
                     Status::Failed => Err(Failure::Unreachable(String::from_utf8_lossy(&body).into_owned())),
                 };
                 if let Some(waiting) = lock(waiting).remove(&number) {
                     // the caller may have given up
-                    let _ = waiting.answer.send(answer);
+                    let _ = waiting.response.send(response);
                 }
             }
         };

@@ -1,16 +1,17 @@
-//! Notices nodes that lost what they had promised.
+//! Detects nodes whose disks lost acknowledged writes.
 //!
-//! A node's vote and its acknowledgements count because its write-ahead log has them. Where a disk forgets the last rounds of that log, or
-//! somebody puts back an old copy of the data directory, the node itself cannot see it. The other nodes can:
+//! Raft relies on a node's votes and acknowledgements being durable in its WAL. If the disk loses the last WAL rounds
+//! (group commits), or an old copy of the data directory is restored, the node cannot detect that itself. Its peers
+//! can:
 //!
 //! ```text
-//!  a replica's response  names the last durable round of its node, and so does each heartbeat request: a node that leads
-//!                        everything sends no responses
-//!  the others            remember the highest one, also in the file `promises`
-//!  a node that starts    says with which round its recovery ended: if somebody heard of a later one, it is refused, and has to
-//!                        rejoin (`cluster::registration::rejoin`)
-//!  each replica          has its last committed entry in the same file. If the loss went unnoticed while its node was down, it lets
-//!                        no leader truncate that entry (`Partition::check_leader`)
+//!  each Raft response    carries the node's last durable WAL round; so does each heartbeat request, because a node that
+//!                        leads every partition sends no Raft responses
+//!  peers                 keep the highest round seen, and save it in the file `promises`
+//!  a starting node       reports the last round that it recovered; if a peer has seen a later one, the node is rejected and
+//!                        must rejoin (`Cluster::rejoin`)
+//!  each replica          saves its last committed entry in the same file, and lets no leader truncate that entry, in case a
+//!                        loss went undetected while its node was down (`Partition::check_leader`)
 //!
 //!  <data>/promises       "ALVMPROM" | u16 version | u32 count | { directory id 16 | u64 run | u64 round } | u32 CRC-32C
 //!                        | { u64 metadata replica } | u32 CRC-32C
@@ -18,9 +19,9 @@
 //! ```
 //! Each checksum covers all bytes before it. Older versions neither read nor write the last one or two parts.
 //!
-//! The file is written once a second, if there is something new, and never synced. After a power cut of all nodes it may be old or
-//! garbled, and then a loss may go unnoticed. A node that lost nothing is never refused. A rejoin gives it a new metadata replica,
-//! and the rounds that it had with the old one no longer count.
+//! The file is written once a second if it has changed, and never fsynced. After a cluster-wide power failure it may be
+//! stale or corrupt, so a loss may go undetected. A node that lost nothing is never rejected. Rejoining assigns a new
+//! metadata replica ID, which invalidates the rounds recorded under the old one.
 
 use std::{collections::BTreeMap, io::IoSlice, path::Path, sync::Mutex};
 
@@ -38,33 +39,34 @@ use crate::lock;
 
 const MAGIC: &[u8] = b"ALVMPROM";
 const VERSION: u16 = 1;
-/// Bytes of each node in the file.
+/// Size of a node entry in the file.
 const ENTRY: usize = 32;
-/// Bytes of each replica in the file.
+/// Size of a replica's commit entry in the file.
 const COMMIT: usize = 24;
 
-/// The time from a node's start to its end.
+/// One run of a node's process, from start to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Run {
-    /// A random number.
+    /// Chosen randomly at startup.
     pub(crate) id: u64,
-    /// The last round that recovery found.
+    /// The last WAL round recovered at startup.
     pub(crate) after: u64,
 }
 
-/// Stands among the directories that are gone for one that rejoined, as it was while it had this replica of the metadata.
-pub(crate) fn former_life(directory: Uuid, replica: ReplicaId) -> Uuid {
+/// A synthetic directory ID for a node's incarnation before a rejoin, when it had this metadata replica. Used as a key
+/// in `MetadataImage::gone`.
+pub(crate) fn former_incarnation(directory: Uuid, replica: ReplicaId) -> Uuid {
     Uuid::from_u128(directory.as_u128() ^ u128::from(replica.0))
 }
 
-/// What is known of a data directory.
+/// The last observed state of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
-    /// The last run of its node that was met.
+    /// The run ID from the last handshake.
     run: u64,
-    /// The last round that it made durable.
+    /// The highest WAL round that the peer reported durable.
     round: u64,
-    /// Its metadata replica in that run; 0 if that is unknown.
+    /// The peer's metadata replica ID in that run; 0 if unknown.
     replica: u64,
 }
 
@@ -74,7 +76,7 @@ impl Known {
     }
 }
 
-/// A node that has not joined yet names a replica that may be another node's.
+/// A peer's metadata replica ID, or 0 if it has not joined yet and may be claiming another node's.
 fn replica_of(node: &Hello) -> u64 {
     if node.cluster.is_empty() { 0 } else { node.replica.0 }
 }
@@ -84,15 +86,15 @@ type Rounds = BTreeMap<Uuid, Known>;
 /// The last committed entry of each replica on this node.
 pub(crate) type LastCommits = Vec<(ReplicaId, LogId)>;
 
-/// See the module.
+/// Tracks each peer's last durable WAL round, to detect lost writes.
 #[derive(Debug, Default)]
-pub(crate) struct Promises {
+pub(crate) struct LostWriteDetector {
     rounds: Mutex<Rounds>,
     saved: Mutex<(Rounds, LastCommits)>,
 }
 
-impl Promises {
-    /// What this node heard of the others before it was started.
+impl LostWriteDetector {
+    /// Loads the state saved before the last restart.
     pub(crate) fn read(disk: &dyn Disk, data: &Path) -> Self {
         let file = disk.open(&data.join(PROMISES), Access::Read);
         let saved = file.and_then(|file| file.read_all()).ok().and_then(|bytes| decode(&bytes));
@@ -100,12 +102,12 @@ impl Promises {
         Self { rounds: Mutex::new(saved.0.clone()), saved: Mutex::new(saved) }
     }
 
-    /// The commits that the file has.
+    /// The last committed entries as saved in the file.
     pub(crate) fn saved_commits(&self) -> LastCommits {
         lock(&self.saved).1.clone()
     }
 
-    /// Writes to the file what is new.
+    /// Rewrites the file if anything has changed.
     pub(crate) fn save(&self, disk: &dyn Disk, data: &Path, commits: LastCommits) {
         let now = (lock(&self.rounds).clone(), commits);
         let mut saved = lock(&self.saved);
@@ -115,11 +117,13 @@ impl Promises {
         let file = disk.open(&data.join(PROMISES), Access::Write);
         match file.and_then(|file| file.write_all_at(&[IoSlice::new(&encode(&now.0, &now.1))], 0)) {
             Ok(()) => *saved = now,
-            Err(error) => tracing::debug!(%error, "what other nodes have written is not noted yet"),
+            Err(error) => {
+                tracing::debug!(%error, "failed to save the peers' durable WAL positions; will retry")
+            }
         }
     }
 
-    /// The round that a node had made durable, if its recovery did not find it.
+    /// If a peer has lost writes: the WAL round that it reported durable but did not recover.
     pub(super) fn lost(&self, node: &Hello) -> Option<u64> {
         let run = node.run?;
         let known = lock(&self.rounds).get(&node.directory).copied()?;
@@ -127,12 +131,12 @@ impl Promises {
             .then_some(known.round)
     }
 
-    /// Whether a node is the process that was last met with its directory.
+    /// Whether a peer has the same run ID as in the last handshake for its directory.
     pub(super) fn is_last_run(&self, node: &Hello) -> bool {
         lock(&self.rounds).get(&node.directory).map(|known| known.run) == node.run.map(|run| run.id)
     }
 
-    /// Notes that a node was met which lost nothing.
+    /// Records a handshake with a peer that has lost no writes.
     pub(super) fn met(&self, node: &Hello) {
         let Some(run) = node.run else { return };
         let mut rounds = lock(&self.rounds);
@@ -141,15 +145,15 @@ impl Promises {
         *known = Known { run: run.id, round, replica: replica_of(node) };
     }
 
-    /// Forgets the rounds of a directory that has rejoined with this metadata replica. A run from before that is forgotten too, because its
-    /// last messages may still arrive.
-    pub(super) fn forgive(&self, directory: Uuid, replica: ReplicaId) {
+    /// Resets the recorded WAL round of a directory that has rejoined as `replica`. Also drops a run ID from before the
+    /// rejoin, because that run's last messages may still arrive.
+    pub(super) fn reset_after_rejoin(&self, directory: Uuid, replica: ReplicaId) {
         if let Some(known) = lock(&self.rounds).get_mut(&directory) {
             *known = if known.replica < replica.0 { Known::default() } else { Known { round: 0, ..*known } };
         }
     }
 
-    /// Notes that a run made a round durable.
+    /// Records a peer's report that a WAL round is durable.
     pub(super) fn heard(&self, run: u64, round: u64) {
         let mut rounds = lock(&self.rounds);
         if let Some(known) = rounds.values_mut().find(|known| known.run == run) {
@@ -185,7 +189,7 @@ fn is_intact(bytes: &[u8], end: usize) -> bool {
     bytes.get(end..end + 4).is_some_and(|crc| crc == crc32c(&bytes[..end]).to_be_bytes())
 }
 
-/// Reads the file; what stands behind the checksums is left from a time with more nodes.
+/// Decodes the file. Ignores trailing bytes, which are left over from a longer earlier version.
 fn decode(bytes: &[u8]) -> Option<(Rounds, LastCommits)> {
     let mut fields = bytes.strip_prefix(MAGIC)?;
     let (version, count) = (fields.try_get_u16().ok()?, fields.try_get_u32().ok()? as usize);
@@ -230,13 +234,14 @@ mod tests {
         }
     }
 
-    /// A node is refused once it lacks what it had, also after this one was started again, and not while it runs.
+    /// A peer that restarts with lost writes is rejected, even after the observer restarts. A peer that keeps running
+    /// is not.
     ///
     /// Proves: fault D13, fault D19.
     #[test]
-    fn a_node_that_forgot_is_noticed() {
+    fn lost_writes_are_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let promises = Promises::read(&RealDisk, dir.path());
+        let promises = LostWriteDetector::read(&RealDisk, dir.path());
         assert_eq!(promises.lost(&node(1, 5)), None, "nothing was heard of it");
         promises.met(&node(1, 5));
         promises.heard(1, 9);
@@ -244,7 +249,7 @@ mod tests {
         promises.heard(2, 100);
         assert_eq!(promises.lost(&node(1, 5)), None, "it still runs");
         promises.save(&RealDisk, dir.path(), Vec::new());
-        for promises in [promises, Promises::read(&RealDisk, dir.path())] {
+        for promises in [promises, LostWriteDetector::read(&RealDisk, dir.path())] {
             assert_eq!(promises.lost(&node(3, 8)), Some(9));
             assert_eq!(promises.lost(&node(3, 9)), None);
             assert_eq!(promises.lost(&Hello::default()), None, "an earlier program does not say it");
@@ -257,13 +262,13 @@ mod tests {
     fn a_rejoined_node_is_judged_by_its_new_run_only() {
         let rejoined = |id, after| Hello { replica: ReplicaId(5), ..node(id, after) };
         for is_met_first in [false, true] {
-            let promises = Promises::default();
+            let promises = LostWriteDetector::default();
             promises.met(&node(1, 5));
             promises.heard(1, 96);
             if is_met_first {
                 promises.met(&rejoined(2, 65));
             }
-            promises.forgive(Uuid::nil(), ReplicaId(5));
+            promises.reset_after_rejoin(Uuid::nil(), ReplicaId(5));
             promises.heard(1, 97);
             assert_eq!(promises.lost(&rejoined(2, 65)), None, "a late message of the old run");
             if !is_met_first {
@@ -278,11 +283,11 @@ mod tests {
     #[test]
     fn an_old_file_makes_no_node_rejoin_twice() {
         let dir = tempfile::tempdir().unwrap();
-        let promises = Promises::default();
+        let promises = LostWriteDetector::default();
         promises.met(&node(1, 96));
         promises.save(&RealDisk, dir.path(), Vec::new());
         let (promises, rejoined) =
-            (Promises::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
+            (LostWriteDetector::read(&RealDisk, dir.path()), Hello { replica: ReplicaId(5), ..node(2, 65) });
         assert_eq!((promises.lost(&node(2, 65)), promises.lost(&rejoined)), (Some(96), None));
         promises.met(&rejoined);
         assert_eq!(promises.lost(&Hello { run: Some(Run { id: 3, after: 65 }), ..rejoined }), None);
@@ -290,7 +295,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn promises_survive_the_file(
+        fn file_format_round_trips(
             rounds in btree_map(any::<u128>(), any::<(u64, u64, u64)>(), 0..5),
             commits in proptest::collection::vec(any::<(u64, u64, u64)>(), 0..5),
             at in any::<proptest::sample::Index>(),
@@ -301,7 +306,7 @@ mod tests {
             let mut bytes = encode(&rounds, &commits);
             prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), commits.clone())));
             let _ = decode(&[MAGIC, &noise].concat());
-            // as older versions write it
+            // The shorter formats that older versions write.
             bytes.truncate(bytes.len() - 8 - COMMIT * commits.len());
             prop_assert_eq!(decode(&[&bytes[..], &noise].concat()), Some((rounds.clone(), Vec::new())));
             bytes.truncate(bytes.len() - 4 - 8 * rounds.len());

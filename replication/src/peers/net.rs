@@ -1,4 +1,4 @@
-//! The network between nodes: TCP with or without TLS, which a simulation replaces.
+//! The peer network: TCP with optional TLS, behind a trait so that simulations can replace it.
 
 use std::{
     fmt, io,
@@ -15,28 +15,28 @@ use tokio::{
 use super::resolver::Resolver;
 use crate::lock;
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// TLS between nodes. The broker, which has the certificates, provides it.
-pub trait Sealing: fmt::Debug + Send + Sync {
-    /// Begins TLS with the node at `host:port`, which this one has called.
+pub trait PeerEncryption: fmt::Debug + Send + Sync {
+    /// Performs the client side of the TLS handshake with the node at `address` (`host:port`).
     fn call<'a>(
         &'a self,
         stream: Box<dyn Stream>,
         address: &'a str,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 
-    /// Begins TLS with a node that has called. Unless TLS is required, a caller in plain text stays in it.
-    fn answer(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
+    /// Performs the server side of the TLS handshake. Plaintext peers are accepted unless TLS is required.
+    fn respond(&self, stream: Box<dyn Stream>) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
-    /// False while a cluster changes over to TLS: then a node that does not speak it is called again in plain text.
+    /// False while a cluster migrates to TLS: a failed handshake then falls back to plaintext.
     fn is_required(&self) -> bool;
 }
 
-/// See the module.
+/// Opens and accepts peer connections.
 pub(crate) trait Net: fmt::Debug + Send + Sync {
     /// Connects to the node at `host:port`.
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
@@ -44,27 +44,28 @@ pub(crate) trait Net: fmt::Debug + Send + Sync {
     /// Waits until another node connects.
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
 
-    /// Frees the port, once nobody waits in [`Net::accept`].
+    /// Releases the port once no `Net::accept` call is pending.
     fn close(&self) {}
 
-    /// What an accepted connection has to go through. That is no part of `accept`, so that a slow caller holds up no other one.
-    fn sealing(&self) -> Option<&dyn Sealing> {
+    /// The TLS layer for accepted connections. Separate from `accept`, so that a slow handshake does not block other
+    /// connections.
+    fn encryption(&self) -> Option<&dyn PeerEncryption> {
         None
     }
 }
 
-/// TCP, with the port where this node listens.
+/// The TCP implementation of `Net`.
 #[derive(Debug)]
 pub(crate) struct Tcp {
     /// A restart inside the process binds the port again, so it must close even if something still refers to the node.
     port: Mutex<Option<TcpListener>>,
-    sealing: Option<Arc<dyn Sealing>>,
+    encryption: Option<Arc<dyn PeerEncryption>>,
     resolver: Resolver,
 }
 
 impl Tcp {
-    pub(crate) fn new(port: Option<TcpListener>, sealing: Option<Arc<dyn Sealing>>) -> Self {
-        Self { port: Mutex::new(port), sealing, resolver: Resolver::system() }
+    pub(crate) fn new(port: Option<TcpListener>, encryption: Option<Arc<dyn PeerEncryption>>) -> Self {
+        Self { port: Mutex::new(port), encryption, resolver: Resolver::system() }
     }
 
     async fn next(&self) -> io::Result<TcpStream> {
@@ -74,8 +75,8 @@ impl Tcp {
     }
 }
 
-/// Sends small messages at once.
-fn hurried(stream: TcpStream) -> Box<dyn Stream> {
+/// Sets TCP_NODELAY and boxes the stream.
+fn with_nodelay(stream: TcpStream) -> Box<dyn Stream> {
     let _ = stream.set_nodelay(true);
     Box::new(stream)
 }
@@ -84,18 +85,18 @@ impl Net for Tcp {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         async move {
             let resolved = self.resolver.resolve(address).await?;
-            let stream = hurried(TcpStream::connect(&*resolved).await?);
-            let Some(sealing) = self.sealing() else { return Ok(stream) };
-            match sealing.call(stream, address).await {
-                Err(_) if !sealing.is_required() => TcpStream::connect(&*resolved).await.map(hurried),
-                sealed => sealed,
+            let stream = with_nodelay(TcpStream::connect(&*resolved).await?);
+            let Some(encryption) = self.encryption() else { return Ok(stream) };
+            match encryption.call(stream, address).await {
+                Err(_) if !encryption.is_required() => TcpStream::connect(&*resolved).await.map(with_nodelay),
+                encrypted => encrypted,
             }
         }
         .boxed()
     }
 
-    fn sealing(&self) -> Option<&dyn Sealing> {
-        self.sealing.as_deref()
+    fn encryption(&self) -> Option<&dyn PeerEncryption> {
+        self.encryption.as_deref()
     }
 
     fn close(&self) {
@@ -103,6 +104,6 @@ impl Net for Tcp {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        async move { self.next().await.map(hurried) }.boxed()
+        async move { self.next().await.map(with_nodelay) }.boxed()
     }
 }

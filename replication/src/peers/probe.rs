@@ -1,33 +1,40 @@
-//! Asks who listens at an address, without becoming known there.
+//! Identifies the node at an address, without being recorded as its peer.
 
 use std::{io, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
 use super::{
-    frame::{Hello, hear_hello, say_hello},
+    frame::{Hello, read_hello, write_hello},
     lost_writes::Run,
-    net::{Net, Sealing, Tcp},
+    net::{Net, PeerEncryption, Tcp},
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The node ID in a probe's greeting.
-pub(super) const NOBODY: i32 = -1;
+/// The node ID that marks a handshake as a probe.
+pub(super) const PROBE_NODE_ID: i32 = -1;
 
-/// The greeting of the node at an address. `None`: nothing listens there, or it does not respond in time.
+/// Returns the handshake message of the node at `address`, or `None` if nothing is listening or it times out.
 ///
 /// # Errors
-/// Something accepts the connection, and does not greet.
-pub(crate) async fn probe(address: &str, sealing: Option<Arc<dyn Sealing>>) -> io::Result<Option<Hello>> {
-    let greet = async {
+/// The connection was accepted but the handshake failed.
+pub(crate) async fn probe(
+    address: &str,
+    encryption: Option<Arc<dyn PeerEncryption>>,
+) -> io::Result<Option<Hello>> {
+    let handshake = async {
         if Tcp::new(None, None).connect(address).await.is_err() {
             return Ok(None);
         }
-        let mut stream = Tcp::new(None, sealing).connect(address).await?;
-        let nobody =
-            Hello { node: NOBODY, run: Some(Run::default()), is_suspect: Some(true), ..Hello::default() };
-        say_hello(&mut stream, &nobody).await?;
-        hear_hello(&mut stream).await.map(Some)
+        let mut stream = Tcp::new(None, encryption).connect(address).await?;
+        let nobody = Hello {
+            node: PROBE_NODE_ID,
+            run: Some(Run::default()),
+            is_suspect: Some(true),
+            ..Hello::default()
+        };
+        write_hello(&mut stream, &nobody).await?;
+        read_hello(&mut stream).await.map(Some)
     };
-    timeout(PROBE_TIMEOUT, greet).await.unwrap_or(Ok(None))
+    timeout(PROBE_TIMEOUT, handshake).await.unwrap_or(Ok(None))
 }

@@ -1,8 +1,8 @@
-//! What a node knows of itself and of the others: who they are, where they are, and whether they may take part.
+//! The peer registry: node identities, addresses and admission checks.
 //!
-//! A node ID belongs to one data directory at one address. A node that greets with another directory or address is a *claimant*: it may only
-//! ask the controller for the ID (`cluster::registration::identity`). Without a controller a new address is accepted at once, because most nodes may
-//! have moved.
+//! A node ID belongs to one data directory at one address. A node that connects with a different directory or address
+//! is a *claimant*: it may only ask the controller for the ID (see `Node::check_claim`). While there is no controller,
+//! a new address is accepted immediately, because a majority of nodes may have moved.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     frame::Hello,
-    lost_writes::{Promises, former_life},
+    lost_writes::{LostWriteDetector, former_incarnation},
 };
 use crate::{
     Partition, ReplicationError, lock,
@@ -28,42 +28,42 @@ use crate::{
     recover::UNKNOWN_DIRECTORIES,
 };
 
-/// How long a node that was recovered apart counts as running after it was last reached.
-const SPLIT_LASTS: Duration = Duration::from_secs(5);
+/// How long a split brain is still reported after the separately recovered node was last reached.
+const SPLIT_BRAIN_TTL: Duration = Duration::from_secs(5);
 
-/// What this node tells about itself, and what it knows of the others.
+/// This node's handshake message, and what it knows about its peers.
 #[derive(Debug)]
-pub(crate) struct Book {
+pub(crate) struct PeerRegistry {
     own: Mutex<Hello>,
-    /// `cluster.id`.
+    /// The configured `cluster.id`, if any.
     pinned_cluster: Option<String>,
     /// Whether this node knows an active controller.
     has_controller: AtomicBool,
-    places: Mutex<Places>,
+    places: Mutex<PeerAddresses>,
     image: ArcSwap<MetadataImage>,
-    pub(crate) promises: Promises,
-    /// Why nobody can count on this node any more.
+    pub(crate) promises: LostWriteDetector,
+    /// Set when a peer reports that this node lost acknowledged writes.
     disowned: watch::Sender<Option<ReplicationError>>,
-    /// Whether this node was taken out of the cluster.
+    /// Whether this node was decommissioned.
     is_gone: watch::Sender<bool>,
-    /// See [`Book::note_split`].
+    /// See [`PeerRegistry::note_split`].
     split: Mutex<Option<(Instant, String)>>,
 }
 
 #[derive(Debug, Default)]
-struct Places {
+struct PeerAddresses {
     nodes: HashMap<i32, Arc<str>>,
-    /// By replicas of the metadata, which have to be found before there is an image.
+    /// Addresses by metadata replica ID, which are needed before a metadata image exists.
     voters: HashMap<ReplicaId, Arc<str>>,
-    /// Whether one of the nodes that were met belongs to a cluster.
+    /// Whether any contacted peer already belongs to a cluster.
     met_cluster: bool,
-    /// The levels up to which nodes know features.
+    /// Each node's supported feature levels.
     features: HashMap<i32, Levels>,
-    /// See [`Book::shun_former_addresses`].
-    shunned: HashSet<Arc<str>>,
+    /// See [`PeerRegistry::block_former_addresses`].
+    blocked: HashSet<Arc<str>>,
 }
 
-/// Why a second process with a node's ID is rejected.
+/// The error message for a duplicate node ID.
 pub(crate) fn id_in_use(node: i32, address: &str) -> String {
     format!(
         "node {node} is running at {address}: give each node a --node-id of its own. To serve a backup beside its cluster, run \
@@ -71,16 +71,17 @@ pub(crate) fn id_in_use(node: i32, address: &str) -> String {
     )
 }
 
-/// Why a data directory that was decommissioned or fenced is rejected.
+/// The error message for a decommissioned or fenced data directory.
 pub(crate) fn cannot_return(node: i32) -> String {
     format!(
-        "this data directory of node {node} was taken out of the cluster (decommissioned, replaced, or dropped by 'alluvium recover'), \
-         and cannot come back. Keep it if the cluster may lack its records: 'alluvium recover --new-cluster' serves them separately"
+        "this data directory of node {node} was removed from the cluster (decommissioned, replaced, or dropped by \
+         'alluvium recover'), and cannot come back. Keep it if the cluster may lack its records: 'alluvium recover \
+         --new-cluster' serves them separately"
     )
 }
 
-impl Book {
-    pub(super) fn new(own: Hello, pinned_cluster: Option<String>, promises: Promises) -> Self {
+impl PeerRegistry {
+    pub(super) fn new(own: Hello, pinned_cluster: Option<String>, promises: LostWriteDetector) -> Self {
         Self {
             own: Mutex::new(own),
             pinned_cluster,
@@ -98,13 +99,13 @@ impl Book {
         lock(&self.own).clone()
     }
 
-    /// Changes what this node tells about itself.
+    /// Updates this node's handshake message.
     pub(crate) fn tell(&self, change: impl FnOnce(&mut Hello)) {
         change(&mut lock(&self.own));
     }
 
-    /// [`Book::tell`], and forgets what the others have said about this node.
-    pub(super) fn tell_anew(&self, change: impl FnOnce(&mut Hello)) {
+    /// Updates this node's handshake message and clears any report of lost writes.
+    pub(super) fn reset_hello(&self, change: impl FnOnce(&mut Hello)) {
         let mut own = lock(&self.own);
         change(&mut own);
         self.disowned.send_replace(None);
@@ -128,14 +129,15 @@ impl Book {
         }
     }
 
-    /// Whether another node belongs to this one's cluster. The error is for the person who started it.
+    /// Checks that a peer may be part of this cluster. The error is a message for the operator.
     pub(super) fn check(&self, other: &Hello) -> Result<(), String> {
         let own = self.own();
         let place = format!("node {} at {}", own.node, own.address);
         if self.is_foreign(other) {
             return Err(format!(
-                "{place} belongs to cluster {}, and the data directory of node {} to cluster {}. Keep that directory, and check the \
-                 seeds. If the other nodes lost their data and founded a new cluster, stop them and see 'alluvium recover --help'",
+                "{place} belongs to cluster {}, and the data directory of node {} to cluster {}. Keep that directory, \
+                 and check the seeds. If the other nodes lost their data and bootstrapped a new cluster, stop them and \
+                 see 'alluvium recover --help'",
                 own.cluster, other.node, other.cluster
             ));
         }
@@ -144,26 +146,26 @@ impl Book {
             return Err(id_in_use(own.node, &own.address));
         }
         let both_new = own.cluster.is_empty() && other.cluster.is_empty();
-        if both_new && own.founders != other.founders {
+        if both_new && own.initial_voters != other.initial_voters {
             return Err(format!(
                 "the seeds differ: {place} was started with {}, and node {} with {}. Give all nodes of a new cluster the same \
                  --seeds",
-                own.founders.join(","),
+                own.initial_voters.join(","),
                 other.node,
-                other.founders.join(",")
+                other.initial_voters.join(",")
             ));
         }
         let image = self.image.load();
         if let Some((name, level)) = image.features.unknown_to(&other.features) {
             return Err(format!(
-                "cluster {} has level {level} of feature {name}, which the program of node {} does not know: start a newer one",
+                "cluster {} has level {level} of feature {name}, which node {} does not support: upgrade that node",
                 own.cluster, other.node
             ));
         }
         if self.is_gone(other) {
             return Err(cannot_return(other.node));
         }
-        // a later replica of the metadata shows a replacement that this node does not know of yet
+        // A higher metadata replica ID means that the directory was replaced and the local metadata is stale.
         let is_other =
             |known: &&PeerInfo| known.directory != other.directory && known.replica >= other.replica;
         if let Some(known) = image.peer(other.node).filter(is_other).filter(|_| !other.cluster.is_empty()) {
@@ -175,13 +177,14 @@ impl Book {
         Ok(())
     }
 
-    /// Whether a node belongs to another cluster. Neither has a say about the other then, even if one is a copy of the other's cluster.
+    /// Whether a peer belongs to another cluster. If so, neither node can fence the other, even if one cluster is a
+    /// copy of the other.
     pub(super) fn is_foreign(&self, other: &Hello) -> bool {
         let own = &lock(&self.own).cluster;
         !own.is_empty() && !other.cluster.is_empty() && *own != other.cluster
     }
 
-    /// Whether a node greets with the directory and the address of a member.
+    /// Whether a peer's directory and address match its registration.
     pub(super) fn is_registered(&self, other: &Hello) -> bool {
         self.image
             .load()
@@ -201,19 +204,21 @@ impl Book {
             || image.gone.get(&UNKNOWN_DIRECTORIES).is_some_and(predates_recovery)
     }
 
-    /// Whether this node's metadata has dropped another node's directory, or the replicas that it greets with.
+    /// Whether the local metadata has fenced a peer's directory or replaced its replicas.
     pub(super) fn has_dropped(&self, other: &Hello) -> bool {
-        let former = former_life(other.directory, other.replica);
+        let former = former_incarnation(other.directory, other.replica);
         self.is_gone(other) || !other.cluster.is_empty() && self.image.load().gone.contains_key(&former)
     }
 
-    /// Notes that this node and another one have each dropped the other. Returns what the operator has to know.
+    /// Records a split brain, in which this node and a peer have each fenced the other. Returns advice for the
+    /// operator.
     pub(super) fn note_split(&self, other: &Hello) -> String {
         let (own, Hello { node, address, .. }) = (self.own().node, other);
         let advice = format!(
-            "nodes {own} and {node} (at {address}) were recovered apart: each was first in its own 'alluvium recover', so their metadata \
-             differs and they cannot form a cluster. Keep the one with the higher end offsets, and start the other on an empty directory; \
-             then run 'alluvium cluster recover --all'. Keep the other's old directory: 'alluvium recover --new-cluster' serves its records separately"
+            "nodes {own} and {node} (at {address}) were recovered separately: each was first in its own 'alluvium \
+             recover', so their metadata differs and they cannot form a cluster. Keep the one with the higher end \
+             offsets, and start the other on an empty directory; then run 'alluvium cluster recover --all'. Keep the \
+             other's old directory: 'alluvium recover --new-cluster' serves its records separately"
         );
         if self.split().is_none() {
             tracing::error!("{advice}");
@@ -222,12 +227,12 @@ impl Book {
         advice
     }
 
-    /// The last result of [`Book::note_split`], if it is recent.
+    /// The last result of [`PeerRegistry::note_split`], if it is recent.
     pub(crate) fn split(&self) -> Option<String> {
-        lock(&self.split).as_ref().filter(|(at, _)| at.elapsed() < SPLIT_LASTS).map(|(_, it)| it.clone())
+        lock(&self.split).as_ref().filter(|(at, _)| at.elapsed() < SPLIT_BRAIN_TTL).map(|(_, it)| it.clone())
     }
 
-    /// Whether a node has another address than the registered one, and was not accepted there.
+    /// Whether a peer's address differs from its registration and has not been accepted yet.
     pub(super) fn has_moved(&self, other: &Hello) -> bool {
         let image = self.image.load();
         image
@@ -236,48 +241,52 @@ impl Book {
             && self.address_of_node(other.node).is_none_or(|at| *at != *other.address)
     }
 
-    /// See the module.
+    /// Whether a peer claims a registered node ID with a new directory or address, and needs the controller's approval.
     pub(super) fn is_claimant(&self, other: &Hello) -> bool {
         let is_replacement = other.cluster.is_empty()
             && self.image.load().peer(other.node).is_some_and(|it| it.directory != other.directory);
         is_replacement || self.has_moved(other) && self.has_controller.load(Ordering::Relaxed)
     }
 
-    /// Whether a replica was dropped from the partition of `own`. After an unclean election it may still have any term.
+    /// Whether `replica` was removed from the partition. After an unclean election, such a replica may have an
+    /// arbitrarily high term.
     pub(super) fn is_former_member(&self, own: &Partition, replica: ReplicaId) -> bool {
         let image = self.image.load();
         image.topics_by_id.get(&own.topic_id()).is_some_and(|topic| {
-            !topic.replicas_of(own.index()).contains(&replica) && image.has_given_out(replica)
+            !topic.replicas_of(own.index()).contains(&replica) && image.is_replica_id_allocated(replica)
         })
     }
 
-    /// If neither this node's address nor any seed is in the metadata, the node may be a restored backup. It then connects to no address of
-    /// the metadata, unless a node greets it from one.
-    pub(crate) fn shun_former_addresses(&self, seeds: &[String]) {
+    /// If neither this node's address nor any seed is in the metadata, the node may be a restored backup. Blocks
+    /// connections to the addresses in the metadata until a peer identifies itself with one of them.
+    pub(crate) fn block_former_addresses(&self, seeds: &[String]) {
         let (own, image) = (self.own(), self.image.load());
         let former = image.brokers.keys().filter_map(|node| Some(Arc::from(&*image.peer(*node)?.address)));
         let former: HashSet<Arc<str>> = former.collect();
-        if !seeds.is_empty() && former.len() > 1 && own.founders.iter().all(|it| !former.contains(&**it)) {
+        if !seeds.is_empty()
+            && former.len() > 1
+            && own.initial_voters.iter().all(|it| !former.contains(&**it))
+        {
             tracing::warn!(
                 "this node's address and all its seeds are new: it does not connect to the cluster's former addresses"
             );
-            lock(&self.places).shunned = former;
+            lock(&self.places).blocked = former;
         }
     }
 
-    pub(crate) fn is_shunned(&self, address: &str) -> bool {
-        lock(&self.places).shunned.contains(address)
+    pub(crate) fn is_address_blocked(&self, address: &str) -> bool {
+        lock(&self.places).blocked.contains(address)
     }
 
-    /// Why nobody may count on another node: it lost what it had promised. The words are for the person who started it.
+    /// Returns a message for the operator if a peer has lost acknowledged writes.
     pub(super) fn loss(&self, other: &Hello) -> Option<String> {
         let image = self.image.load();
         let is_member = !other.cluster.is_empty();
         if is_member && image.peer(other.node).is_some_and(|known| known.replica < other.replica) {
-            // it has rejoined, and this node's metadata does not say so yet
+            // The peer has already rejoined, and the local metadata is stale.
             return None;
         }
-        if is_member && image.gone.contains_key(&former_life(other.directory, other.replica)) {
+        if is_member && image.gone.contains_key(&former_incarnation(other.directory, other.replica)) {
             return Some(format!(
                 "node {} has replicas that were replaced: its data directory is an old copy, or 'alluvium recover' has not run on it with the \
                  --survivors of node {}",
@@ -286,8 +295,8 @@ impl Book {
             ));
         }
         Some(format!(
-            "node {} lost records or votes: it had written round {} of its write-ahead log, as node {} knows, and started with round {}. Its \
-             disk forgot the rest, or an old copy of its data directory was put back",
+            "node {} lost records or votes: it had written round {} of its write-ahead log, according to node {}, but \
+             started with round {}. Its disk lost writes, or an old copy of its data directory was restored",
             other.node,
             self.promises.lost(other)?,
             self.own().node,
@@ -295,31 +304,32 @@ impl Book {
         ))
     }
 
-    /// Notes that another node does not count on this one any more.
+    /// Records a peer's report that this node lost acknowledged writes.
     pub(super) fn disown(&self, greeted_as: &Hello, loss: &str, by: &Hello) {
         let own = lock(&self.own);
         if (own.replica, own.is_suspect) != (greeted_as.replica, greeted_as.is_suspect) {
-            // the answer to a greeting from before it began to rejoin
+            // Ignore a stale response to a handshake from before the rejoin began.
             return;
         }
         let node = own.node;
         self.disowned.send_replace(Some(match by.is_suspect {
             Some(_) => ReplicationError::Suspect(loss.to_owned()),
-            None => ReplicationError::Refused(format!(
+            None => ReplicationError::Rejected(format!(
                 "{loss}. Node {node} cannot rejoin by itself, because node {} runs an earlier version",
                 by.node
             )),
         }));
     }
 
-    /// Checks that a connection to `address` has reached the node that it was meant for. A stale name or a reused IP address can lead to
-    /// another member. An address that no node advertises, as a seed may have, can lead to any other node.
+    /// Checks that a connection to `address` reached the intended node; a stale DNS name or reused IP address can lead
+    /// to another member. An address that no node advertises, such as a seed alias, may lead to any peer.
     pub(super) fn check_address(&self, address: &str, other: &Hello) -> Result<(), String> {
         let own = self.own();
-        let are_founders =
-            [address, &other.address].iter().all(|it| own.founders.iter().any(|founder| founder == it));
+        let are_initial_voters = [address, &other.address]
+            .iter()
+            .all(|it| own.initial_voters.iter().any(|initial_voter| initial_voter == it));
         let is_misdirected = other.address != address
-            && (are_founders
+            && (are_initial_voters
                 || self.has_moved(other)
                 || self.node_at(address).is_some_and(|node| node != other.node));
         match is_misdirected || other.directory == own.directory {
@@ -333,13 +343,13 @@ impl Book {
         lock(&self.places).nodes.iter().filter(|(_, at)| ***at == *address).map(|(node, _)| *node).min()
     }
 
-    /// Notes where a node is reached.
+    /// Records a peer's address and features after a handshake.
     pub(super) fn met(&self, other: Hello) {
         let address = &Arc::from(other.address.as_str());
-        // a node that comes to a cluster has a replica of the metadata only once it is registered; until then it counts itself among the
-        // founders, where its number is another one's
+        // A joining node gets its metadata replica ID only on registration. Until then it assumes that it is an initial
+        // voter, and may claim another node's replica ID.
         let has_replica = !other.cluster.is_empty() || self.own().cluster.is_empty();
-        // the same goes for one that ended while it rejoined
+        // A node that stopped in the middle of a rejoin has no valid replica ID either.
         let image = self.image.load();
         let mut brokers = image.brokers.values().filter(|broker| broker.id != other.node);
         let has_replica = has_replica
@@ -348,8 +358,8 @@ impl Book {
         self.promises.met(&other);
         let mut places = lock(&self.places);
         places.features.insert(other.node, other.features);
-        if places.shunned.contains(address) {
-            places.shunned.clear();
+        if places.blocked.contains(address) {
+            places.blocked.clear();
         }
         places.met_cluster |= !other.cluster.is_empty();
         places.nodes.insert(other.node, Arc::clone(address));
@@ -358,40 +368,41 @@ impl Book {
         }
     }
 
-    /// Whether one of the nodes that were met belongs to a cluster.
+    /// Whether any contacted peer already belongs to a cluster.
     pub(crate) fn has_met_cluster(&self) -> bool {
         lock(&self.places).met_cluster
     }
 
-    /// The levels up to which a node knows features; `None` if it was not met.
+    /// A node's supported feature levels; `None` before the first handshake.
     pub(crate) fn levels_of(&self, node: i32) -> Option<Levels> {
         lock(&self.places).features.get(&node).cloned()
     }
 
-    /// Why nobody can count on this node any more, if another node has said so.
-    pub(crate) fn why_disowned(&self) -> Option<ReplicationError> {
+    /// The error to stop with, if a peer has reported that this node lost acknowledged writes.
+    pub(crate) fn reported_loss(&self) -> Option<ReplicationError> {
         self.disowned.borrow().clone()
     }
 
-    /// Waits for [`Book::why_disowned`].
+    /// Waits for [`PeerRegistry::reported_loss`].
     pub(crate) async fn disowned(&self) -> ReplicationError {
-        // the sender lives as long as this book
-        let why = self.disowned.subscribe().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or(ReplicationError::Stopping)
+        // Cannot fail: `self` owns the sender.
+        let reason =
+            self.disowned.subscribe().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or(ReplicationError::Stopping)
     }
 
-    /// Notes that this node was taken out of the cluster.
+    /// Marks this node as decommissioned.
     pub(crate) fn leaves(&self) {
         self.is_gone.send_replace(true);
     }
 
-    /// Waits until this node was taken out of the cluster.
-    pub(crate) async fn taken_out(&self) {
-        // the sender lives as long as this book
+    /// Waits until this node is decommissioned.
+    pub(crate) async fn wait_until_decommissioned(&self) {
+        // Cannot fail: `self` owns the sender.
         let _ = self.is_gone.subscribe().wait_for(|gone| *gone).await;
     }
 
-    /// Notes where a replica of the metadata is before its node was met.
+    /// Sets a metadata replica's address unless it is already known.
     pub(super) fn expect(&self, replica: ReplicaId, address: &str) {
         lock(&self.places).voters.entry(replica).or_insert_with(|| Arc::from(address));
     }
@@ -402,13 +413,13 @@ impl Book {
             return;
         }
         let mut places = lock(&self.places);
-        // the address of a node that has not registered again may be older than the one at which it was met
+        // Apply only changed registrations: an unchanged one may be older than the address from the last handshake.
         let changed = image.brokers.values().filter(|broker| before.brokers.get(&broker.id) != Some(broker));
         for broker in changed {
             if let Some(peer) = &broker.peer {
                 let former = before.brokers.get(&broker.id).and_then(|former| former.peer.as_ref());
                 if former.is_some_and(|former| former.replica < peer.replica) {
-                    self.promises.forgive(peer.directory, peer.replica);
+                    self.promises.reset_after_rejoin(peer.directory, peer.replica);
                 }
                 if peer.address.is_empty() {
                     continue;
@@ -440,7 +451,7 @@ impl Book {
         let mut others: Vec<_> = places.nodes.values().chain(places.voters.values()).cloned().collect();
         others.sort();
         others.dedup();
-        others.retain(|address| **address != *own && !places.shunned.contains(address));
+        others.retain(|address| **address != *own && !places.blocked.contains(address));
         others
     }
 }

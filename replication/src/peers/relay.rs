@@ -1,4 +1,4 @@
-//! Connections through a third node. `membership::routing` decides when they are used.
+//! Relays peer connections through a third node. `Router` decides when to use a relay.
 //!
 //! ```text
 //!  A ── hello, "relay to C" ──> B ── hello, "relays to C" ──> A      B connects to C, and from then on copies bytes
@@ -10,7 +10,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 
-use super::{GREETING, Wire, net::Stream};
+use super::{HANDSHAKE_TIMEOUT, Wire, net::Stream};
 use crate::lock;
 
 /// Bytes that are copied at a time in each direction.
@@ -50,7 +50,7 @@ impl Wire {
 
     /// Relays another node's connection.
     pub(super) async fn relay(&self, mut caller: Box<dyn Stream>, address: &str) -> io::Result<()> {
-        let mut target = timeout(GREETING, self.net.connect(address)).await??;
+        let mut target = timeout(HANDSHAKE_TIMEOUT, self.net.connect(address)).await??;
         tokio::io::copy_bidirectional_with_sizes(&mut caller, &mut target, BUFFER_BYTES, BUFFER_BYTES)
             .await
             .map(drop)

@@ -18,7 +18,8 @@ use crate::lock;
 
 /// How long a connection waits for a lookup if addresses are known from an earlier one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
-/// The same if none are known. Shorter than the timeout of a connection, so that the error names the cause.
+/// How long a connection waits for the first lookup. Shorter than the connect timeout, so that the error identifies DNS
+/// as the cause.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(800);
 
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;

@@ -36,7 +36,7 @@ use openraft::{
 use super::runtime::Runtime;
 use crate::partition::completion::{Appended, Ticket};
 
-/// The types of all our Raft groups.
+/// The openraft type configuration shared by all Raft groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
@@ -88,21 +88,17 @@ pub(crate) fn vote_to_raft(vote: Vote) -> VoteOf<TypeConfig> {
     VoteOf::<TypeConfig>::from_leader_id(LeaderId::new(vote.term, vote.node), vote.committed)
 }
 
-/// What a caller proposes to a group.
+/// A proposal to a Raft group.
 #[derive(Debug)]
 pub(crate) enum Proposal {
-    /// A record batch.
     Batch {
-        /// The batch, without offset and epoch.
+        /// The offset and leader epoch are not assigned yet.
         batch: RecordBatch,
-        /// For acks below `all`.
+        /// Set for `acks=0` and `acks=1`, which complete before the commit.
         ticket: Option<Ticket>,
     },
-    /// A new log start.
-    Trim {
-        /// The first offset that stays.
-        log_start: i64,
-    },
+    /// Advances the log start offset.
+    Trim { log_start: i64 },
 }
 
 impl fmt::Display for Proposal {
@@ -117,7 +113,6 @@ impl fmt::Display for Proposal {
 /// The result of applying an entry, for its proposer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Applied {
-    /// No result.
     Nothing,
     /// Offset and log start of the appended batch.
     Appended(Appended),
@@ -138,27 +133,22 @@ impl Applied {
 /// The contents of an entry.
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// The first entry of a leader.
+    /// The no-op entry that a new leader appends.
     Blank,
     /// Voters and learners.
     Membership(Membership<u64, EmptyNode>),
-    /// A new log start.
-    Trim {
-        /// The first offset that stays.
-        log_start: i64,
-    },
-    /// A record batch.
+    /// Advances the log start offset.
+    Trim { log_start: i64 },
+    /// A newly proposed record batch.
     Batch {
-        /// The batch.
         batch: RecordBatch,
-        /// Only on the replica where it was proposed, and only for acks below `all`.
+        /// Set only on the proposing replica, and only for `acks=0` and `acks=1`.
         ticket: Option<Ticket>,
     },
-    /// A record batch of the leader's log, with the offset and the leader epoch that it has there.
+    /// A batch replicated from the leader, with its offset and leader epoch already assigned.
     Copy {
-        /// The batch.
         batch: RecordBatch,
-        /// When it was appended there.
+        /// When the leader appended the batch.
         appended_ms: i64,
     },
     /// Only the header of a batch, as `apply` reads it.
@@ -172,12 +162,11 @@ const KIND_MEMBERSHIP: u8 = 1;
 const KIND_TRIM: u8 = 2;
 
 impl Payload {
-    /// Whether it has records.
     pub(crate) fn is_batch(&self) -> bool {
         matches!(self, Self::Batch { .. } | Self::Copy { .. } | Self::Head(_))
     }
 
-    /// Bytes of its records.
+    /// The batch size in bytes, or 0 if the entry carries no record data.
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Batch { batch, .. } | Self::Copy { batch, .. } => batch.size(),
@@ -225,7 +214,6 @@ impl Payload {
     }
 }
 
-/// Writes a membership.
 pub(crate) fn encode_membership(membership: &Membership<u64, EmptyNode>, out: &mut BytesMut) {
     let configs = membership.get_joint_config();
     out.put_u32(configs.len() as u32);
@@ -260,7 +248,7 @@ fn get_ids(bytes: &mut &[u8]) -> io::Result<BTreeSet<u64>> {
     Ok((0..count).map(|_| bytes.get_u64()).collect())
 }
 
-/// Reads a count, and checks that the remaining bytes can contain so many elements of at least `element` bytes.
+/// Reads a count, and checks that the remaining bytes can contain that many elements of at least `element` bytes.
 fn get_count(bytes: &mut &[u8], element: usize) -> io::Result<usize> {
     if bytes.remaining() < 4 {
         return Err(malformed("a count is missing"));
@@ -318,15 +306,14 @@ impl RaftPayload for Payload {
     }
 }
 
-/// Passes the result of a write to the caller that proposed it, without a oneshot channel and without an allocation: the
-/// ticket has all data, and `complete` is a plain function.
+/// Delivers a write's result to its proposer without a oneshot channel or an allocation: the ticket holds all state,
+/// and `complete` is a function pointer.
 pub(crate) struct Responder<T> {
     ticket: Ticket,
     complete: fn(Ticket, T),
 }
 
 impl<T> Responder<T> {
-    /// `complete` gets the ticket and the result.
     pub(crate) fn new(ticket: Ticket, complete: fn(Ticket, T)) -> Self {
         Self { ticket, complete }
     }

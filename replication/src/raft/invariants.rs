@@ -1,8 +1,8 @@
-//! What must hold in every Raft group, checked while it runs, in release builds too.
+//! Raft invariants that are checked at run time, including in release builds.
 //!
-//! openraft is alpha software, and the storage is our own, so neither is trusted. A violation ends the group: its core and
-//! its clients get the storage error, and the log names the violation. It never ends the node. Nothing is acknowledged by
-//! the group afterwards.
+//! openraft is alpha software and the storage layer is custom, so neither is trusted. A violation is logged and stops
+//! the Raft group, never the node. The Raft task and clients get a storage error, and the group acknowledges nothing
+//! more.
 
 use std::{collections::VecDeque, fmt};
 
@@ -12,77 +12,47 @@ use log_store::{BatchHeader, LogId, Vote};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// A vote of an older term was saved.
-    #[error("the term fell from {from} to {to}")]
-    TermFell {
-        /// The term before.
-        from: u64,
-        /// The new term.
-        to: u64,
-    },
+    #[error("the term decreased from {from} to {to}")]
+    TermDecreased { from: u64, to: u64 },
     /// The committed entry moved backwards.
-    #[error("the committed entry fell from {from:?} to {to:?}")]
-    CommittedFell {
-        /// The entry before.
-        from: LogId,
-        /// The new one.
-        to: Option<LogId>,
-    },
+    #[error("the committed entry moved back from {from:?} to {to:?}")]
+    CommitDecreased { from: LogId, to: Option<LogId> },
     /// openraft counts an entry as committed that is not on the disks of a quorum.
     #[error("entry {committed:?} is committed but durable only up to {durable:?}")]
     CommittedNotDurable {
-        /// The committed entry.
         committed: LogId,
-        /// The last durable one.
+        /// The last durable entry.
         durable: Option<LogId>,
     },
     /// An entry was reported as durable after a later one: the durable end would move backwards.
-    #[error("entry {next:?} was said to be durable after {last:?}")]
-    ToldOutOfOrder {
-        /// The entry before.
-        last: LogId,
-        /// The new one.
-        next: LogId,
-    },
+    #[error("entry {next:?} was reported durable after {last:?}")]
+    DurableOutOfOrder { last: LogId, next: LogId },
     /// An entry was skipped or applied twice.
     #[error("entry {next:?} was applied after {last:?}")]
     ApplyGap {
         /// The last applied entry.
         last: LogId,
-        /// The new one.
         next: LogId,
     },
     /// Two different entries have the same index and term.
     #[error("entry {log_id:?} has checksums {first:#010x} and {second:#010x}")]
-    TwoChecksums {
-        /// The entry.
-        log_id: LogId,
-        /// The first checksum.
-        first: u32,
-        /// The second checksum.
-        second: u32,
-    },
+    TwoChecksums { log_id: LogId, first: u32, second: u32 },
     /// The marker that ends a transaction cannot be read.
     #[error("the transaction marker in entry {log_id:?} cannot be read: {reason}")]
-    Marker {
-        /// The entry.
-        log_id: LogId,
-        /// Why.
-        reason: String,
-    },
-    /// An entry of the leader does not continue this replica's log.
+    Marker { log_id: LogId, reason: String },
+    /// A replicated entry does not follow on from the local log.
     #[error(
         "the leader's entry {log_id:?} of offset {offset} and epoch {epoch} does not follow {last:?}, offset {next_offset}"
     )]
     NotNext {
-        /// The entry.
         log_id: LogId,
-        /// The offset of its batch.
+        /// The base offset of the entry's batch.
         offset: i64,
-        /// The leader epoch of its batch.
+        /// The leader epoch of the entry's batch.
         epoch: i32,
-        /// The last entry here.
+        /// The last local entry.
         last: Option<LogId>,
-        /// The next offset here.
+        /// The local log end offset.
         next_offset: i64,
     },
     /// The leader would overwrite a committed entry.
@@ -91,9 +61,9 @@ pub enum Violation {
          are kept"
     )]
     Diverged {
-        /// The last committed entry here.
+        /// The last locally committed entry.
         committed: LogId,
-        /// An entry of the leader that cannot be in one log with it.
+        /// The leader's conflicting entry.
         leaders: LogId,
     },
     /// A term has a second leader, so its entries may differ although their IDs are equal.
@@ -102,45 +72,26 @@ pub enum Violation {
          replica's files are kept"
     )]
     SecondLeader {
-        /// The last committed entry here.
+        /// The last locally committed entry.
         committed: LogId,
-        /// The replica that leads now.
+        /// The current leader's replica ID.
         leader: u64,
     },
     /// Log start, high watermark and log end are not in order.
     #[error("log start {log_start} <= high watermark {high_watermark} <= log end {log_end} does not hold")]
-    OffsetLine {
-        /// Log start.
-        log_start: i64,
-        /// High watermark.
-        high_watermark: i64,
-        /// Log end.
-        log_end: i64,
-    },
+    OffsetsOutOfOrder { log_start: i64, high_watermark: i64, log_end: i64 },
     /// Two leaders in one term.
     #[error("term {term} has the leaders {first} and {second}")]
-    TwoLeaders {
-        /// The term.
-        term: u64,
-        /// The replica seen first.
-        first: u64,
-        /// The other.
-        second: u64,
-    },
-    /// This replica voted for two candidates in one term, or took back a vote that a quorum had granted.
+    TwoLeaders { term: u64, first: u64, second: u64 },
+    /// This replica voted for two candidates in one term, or revoked a vote that a quorum had granted.
     #[error("vote {second:?} was saved after {first:?}")]
-    TwoVotes {
-        /// The vote that was saved first.
-        first: Vote,
-        /// The other.
-        second: Vote,
-    },
+    TwoVotes { first: Vote, second: Vote },
 }
 
-/// Capacity for checksums while few entries are in flight; a larger one, needed by a burst, is freed afterwards.
+/// The capacity that the checksum queue shrinks back to after a burst.
 const CHECKSUMS: usize = 16;
 
-/// The history of one group that the checks need.
+/// Per-Raft-group state for the invariant checks.
 #[derive(Default)]
 pub(crate) struct Invariants {
     vote: Option<Vote>,
@@ -151,7 +102,8 @@ pub(crate) struct Invariants {
     /// (entry, checksum) of all entries that were appended and not applied yet, and of the entry applied last. No gaps,
     /// oldest first.
     checksums: VecDeque<(LogId, u32)>,
-    /// openraft's storage suite applies entries with gaps between them, and other ones than it appended.
+    /// Relaxes the checks for openraft's storage test suite, which applies entries with gaps and entries that it never
+    /// appended.
     #[cfg(test)]
     pub(crate) gaps_allowed: bool,
 }
@@ -184,7 +136,7 @@ impl Invariants {
         if let Some(first) = self.vote {
             let Vote { term, node, committed } = first;
             if vote.term < term {
-                return Err(Violation::TermFell { from: term, to: vote.term });
+                return Err(Violation::TermDecreased { from: term, to: vote.term });
             }
             if vote.term == term && vote.committed && committed && vote.node != node {
                 return Err(Violation::TwoLeaders { term, first: node, second: vote.node });
@@ -197,7 +149,7 @@ impl Invariants {
         Ok(())
     }
 
-    /// Checks an entry that was appended or read back. `checksum` is that of its content.
+    /// Checks the content checksum of an entry that was appended or read back.
     pub(crate) fn entry(&mut self, log_id: LogId, checksum: u32) -> Result<(), Violation> {
         test_hook! {
             if self.gaps_allowed {
@@ -218,7 +170,7 @@ impl Invariants {
                     Err(Violation::TwoChecksums { log_id, first, second: checksum })
                 };
             }
-            // an entry of another term: the log was cut here
+            // The term differs, so the log was truncated at this index.
             Some(_) => self.checksums.truncate(at),
             // a snapshot replaced the entries between
             None if at > self.checksums.len() => self.checksums.clear(),
@@ -236,13 +188,13 @@ impl Invariants {
             }
         }
         match self.told.replace(last) {
-            Some(before) if last < before => Err(Violation::ToldOutOfOrder { last: before, next: last }),
+            Some(before) if last < before => Err(Violation::DurableOutOfOrder { last: before, next: last }),
             _ => Ok(()),
         }
     }
 
-    /// Checks that a batch of the leader's log continues this one, which ends with `last` and `next_offset`. The batch's CRC
-    /// covers neither offset nor epoch.
+    /// Checks that a replicated batch follows the local log, which ends at `last` and `next_offset`. Needed because the
+    /// batch CRC covers neither offset nor epoch.
     pub(crate) fn copied(
         log_id: LogId,
         header: &BatchHeader,
@@ -257,13 +209,12 @@ impl Invariants {
         Err(Violation::NotNext { log_id, offset, epoch, last, next_offset })
     }
 
-    /// Notes that the log was cut after `last`. All callers that waited for later entries were notified before.
+    /// Records that the log was truncated after `last`. Waiters for later entries have already been notified.
     pub(crate) fn cut(&mut self, last: Option<LogId>) {
         self.told = last;
     }
 
-    /// Checks that entries up to `committed` may count as committed. `durable` is set if this replica alone is the quorum:
-    /// the last entry on its disk.
+    /// Checks a new commit index. If this replica is the only voter, `durable` is its last durable entry.
     pub(crate) fn commit(
         &mut self,
         committed: Option<LogId>,
@@ -272,7 +223,7 @@ impl Invariants {
         if committed < self.committed
             && let Some(from) = self.committed
         {
-            return Err(Violation::CommittedFell { from, to: committed });
+            return Err(Violation::CommitDecreased { from, to: committed });
         }
         if let (Some(committed), Some(durable)) = (committed, durable)
             && durable.is_none_or(|durable| durable < committed)
@@ -316,7 +267,7 @@ impl Invariants {
         if log_start <= high_watermark && high_watermark <= log_end {
             return Ok(());
         }
-        Err(Violation::OffsetLine { log_start, high_watermark, log_end })
+        Err(Violation::OffsetsOutOfOrder { log_start, high_watermark, log_end })
     }
 }
 
@@ -332,13 +283,14 @@ mod tests {
         Vote { term, node, committed }
     }
 
-    /// Proves: fault R01 (the checks trip): each invariant accepts a legal history and names what breaks it.
+    /// Proves: fault R01 (the checks trip): each invariant accepts a legal history and reports the right violation
+    /// otherwise.
     #[test]
     fn each_invariant_trips_when_it_is_violated() {
         let mut group = Invariants::new(Some(vote(3, 1, true)), Some(id(3, 5)), Some(id(3, 5)));
         group.vote(vote(4, 1, false)).unwrap();
         group.vote(vote(4, 1, true)).unwrap();
-        assert_eq!(group.vote(vote(3, 1, false)), Err(Violation::TermFell { from: 4, to: 3 }));
+        assert_eq!(group.vote(vote(3, 1, false)), Err(Violation::TermDecreased { from: 4, to: 3 }));
         assert_eq!(group.vote(vote(4, 2, true)), Err(Violation::TwoLeaders { term: 4, first: 1, second: 2 }));
         let (first, second) = (vote(4, 1, true), vote(4, 2, false));
         assert_eq!(group.vote(second), Err(Violation::TwoVotes { first, second }));
@@ -346,7 +298,7 @@ mod tests {
         group.commit(Some(id(4, 6)), Some(Some(id(4, 6)))).unwrap();
         assert_eq!(
             group.commit(Some(id(3, 5)), None),
-            Err(Violation::CommittedFell { from: id(4, 6), to: Some(id(3, 5)) })
+            Err(Violation::CommitDecreased { from: id(4, 6), to: Some(id(3, 5)) })
         );
         assert_eq!(
             group.commit(Some(id(4, 7)), Some(Some(id(4, 6)))),
@@ -386,7 +338,7 @@ mod tests {
         group.told(id(5, 122)).unwrap();
         assert_eq!(
             group.told(id(4, 123)),
-            Err(Violation::ToldOutOfOrder { last: id(5, 122), next: id(4, 123) })
+            Err(Violation::DurableOutOfOrder { last: id(5, 122), next: id(4, 123) })
         );
 
         Invariants::offsets(0, 0, 0).unwrap();

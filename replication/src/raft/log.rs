@@ -1,14 +1,14 @@
 //! Implements openraft's log storage with [`log_store::Log`] and the flusher's queue.
 //!
-//! | openraft | here |
+//! | openraft | implementation |
 //! | --- | --- |
-//! | `append` | readable from memory at once, queued for the next round; the callback runs when that round is durable |
-//! | `save_vote` | through the same queue, returns when its round is durable |
-//! | `truncate_after` | cuts in memory, makes the `Cut` record durable, cuts the files, and then returns |
-//! | `purge` | raises the floor in memory, queues `Snapshot` and `Purge`, and returns; a worker unlinks the files once they are durable |
-//! | `save_committed` | only in memory; the checkpoint stores it, but never beyond the durable end |
+//! | `append` | readable from memory immediately and queued for the next group commit; the callback runs once that is durable |
+//! | `save_vote` | uses the same queue, and returns once durable |
+//! | `truncate_after` | truncates in memory, makes the `Cut` record durable, truncates the files, then returns |
+//! | `purge` | advances the purge point in memory, queues `Snapshot` and `Purge`, and returns; files are unlinked once both are durable |
+//! | `save_committed` | in memory only; checkpoints store it, clamped to the durable end |
 //!
-//! An `Err` from here ends the group's core for good, so only fatal errors are returned (durability rule 6).
+//! Any `Err` terminates the Raft task, so only fatal errors are returned (durability rule 6).
 
 use std::{fmt::Debug, io, ops::RangeBounds, sync::Arc, time::Duration};
 
@@ -39,12 +39,12 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: u64 = 1 << 20;
-/// The same if the read does not continue the one before. A new leader finds the end of each follower's log by bisection, with
-/// entries that the follower most likely has.
+/// The smaller read size for non-sequential reads. A new leader finds each follower's log end by binary search, sending
+/// entries that the follower probably has already.
 const PROBE_BYTES: u64 = 16 << 10;
-/// Entries with so many bytes behind them may have left the page cache.
+/// Entries more than this many bytes from the log end may no longer be in the page cache.
 const OLD_BYTES: u64 = 8 << 20;
-/// How soon entries for a follower are read again after an error.
+/// Backoff after failing to read entries for a follower.
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 /// Number of headers that one read for apply loads into memory.
 const APPLY_HEADS: u64 = 256;
@@ -58,7 +58,7 @@ pub(crate) struct RaftLog {
     /// Stores blank entries as one-record batches, so that openraft's suite also tests the code for batches.
     #[cfg(test)]
     pub(crate) blank_as_batch: bool,
-    /// A planted bug: a purge above the end is not refused.
+    /// Planted bug: allow a purge beyond the log end.
     #[cfg(test)]
     pub(crate) purges_beyond_end: bool,
 }
@@ -79,10 +79,10 @@ impl RaftLog {
         self.partition.lane().push(work);
     }
 
-    /// Queues a record and waits until its round is durable.
+    /// Queues a WAL record and waits until it is durable.
     async fn write(&self, record: WalRecord) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
-        self.push(Work::record(record, AfterDurable::Tell(sender)));
+        self.push(Work::record(record, AfterDurable::Signal(sender)));
         // a flusher that stops drops the sender
         receiver.await.map_err(|_| io::Error::other("the flusher stopped"))
     }
@@ -133,15 +133,15 @@ impl RaftLog {
         start..end.min(behind).max(start)
     }
 
-    /// Reads entries for a follower. Old ones are read on another thread: while this one waits for the disk, the node answers no
-    /// client, and the other nodes may take it for gone.
+    /// Reads entries for a follower. Old entries are read on a blocking thread: a disk wait on this thread would stall
+    /// clients and could make peers consider the node down.
     async fn read(&self, range: std::ops::Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogStoreError> {
         let log = self.partition.log();
-        // only committed entries cannot be cut off meanwhile
+        // Read only committed entries off-thread, since others could be truncated meanwhile.
         let end = range.end.min(self.partition.committed().map_or(0, |last| last.index + 1));
         if range.start < end && log.bytes_after(range.start) > OLD_BYTES {
             let read = tokio::task::spawn_blocking(move || log.entries(range.start..end, max_bytes));
-            // the runtime is ending
+            // A join error means that the runtime is shutting down.
             return read.await.unwrap_or(Ok(Vec::new()));
         }
         log.entries(range, max_bytes)
@@ -155,14 +155,14 @@ impl RaftLog {
         heads.into_iter().map(|head| applied_entry(head).map_err(|error| self.failed(error))).collect()
     }
 
-    /// Called when the log cannot be read, which ends the core. The partition answers with this error from now on.
+    /// Takes the partition offline after a log read error. The returned error terminates the Raft task.
     fn failed(&self, error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
         self.partition.fail(&error.to_string());
         io::Error::other(error)
     }
 }
 
-/// An entry as apply reads it.
+/// Converts a stored header into an entry for the state machine.
 fn applied_entry(head: EntryHead) -> io::Result<RaftEntry> {
     Ok(match head {
         EntryHead::Control { log_id, payload, .. } => {
@@ -175,7 +175,8 @@ fn applied_entry(head: EntryHead) -> io::Result<RaftEntry> {
 }
 
 impl RaftLogReader<TypeConfig> for RaftLog {
-    /// Only headers: openraft uses this to read the entries to apply at a start, and to look for memberships and log ids.
+    /// Returns batch headers only. openraft calls this to re-apply entries at startup and to find memberships and log
+    /// IDs.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -206,7 +207,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             // the files were removed while they were read
             _ if is_purged() => return Ok(Vec::new()),
             Ok(entries) => entries,
-            // The replica still votes and appends. `cluster::repair` moves the leadership to one that can read these entries.
+            // Not fatal: the replica still votes and appends. The repair loop transfers leadership to a replica that
+            // can read these entries.
             Err(error) => {
                 self.partition.read_failed(error);
                 tokio::time::sleep(READ_BACKOFF).await;
@@ -230,7 +232,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             .collect()
     }
 
-    /// Headers for apply, a limited number at a time.
+    /// Streams headers to the state machine, in bounded chunks.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -262,7 +264,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     }
 }
 
-/// Entries for apply, read in pieces.
+/// Iterates over the entries to apply, reading them in chunks.
 struct Heads {
     log: RaftLog,
     next: u64,
@@ -320,7 +322,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if i32::try_from(vote.term).is_err() {
             return Err(io::Error::other(format!("term {} does not fit a leader epoch", vote.term)));
         }
-        self.partition.vote_comes(vote).map_err(|violation| self.broken(violation))?;
+        self.partition.before_save_vote(vote).map_err(|violation| self.broken(violation))?;
         self.write(WalRecord::Vote { replica: self.partition.replica(), vote }).await?;
         self.partition.vote_saved(vote);
         Ok(())
@@ -359,7 +361,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 end.1 = header.next_offset();
             }
             if let Payload::Membership(membership) = &entry.payload {
-                self.partition.membership_comes(membership);
+                self.partition.before_append_membership(membership);
             }
             end.0 = Some(log_id);
             let (entry, ticket) = self.stored(entry);
@@ -429,7 +431,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         let beyond = log.last_log_id().is_none_or(|last| upto.index > last.index);
         test_hook! {
             if beyond && self.blank_as_batch {
-                // the suite purges batches beyond the end, which is only allowed if a snapshot covers them
+                // openraft's test suite purges batches beyond the end, which is only allowed if a snapshot covers them
                 let next_offset = log.next_offset();
                 let replica = self.partition.replica();
                 let (sender, receiver) = oneshot::channel();
@@ -444,7 +446,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             let beyond = beyond && !self.purges_beyond_end;
         }
         if beyond && log.size() > 0 && !self.may_purge_beyond_end(upto) {
-            self.partition.fail("openraft wanted to purge a log beyond its end");
+            self.partition.fail("openraft tried to purge a log beyond its end");
             return Err(io::Error::other(format!("purge to {upto:?} above the end {:?}", log.last_log_id())));
         }
         let (offset, files) = log.purge(upto).map_err(|error| self.failed(error))?;

@@ -86,14 +86,14 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// openraft's chance in tests: a simulation repeats it by its seed.
+/// Seeded randomness for openraft in tests, so that simulations are reproducible.
 #[cfg(test)]
 pub(crate) mod chance {
     use std::cell::Cell;
 
     thread_local!(static SEED: Cell<u64> = const { Cell::new(1) });
 
-    /// All random numbers of this thread follow from `seed` from now on.
+    /// Seeds this thread's random number generator.
     pub(crate) fn seed(seed: u64) {
         SEED.set(seed);
     }

@@ -1,8 +1,8 @@
-//! The contents of a group's snapshot: where it ends, and the facts that cannot be read from the log after it.
+//! A Raft snapshot: its end position, and the state that the remaining log cannot provide.
 //!
 //! ```text
 //!  u16 version = 1
-//!  u8 has log id     u64 term   u64 index          the last entry it stands for
+//!  u8 has log id     u64 term   u64 index          the last entry covered
 //!  u8 has log id     u64 term   u64 index          of the membership
 //!  membership (as in a control entry)
 //!  i64 next offset   i64 log start
@@ -30,14 +30,14 @@ pub(crate) type Meta = SnapshotMeta<Committed, u64, openraft::EmptyNode>;
 pub(crate) struct SnapshotContents {
     /// The last entry that the snapshot covers.
     pub(crate) log_id: Option<LogId>,
-    /// The membership at that entry.
+    /// The membership as of `log_id`.
     pub(crate) membership: Members,
-    /// Offset of the first record after it.
+    /// The first offset after the snapshot.
     pub(crate) next_offset: i64,
     /// First readable offset.
     pub(crate) log_start: i64,
-    /// The producers' state at that entry, as a `.snapshot` file has it. Only a snapshot on its way to another replica
-    /// contains it; on the disk it is in that file.
+    /// The producer state as of `log_id`, in `.snapshot` format. Set only when sending to another replica; on disk it
+    /// is a separate file.
     pub(crate) producers: Bytes,
 }
 

@@ -1,4 +1,4 @@
-//! Applies committed entries: moves the high watermark and the producer state, answers appends, and wakes fetches.
+//! The Raft state machine: advances the high watermark, updates producer state, acknowledges appends and wakes fetches.
 //!
 //! Only the header of a batch is applied; its records are not read. The state belongs to the partition, and the log itself
 //! is the data, so a snapshot is O(1): its end, the membership, and the offsets.
@@ -20,12 +20,11 @@ use super::{
 use crate::Partition;
 
 /// Number of entries that are applied under one lock.
-const AT_A_TIME: usize = 256;
+const APPLY_BATCH: usize = 256;
 
-/// The state machine of one group.
 pub(crate) struct StateMachine {
     partition: Arc<Partition>,
-    /// Memory of [`RaftStateMachine::apply`], reused for each call.
+    /// Buffers reused across `apply` calls.
     entries: Vec<(LogId, Payload)>,
     responders: Vec<Option<ApplyResponder<TypeConfig>>>,
     results: Vec<Applied>,
@@ -60,7 +59,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 batch.push((from_raft(&entry.log_id), entry.payload));
                 responders.push(responder);
             }
-            if ended || batch.len() == AT_A_TIME {
+            if ended || batch.len() == APPLY_BATCH {
                 if let Err(violation) = partition.apply(batch, results) {
                     partition.fail(&violation.to_string());
                     return Err(io::Error::other(violation));

@@ -1,7 +1,7 @@
-//! Connects a group with its replicas on other nodes.
+//! Implements openraft's network layer on top of `Transport`.
 //!
-//! [`Transport`] is the interface that a simulation can replace, as `Disk` is for files. `peers` implements it with TCP;
-//! [`NoPeers`], for a node without others, answers that the peer cannot be reached.
+//! `Transport` is the seam that simulations replace, as `Disk` is for files. `Wire` implements it over TCP. `NoPeers`,
+//! for a standalone node, reports every peer as unreachable.
 
 use std::{
     fmt,
@@ -41,48 +41,45 @@ use crate::{
     metadata::{METADATA_TOPIC_ID, MetadataImage},
 };
 
-/// The answer of a peer, or the reason why it cannot be reached.
+/// A peer's response, or the reason why it is unreachable.
 pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T, Unreachable<TypeConfig>>>;
 
 /// A replica on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// The partition's topic.
     pub(crate) topic: Uuid,
-    /// The partition.
     pub(crate) partition: i32,
-    /// The replica.
     pub(crate) replica: ReplicaId,
 }
 
 /// Sends Raft requests to the replicas on other nodes.
 pub(crate) trait Transport: fmt::Debug + Send + Sync {
-    /// Called with each new image of the metadata, which says where nodes are reached.
+    /// Called with each new metadata image, to update node addresses.
     fn learn(&self, _image: &Arc<MetadataImage>) {}
 
-    /// Sends entries for the peer's log.
+    /// Sends an AppendEntries request.
     fn append(
         &self,
         peer: Target,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Answer<'_, AppendEntriesResponse<TypeConfig>>;
 
-    /// Asks for the peer's vote; with `before`, only whether it would give it, ahead of an election.
+    /// Sends a vote request, or a pre-vote request if `is_pre_vote` is set.
     fn vote(
         &self,
         peer: Target,
         request: VoteRequest<TypeConfig>,
-        before: bool,
+        is_pre_vote: bool,
     ) -> Answer<'_, VoteResponse<TypeConfig>>;
 
-    /// If the last try to reach the peer's node failed: a future that ends when it is worth another try.
+    /// If the peer's node is unreachable, returns a future that completes when a retry is worthwhile.
     fn absence(&self, _peer: Target) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Tells the peer that this leader hands over.
+    /// Notifies the peer of a leadership transfer.
     fn hand_over(&self, peer: Target, _request: TransferLeaderRequest<TypeConfig>) -> Answer<'_, ()> {
-        no_way(peer)
+        no_route(peer)
     }
 
     /// Sends a snapshot to a peer that lacks entries which were purged here.
@@ -98,8 +95,8 @@ pub(crate) trait Transport: fmt::Debug + Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoPeers;
 
-fn no_way<T: Send + 'static>(peer: Target) -> Answer<'static, T> {
-    let error = AnyError::error(format!("there is no way to replica {}", peer.replica));
+fn no_route<T: Send + 'static>(peer: Target) -> Answer<'static, T> {
+    let error = AnyError::error(format!("no route to replica {}", peer.replica));
     async move { Err(Unreachable::new(&error)) }.boxed()
 }
 
@@ -109,16 +106,16 @@ impl Transport for NoPeers {
         peer: Target,
         _request: AppendEntriesRequest<TypeConfig>,
     ) -> Answer<'_, AppendEntriesResponse<TypeConfig>> {
-        no_way(peer)
+        no_route(peer)
     }
 
     fn vote(
         &self,
         peer: Target,
         _request: VoteRequest<TypeConfig>,
-        _before: bool,
+        _is_pre_vote: bool,
     ) -> Answer<'_, VoteResponse<TypeConfig>> {
-        no_way(peer)
+        no_route(peer)
     }
 
     fn snapshot(
@@ -127,23 +124,23 @@ impl Transport for NoPeers {
         _vote: VoteOf<TypeConfig>,
         _snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> Answer<'_, SnapshotResponse<TypeConfig>> {
-        no_way(peer)
+        no_route(peer)
     }
 }
 
-/// A replica that lacks so many committed bytes is far behind. It is throttled, unless a commit waits for it.
+/// A replica that lacks more than this many committed bytes is throttled, unless a commit is waiting for it.
 pub(crate) const FAR_BEHIND: u64 = 4 << 20;
 /// How often a throttled request checks whether a commit waits for it.
 const URGENCY_CHECK: Duration = Duration::from_millis(100);
 
-/// Holds back what this node sends to replicas that are far behind.
+/// Rate-limits replication to replicas that are far behind.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// Bytes a second.
+    /// Bytes per second.
     rate: AtomicU64,
-    /// When the bytes that were let through so far will have been sent at that rate.
+    /// The earliest time at which the next request may be sent.
     free: Mutex<Instant>,
-    /// Whether replicas that do not vote yet get nothing.
+    /// Whether replication to learners is paused.
     paused: watch::Sender<bool>,
 }
 
@@ -158,17 +155,17 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// Changes the rate, bytes a second.
+    /// Sets the rate, in bytes per second.
     pub(crate) fn set(&self, rate: u64) {
         self.rate.store(rate.max(1), Ordering::Relaxed);
     }
 
-    /// Holds all moves, or lets them go on.
+    /// Pauses or resumes all reassignment traffic.
     pub(crate) fn pause(&self, paused: bool) {
         self.paused.send_if_modified(|was| std::mem::replace(was, paused) != paused);
     }
 
-    /// Waits until so many bytes may be sent, or until they are urgent.
+    /// Waits until the rate limit admits `bytes`, or until `is_urgent` returns true.
     async fn take(&self, bytes: u64, is_urgent: impl Fn() -> bool) {
         if is_urgent() {
             return;
@@ -186,41 +183,44 @@ impl Throttle {
     }
 }
 
-/// Connects openraft with the peers of a partition's group.
+/// openraft's network factory for one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) throttle: Arc<Throttle>,
-    /// The replica here.
+    /// The local replica.
     pub(crate) own: Weak<Partition>,
     pub(crate) topic: Uuid,
     pub(crate) partition: i32,
 }
 
-/// Connects openraft with one peer.
+/// openraft's network client for one remote replica.
 #[derive(Debug)]
 pub(crate) struct Peer {
     transport: Arc<dyn Transport>,
     throttle: Arc<Throttle>,
     own: Weak<Partition>,
     target: Target,
-    /// Whether the next request is the first of its stream. openraft begins a stream for each probe of where the peer's log ends.
+    /// Whether the next request is the first of its stream. openraft starts a new stream for each probe of the
+    /// follower's log end.
     is_first: bool,
 }
 
 impl Peer {
-    /// Lets the leader of two voters send entries again that the peer has confirmed before. The peer's node may have lost them, and
-    /// keeps its replica then (`cluster::registration::rejoin`). Without this call openraft never goes back behind a confirmed entry.
-    async fn allow_forgetting(&self) {
+    /// In a two-voter group, lets the leader resend entries that the follower has already acknowledged. Such a follower
+    /// keeps its replica even after losing writes (see `Cluster::rejoin`), and openraft otherwise never moves a match
+    /// index back.
+    async fn allow_log_revert(&self) {
         let core = self.own.upgrade().filter(|own| own.voters().len() == 2).and_then(|own| own.core());
         if let Some(core) = core {
-            // the core may be waiting for the end of this stream
+            // Use a timeout to avoid a deadlock: the Raft task may be waiting for this stream to end.
             let _ =
-                timeout(CORE_ANSWERS, core.trigger().allow_next_revert(&self.target.replica.0, true)).await;
+                timeout(RAFT_TASK_TIMEOUT, core.trigger().allow_next_revert(&self.target.replica.0, true))
+                    .await;
         }
     }
 
-    /// While moves are paused and the peer is a new replica: a future that ends with the pause.
+    /// If reassignments are paused and the peer is a learner, returns a future that completes when they resume.
     fn pause(&self) -> Option<BoxFuture<'static, ()>> {
         let is_held = *self.throttle.paused.borrow()
             && self.target.topic != METADATA_TOPIC_ID
@@ -249,25 +249,27 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     }
 }
 
-/// How long a stream of entries waits for its own core.
-const CORE_ANSWERS: Duration = Duration::from_secs(1);
+/// How long a replication stream waits for the local Raft task.
+const RAFT_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a group waits for an absent node before it tells openraft, which purges no entries that wait to be sent.
-const ABSENT: Duration = Duration::from_secs(5);
+/// How long to wait for an unreachable node before reporting an error to openraft, which cannot purge entries while
+/// they wait to be sent.
+const UNREACHABLE_WAIT: Duration = Duration::from_secs(5);
 
-/// How long a request that only says what is committed waits for one with entries, which says that too. Consumers that read from a
-/// follower get the last records before a pause so much later.
-const NOTICE_WAITS: Duration = Duration::from_millis(2);
+/// How long a commit-index-only request is delayed, in case it can piggyback on the next entries. Consumers that fetch
+/// from a follower see the last records of a burst this much later.
+const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 
-/// Leaves out requests without entries if another request follows soon. The first one goes at once: it may be a heartbeat.
-fn without_needless_notices(
+/// Drops a request without entries if another request follows soon. The first request is sent immediately, since it may
+/// be a heartbeat.
+fn coalesce_commit_updates(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
     stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
         let mut request = requests.next().await?;
         if !is_first
             && request.entries.is_empty()
-            && let Ok(Some(next)) = timeout(NOTICE_WAITS, requests.next()).await
+            && let Ok(Some(next)) = timeout(COMMIT_UPDATE_DELAY, requests.next()).await
         {
             request = next;
         }
@@ -281,23 +283,23 @@ type Streamed<'a> =
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotContents;
 
-    /// What `input` gives is read from the log. For a node that is not there, nothing is: thousands of groups would read, and hold,
-    /// a MiB each.
+    /// Polling `input` reads from the log, so it is not polled while the peer is unreachable. Otherwise thousands of
+    /// Raft groups would each read and hold a MiB.
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Streamed<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let Some(absence) = self.transport.absence(self.target).or_else(|| self.pause()) else {
             self.is_first = true;
-            // all nodes answer from their replicas of the metadata, so these hear of each commit at once
+            // Nodes serve clients from their local metadata replica, so send metadata commits without delay.
             let is_metadata = self.target.topic == METADATA_TOPIC_ID;
-            let input = if is_metadata { input.boxed() } else { without_needless_notices(input).boxed() };
+            let input = if is_metadata { input.boxed() } else { coalesce_commit_updates(input).boxed() };
             return stream_append_sequential(self, input, option);
         };
         async {
-            let _ = timeout(ABSENT, absence).await;
+            let _ = timeout(UNREACHABLE_WAIT, absence).await;
             let error =
-                AnyError::error(format!("the node of replica {} does not answer", self.target.replica));
+                AnyError::error(format!("the node of replica {} is unreachable", self.target.replica));
             Err(RPCError::Unreachable(Unreachable::new(&error)))
         }
         .boxed()
@@ -309,17 +311,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = request.prev_log_id.map_or(0, |last| last.index);
-        // a new leader serves only after its probes, so they do not wait for the throttle
+        // Probes bypass the throttle, because a new leader cannot serve until they finish.
         let may_probe = std::mem::take(&mut self.is_first);
         if self.pause().is_some() {
             return Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("moves are paused"))));
         }
         if let Some(own) = self.own.upgrade() {
-            // openraft pauses up to a second after errors, until a request succeeds. Retention may run twice in that time, so a follower
-            // whose first request was cut off too would get one snapshot after the other, and never an entry.
-            if !may_probe && own.is_held_up_by(last) {
+            // Never fail a stream's first request. After errors, openraft backs off for up to a second until a request
+            // succeeds. Retention may run twice in that time, so the follower would get one snapshot after another and
+            // never any entries.
+            if !may_probe && own.is_purge_blocked_by(last) {
                 let error =
-                    AnyError::error(format!("replica {} is behind what is kept", self.target.replica));
+                    AnyError::error(format!("replica {} is behind the retained log", self.target.replica));
                 return Err(RPCError::Unreachable(Unreachable::new(&error)));
             }
             let bytes = request.entries.iter().map(|entry| entry.payload.size() as u64).sum();
@@ -329,11 +332,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 self.throttle.take(bytes, is_urgent).await;
             }
         }
-        let answer = self.transport.append(self.target, request).await.map_err(RPCError::Unreachable)?;
-        if answer == AppendEntriesResponse::Conflict {
-            self.allow_forgetting().await;
+        let response = self.transport.append(self.target, request).await.map_err(RPCError::Unreachable)?;
+        if response == AppendEntriesResponse::Conflict {
+            self.allow_log_revert().await;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn vote(

@@ -1,15 +1,14 @@
-//! Background work on files: writes segments back at a limited pace, writes checkpoints, seals segments, unlinks files.
+//! Background file I/O: throttled segment writeback, checkpoints, sealing segments and unlinking files.
 //!
 //! ```text
-//!   syncer   writes the bytes of dirty segments back in pieces, soon after they are written, at a pace that follows
-//!            the node's write rate: a sync of the write-ahead log has to wait for everything that the disk got before.
-//!            Syncs a segment once the node has written so much since it became dirty. For a checkpoint, syncs all dirty
-//!            segments, then writes the checkpoint and its copy. New files of the ring are zeroed slowly, if there is time.
-//!            While the node is busy it does not touch segments until a checkpoint is due: the disk then writes only the ring
-//!   worker   writes indexes of rolled segments and seals them, unlinks files, removes directories of deleted partitions
-//!   check    checks batches from before the node's start when a reader uses their segment, and reads that seem to fail; runs only
-//!            while there are any
-//!   (and one thread for each new file of the ring while it is made)
+//!   syncer   Writes dirty segments back early, in chunks, throttled in proportion to the node's write rate, because a WAL
+//!            fsync waits for all I/O queued before it. Fsyncs a segment once the node has written a fixed amount since it
+//!            became dirty. For a checkpoint, fsyncs all dirty segments, then writes the checkpoint and its copy.
+//!            Under heavy load it skips writeback until a checkpoint is due, so that the disk writes only the WAL.
+//!   worker   Writes the indexes of rolled segments and seals them, unlinks files, removes deleted partitions' directories.
+//!   check    Verifies the CRCs of segments from before startup when they are read, and of reads that appear to fail.
+//!            Runs only while it has work.
+//!   Each new WAL file is created on a temporary thread, and slowly zero-filled if there is time.
 //! ```
 
 use std::{
@@ -32,63 +31,58 @@ use log_store::{
     },
 };
 
-use super::flusher::{Fatal, Indispensable};
+use super::flusher::{Fatal, FatalOnPanic};
 use crate::{Partition, lock, wait, wait_for};
 
-/// Bytes that the node writes between a segment's first unsynced byte and its sync. Each sync of a file that grew costs a
-/// commit of the file system's journal, however few bytes it writes: with 64 busy partitions, a third of this value caused
-/// three times as many commits.
+/// A dirty segment is fsynced once the node has written this many more bytes. Each fsync of a grown file costs a file
+/// system journal commit, however little it writes: with 64 busy partitions, a third of this value caused three times
+/// as many commits.
 const SYNC_AFTER: u64 = 96 << 20;
 
-/// Bytes that the node writes between two checks of a dirty segment; each check writes the segment's unsynced bytes back.
-/// Linux itself writes back a file that has been dirty for 30 s, all at once: 77 MB of 12 segments that waited for their
-/// sync delayed each sync of the write-ahead log by 170 ms.
+/// A dirty segment is written back each time the node has written this many more bytes. Otherwise Linux writes back a
+/// file all at once after it has been dirty for 30 s: 77 MB in 12 segments delayed each WAL fsync by 170 ms.
 const WRITE_BACK_AFTER: u64 = 8 << 20;
 
-/// Smallest piece that is written back before the pace is checked again; less than that is left to a segment's sync.
-/// Without a pace, 16 MiB of each of six segments were written at once every nine seconds at 100,000 records/s. On a disk
-/// that makes 260 MB/s durable, each sync of the write-ahead log then took 10 ms for half a second, and the p99 from end to
-/// end was 180 ms.
-const LEAST_PIECE: u64 = 256 << 10;
+/// Minimum writeback chunk; smaller remainders are left to the segment's fsync. Without throttling, at 100,000
+/// records/s, six segments wrote 16 MiB each at once every nine seconds. On a 260 MB/s disk, WAL fsyncs then took 10 ms
+/// each for half a second, and end-to-end p99 latency was 180 ms.
+const MIN_CHUNK: u64 = 256 << 10;
 
-/// Largest piece.
-const LARGEST_PIECE: u64 = 4 << 20;
+/// Maximum writeback chunk.
+const MAX_CHUNK: u64 = 4 << 20;
 
-/// Bytes written back for each byte that the node writes meanwhile. More than one, because the unsynced bytes would
-/// otherwise never become fewer.
-const CATCH_UP: u64 = 2;
+/// Bytes written back per byte that the node writes. Must exceed 1 for the backlog to shrink.
+const WRITE_BACK_RATIO: u64 = 2;
 
-/// Write rate, in bytes per second, above which segments are not written back early. At this rate the largest ring takes no
-/// more than 30 s until its checkpoint is due, and Linux writes dirty files back by itself only after 30 s. A disk that
-/// gets each byte twice makes only half as many durable in the same time: on a disk that makes 250 MB/s, batches of 16 KiB
-/// came to 100 MB/s instead of 160.
+/// Write rate, in bytes per second, above which early writeback is skipped. At this rate even the largest WAL ring
+/// needs a checkpoint within 30 s, before Linux starts its own writeback. Writing every byte twice halves the disk's
+/// useful bandwidth: on a 250 MB/s disk, 16 KiB batches reached 100 MB/s instead of 160.
 const BUSY: u64 = 64 << 20;
 
 /// How often the write rate is compared with [`BUSY`].
-const LOOK: Duration = Duration::from_millis(500);
+const RATE_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Longest wait before the next piece is written back, if the node writes little.
-const REST: Duration = Duration::from_millis(10);
+/// Maximum pause between writeback chunks when the write rate is low.
+const WRITE_BACK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The same after a burst: the sooner that is done, the sooner the node is ready for the next one.
-const SHORT_REST: Duration = Duration::from_millis(1);
+/// Maximum pause between writeback chunks after a burst, so that the node is soon ready for the next burst.
+const SHORT_WRITE_BACK_PAUSE: Duration = Duration::from_millis(1);
 
-/// The pause between two pieces of zeros for a new file of the ring. With a pause of 1 ms, three nodes on one disk had a p99 of
-/// 37 ms at 1,000 records/s, and 7 ms while they made no file.
-const ZEROS_REST: Duration = Duration::from_millis(25);
+/// Pause between chunks when zero-filling a new WAL file. With a 1 ms pause, three nodes on one disk had a p99 latency
+/// of 37 ms at 1,000 records/s, against 7 ms while no file was being created.
+const ZERO_FILL_PAUSE: Duration = Duration::from_millis(25);
 
-/// Background work on the disk.
 pub(crate) type DiskWork = Box<dyn FnOnce(&dyn Disk) + Send>;
 
 /// A job for the worker.
 pub(crate) enum Job {
     /// Write indexes of closed segments, and seal them.
     FinishRolled(Arc<Partition>),
-    /// Unlink files that a durable record made needless.
+    /// Unlink files that a durable WAL record has made obsolete.
     Unlink(Vec<PathBuf>),
-    /// Write the producer state at the start of a segment. It is a cache.
+    /// Write a producer state snapshot for a segment's base offset. The file is only a cache.
     ProducerSnapshot(PathBuf, Vec<u8>),
-    /// Anything else.
+    /// Run an arbitrary closure.
     Run(DiskWork),
 }
 
@@ -97,14 +91,14 @@ pub(crate) enum Job {
 pub(crate) enum Check {
     /// A segment, by its base offset.
     Segment(i64),
-    /// What a reader got. If that is corrupt, its whole segment is checked.
+    /// The range returned by a fetch. If it is corrupt, its whole segment is checked.
     Read { offset: i64, bytes: usize },
 }
 
-/// Most checks of reads that wait. A reader that is stuck causes another one.
+/// Maximum number of queued read checks. Dropping one is safe: a stuck consumer triggers it again.
 const QUEUED_READS: usize = 16;
 
-/// What has to be checked, reads first. The thread that does it runs only while there are any.
+/// Pending CRC checks, with read checks first. The checker thread runs only while there are any.
 #[derive(Default)]
 struct Checks {
     queue: VecDeque<(Weak<Partition>, Check)>,
@@ -112,9 +106,9 @@ struct Checks {
     stopping: bool,
 }
 
-/// After checking so many bytes the thread sleeps, to leave the processor and the disk to others.
+/// The checker thread sleeps after this many bytes, to limit its CPU and disk use.
 const CHECKED_AT_A_TIME: usize = 4 << 20;
-const CHECK_REST: Duration = Duration::from_millis(10);
+const CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 /// A checkpoint to be written.
 struct Request {
@@ -128,7 +122,7 @@ struct Dirty {
     segment: Arc<Segment>,
     /// Total bytes that the node had written when the segment became dirty.
     since: u64,
-    /// The segment is due once the node has written so many bytes in total.
+    /// The segment is due for writeback when the node's total bytes written reaches this value.
     due: u64,
 }
 
@@ -137,27 +131,27 @@ struct Syncing {
     /// The syncer's list of dirty segments, sorted by when they are due.
     dirty: VecDeque<Dirty>,
     written: u64,
-    /// Time of the last check whether the node is busy, the bytes written until then, and the result.
-    looked: Instant,
-    written_then: u64,
+    /// The last write rate sample: its time, the total bytes written, and whether the node was busy.
+    sampled_at: Instant,
+    written_at_sample: u64,
     busy: bool,
-    /// Bytes written until the node became busy.
+    /// Total bytes written when the latest burst began.
     written_before_load: u64,
-    /// When the last load ended, and how many bytes it wrote.
+    /// When the last write burst ended, and its size in bytes.
     load: Option<(Instant, u64)>,
-    /// A load ended, and `Files::rested` was not called yet.
-    rests: bool,
+    /// A burst has ended and the idle callback has not run yet.
+    burst_ended: bool,
     /// When to check next whether the node is idle.
-    look_at: Option<Instant>,
-    /// Bytes that may be written back before the pace is checked again, and the total bytes written at the last check.
+    idle_check_at: Option<Instant>,
+    /// The remaining writeback budget in bytes, and the total bytes written when it was last refilled.
     allowance: u64,
-    written_at_look: u64,
-    /// Longest wait before the next piece is written back, if the node writes little.
-    rest: Duration,
-    /// The syncer sleeps until the node has written so many bytes in total.
+    written_at_refill: u64,
+    /// Maximum pause between writeback chunks when the write rate is low.
+    pause: Duration,
+    /// Wake the syncer when the node's total bytes written reaches this value.
     wake_at: Option<u64>,
     request: Option<Request>,
-    /// The flusher waits for the checkpoint, or for the next file of the ring: work without a pace.
+    /// Disables throttling, because the flusher is blocked on a checkpoint or on the next WAL file.
     hurry: bool,
     stopping: bool,
 }
@@ -168,16 +162,16 @@ impl Syncing {
             idle_after,
             dirty: VecDeque::new(),
             written: 0,
-            looked: Instant::now(),
-            written_then: 0,
+            sampled_at: Instant::now(),
+            written_at_sample: 0,
             busy: false,
             written_before_load: 0,
             load: None,
-            rests: false,
-            look_at: None,
+            burst_ended: false,
+            idle_check_at: None,
             allowance: 0,
-            written_at_look: 0,
-            rest: REST,
+            written_at_refill: 0,
+            pause: WRITE_BACK_PAUSE,
             wake_at: None,
             request: None,
             hurry: false,
@@ -192,40 +186,40 @@ impl Syncing {
     }
 
     fn is_busy(&mut self) -> bool {
-        let passed = self.looked.elapsed();
-        if passed >= LOOK {
+        let passed = self.sampled_at.elapsed();
+        if passed >= RATE_SAMPLE_INTERVAL {
             let before = self.busy;
-            self.busy = (self.written - self.written_then) as f64 > BUSY as f64 * passed.as_secs_f64();
+            self.busy = (self.written - self.written_at_sample) as f64 > BUSY as f64 * passed.as_secs_f64();
             if self.busy && !before && self.load.is_none_or(|(ended, _)| ended.elapsed() >= self.idle_after) {
-                self.written_before_load = self.written_then;
+                self.written_before_load = self.written_at_sample;
             }
             if before && !self.busy {
                 self.load = Some((Instant::now(), self.written - self.written_before_load));
-                self.rests = true;
+                self.burst_ended = true;
             }
-            (self.looked, self.written_then) = (Instant::now(), self.written);
+            (self.sampled_at, self.written_at_sample) = (Instant::now(), self.written);
         }
         self.busy
     }
 
-    /// Whether `Files::rested` has to be called: a load ended, or it is time to check whether the node is idle.
-    fn is_looked_at(&mut self) -> bool {
-        let is_time = self.look_at.take_if(|at| Instant::now() >= *at).is_some();
-        std::mem::take(&mut self.rests) || is_time
+    /// Whether the idle callback is due, because a burst ended or a scheduled check expired. Clears both triggers.
+    fn take_idle_check(&mut self) -> bool {
+        let is_time = self.idle_check_at.take_if(|at| Instant::now() >= *at).is_some();
+        std::mem::take(&mut self.burst_ended) || is_time
     }
 
-    /// The first segment is due once the node has written so many bytes in total.
+    /// The total bytes written at which the first dirty segment is due.
     fn due_at(&self) -> Option<u64> {
         self.dirty.front().map(|dirty| dirty.due)
     }
 
-    /// Starts measuring the pace now. Otherwise everything that the node wrote while there was nothing to write back would
-    /// allow one large piece.
-    fn begin_pace(&mut self) {
-        self.written_at_look = self.written;
+    /// Resets the throttle's baseline, so that bytes written while there was nothing to write back do not build up a
+    /// large budget.
+    fn reset_throttle(&mut self) {
+        self.written_at_refill = self.written;
     }
 
-    fn is_in_hurry(&self) -> bool {
+    fn is_unthrottled(&self) -> bool {
         self.hurry || self.stopping
     }
 
@@ -244,12 +238,12 @@ struct Jobs {
 pub(crate) struct Files {
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
-    /// Groups whose state recovery could not read.
+    /// Raft groups whose state was unreadable during recovery.
     damaged: Mutex<Vec<DamagedGroup>>,
     fatal: Fatal,
     syncing: Mutex<Syncing>,
     sync: Condvar,
-    /// Called when a load ends, and when it is time to check whether the node is idle.
+    /// The idle callback: runs when a write burst ends, and for scheduled idle checks.
     rested: OnceLock<Box<dyn Fn() + Send + Sync>>,
     jobs: Mutex<Jobs>,
     job: Condvar,
@@ -257,10 +251,10 @@ pub(crate) struct Files {
     /// Notified when a file is found to be unreadable.
     pub(crate) corruption: Arc<tokio::sync::Notify>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// A planted bug.
+    /// Planted bug: write the checkpoint before syncing its segments.
     #[cfg(test)]
     checkpoint_first: std::sync::atomic::AtomicBool,
-    /// A simulation has jobs done at once, on its only thread.
+    /// Run jobs inline, for single-threaded simulations.
     #[cfg(test)]
     pub(crate) at_once: std::sync::atomic::AtomicBool,
 }
@@ -272,8 +266,8 @@ impl fmt::Debug for Files {
 }
 
 impl Files {
-    /// Starts the threads. `damaged`: groups whose state recovery could not read. Each checkpoint keeps their bytes until
-    /// [`Files::forget_damaged`].
+    /// Starts the threads. `damaged` lists the Raft groups whose state was unreadable during recovery; checkpoints
+    /// preserve their raw bytes until `Files::forget_damaged`.
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
@@ -312,20 +306,20 @@ impl Files {
     }
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-        let indispensable = Indispensable(Arc::clone(&self.fatal));
+        let panic_guard = FatalOnPanic(Arc::clone(&self.fatal));
         let run = move || {
-            let _indispensable = indispensable;
+            let _panic_guard = panic_guard;
             run();
         };
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
         let mut threads = lock(&self.threads);
-        // remove the threads that made a file of the ring and have ended
+        // Drop the handles of finished threads, such as those that created WAL files.
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);
         Ok(())
     }
 
-    /// Ends the threads, after all queued work is done.
+    /// Finishes all queued work and stops the threads.
     pub(crate) fn stop(&self) {
         lock(&self.syncing).stopping = true;
         self.sync.notify_all();
@@ -334,7 +328,7 @@ impl Files {
         lock(&self.checks).stopping = true;
         let threads = std::mem::take(&mut *lock(&self.threads));
         for thread in threads {
-            // a thread that panicked has logged it
+            // A panic has already been logged.
             let _ = thread.join();
         }
     }
@@ -350,12 +344,12 @@ impl Files {
         self.job.notify_one();
     }
 
-    /// Reads a cache in a partition's directory; an unreadable one counts as missing.
+    /// Reads a cache file in a partition's directory; an unreadable one counts as missing.
     pub(crate) fn read(&self, directory: &str, name: &str) -> Option<Vec<u8>> {
         self.disk.open(&self.data_dir.join(directory).join(name), Access::Read).ok()?.read_all().ok()
     }
 
-    /// Replaces a file in a partition's directory, so that a power cut leaves the old or the new one.
+    /// Atomically replaces a file in a partition's directory.
     pub(crate) fn replace(&self, directory: &str, name: &str, bytes: &[u8]) -> std::io::Result<()> {
         write_file_atomically(&*self.disk, &self.data_dir.join(directory).join(name), bytes)
     }
@@ -365,12 +359,13 @@ impl Files {
         self.read(directory, &snapshot_name(base_offset))
     }
 
-    /// Has the worker write the producer state at the start of a segment.
+    /// Queues writing the producer state snapshot for a segment's base offset.
     pub(crate) fn write_producer_snapshot(&self, directory: &str, base_offset: i64, bytes: Vec<u8>) {
         self.add(Job::ProducerSnapshot(self.snapshot_path(directory, base_offset), bytes));
     }
 
-    /// Makes the producer state at an offset durable: the file that the worker wrote, or else one with `bytes`.
+    /// Makes the producer snapshot at an offset durable: fsyncs the existing file if it is valid, otherwise writes
+    /// `bytes`.
     pub(crate) fn keep_producer_snapshot(
         &self,
         directory: &str,
@@ -378,17 +373,17 @@ impl Files {
         bytes: &[u8],
     ) -> std::io::Result<()> {
         let path = self.snapshot_path(directory, base_offset);
-        match self.whole_snapshot(&path) {
+        match self.open_valid_snapshot(&path) {
             Some(file) => file.sync()?,
             None => write_file_atomically(&*self.disk, &path, bytes)?,
         }
-        // the directory of a replica that just came here may be new
+        // The directory itself may be new, if the replica was just added.
         sync_directory(&*self.disk, &self.data_dir.join(directory))
     }
 
-    /// The file with the producer state at an offset, if it is there and not damaged. Its content never changes, because
-    /// only batches before the offset count, and these are committed.
-    fn whole_snapshot(&self, path: &Path) -> Option<Arc<dyn DiskFile>> {
+    /// Opens a producer snapshot if it exists and is valid. Its content never changes, because it covers only the
+    /// committed batches before its offset.
+    fn open_valid_snapshot(&self, path: &Path) -> Option<Arc<dyn DiskFile>> {
         let file = self.disk.open(path, Access::Existing).ok()?;
         ProducerState::from_snapshot(&file.read_all().ok()?, 0).ok()?;
         Some(file)
@@ -398,7 +393,7 @@ impl Files {
         self.data_dir.join(directory).join(snapshot_name(base_offset))
     }
 
-    /// Notes that segments became dirty, and that `bytes` were written.
+    /// Records newly dirty segments and the number of bytes written.
     pub(crate) fn wrote(&self, dirty: Vec<Arc<Segment>>, bytes: u64) {
         let mut syncing = lock(&self.syncing);
         let since = syncing.written;
@@ -412,29 +407,30 @@ impl Files {
         }
     }
 
-    /// Sets the function that is called when a load ends, and at the time set by [`Files::look_after`]. Called once.
-    pub(crate) fn when_rested(&self, rested: impl Fn() + Send + Sync + 'static) {
-        // only the flusher calls this
+    /// Installs the idle callback, which runs when a write burst ends and when scheduled by `Files::schedule_idle_check`. Call
+    /// only once.
+    pub(crate) fn set_idle_callback(&self, rested: impl Fn() + Send + Sync + 'static) {
+        // Cannot be set already: the flusher is the only caller.
         let _ = self.rested.set(Box::new(rested));
     }
 
-    /// Whether the node writes so much that segments are not written back early.
+    /// Whether the write rate is high enough that early writeback is skipped.
     pub(crate) fn is_busy(&self) -> bool {
         lock(&self.syncing).is_busy()
     }
 
-    /// Calls the function of [`Files::when_rested`] after this time, unless a call is already planned.
-    pub(crate) fn look_after(&self, time: Duration) {
+    /// Schedules the idle callback after `time`, unless it is already scheduled.
+    pub(crate) fn schedule_idle_check(&self, time: Duration) {
         let mut syncing = lock(&self.syncing);
-        if syncing.look_at.is_none() {
-            syncing.look_at = Some(Instant::now() + time);
+        if syncing.idle_check_at.is_none() {
+            syncing.idle_check_at = Some(Instant::now() + time);
             drop(syncing);
             self.sync.notify_all();
         }
     }
 
-    /// Bytes of the last load, if it ended a short time ago, so that another one may follow.
-    pub(crate) fn last_load(&self) -> Option<u64> {
+    /// The size in bytes of the last write burst, if it ended recently enough that another may follow.
+    pub(crate) fn last_burst_bytes(&self) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
         let is_busy = syncing.is_busy();
         syncing
@@ -443,16 +439,16 @@ impl Files {
             .map(|(_, bytes)| bytes)
     }
 
-    /// Tells the syncer whether the flusher is waiting for the checkpoint that is being written, or for the file of the
-    /// ring that is being made. The flusher resets this itself, because the work may end just before it begins to wait.
+    /// Turns throttling off while the flusher is blocked on a checkpoint or a new WAL file. The flusher must reset the
+    /// flag itself, because the work may finish just before it starts waiting.
     pub(crate) fn hurry(&self, hurry: bool) {
         lock(&self.syncing).hurry = hurry;
         self.sync.notify_all();
     }
 
-    /// Writes a checkpoint, after syncing the segments with batches of its rounds. `done` is called with whether the
-    /// checkpoint was written. On a full disk it was not, and the previous one stays valid. `soon` speeds it up, after a
-    /// burst or a crash.
+    /// Queues a checkpoint, which first fsyncs the segments that it covers. `done` receives whether it was written; on
+    /// a full disk it is not, and the previous checkpoint stays valid. `soon` reduces throttling, for use after a burst
+    /// or a crash.
     pub(crate) fn checkpoint(
         &self,
         salt: u64,
@@ -464,14 +460,14 @@ impl Files {
     ) {
         let checkpoint = Checkpoint { salt, position, groups, damaged: lock(&self.damaged).clone() };
         let mut syncing = lock(&self.syncing);
-        syncing.rest = if soon { SHORT_REST } else { REST };
+        syncing.pause = if soon { SHORT_WRITE_BACK_PAUSE } else { WRITE_BACK_PAUSE };
         syncing.request = Some(Request { checkpoint, touched, done: Box::new(done) });
         drop(syncing);
         self.sync.notify_all();
     }
 
-    /// Makes the next file of the ring on a thread of its own, while the flusher goes on. A file that is `for_bursts` gets
-    /// no zeros, see [`Files::wants_zeros`].
+    /// Creates the next WAL file on a separate thread. With `for_bursts` the file is not zero-filled; see
+    /// `Files::wants_zeros`.
     ///
     /// # Errors
     /// The thread could not be started; `done` is not called then.
@@ -487,7 +483,7 @@ impl Files {
         })
     }
 
-    /// Has the batches of a segment checked that a reader just began to use.
+    /// Queues a background CRC check of a segment or a read.
     pub(crate) fn check(self: &Arc<Self>, partition: &Arc<Partition>, check: Check) {
         let mut checks = lock(&self.checks);
         let place = match check {
@@ -506,13 +502,12 @@ impl Files {
         drop(checks);
         let this = Arc::clone(self);
         if let Err(error) = self.spawn("segment-check", move || this.run_checks()) {
-            tracing::debug!(%error, "segments are checked when the next one is read");
+            tracing::debug!(%error, "failed to start the segment check thread; will retry on the next segment read");
             lock(&self.checks).running = false;
         }
     }
 
-    /// Checks segments until there are none left. It need not hurry, because clients check the CRC of each batch
-    /// themselves.
+    /// Runs checks until the queue is empty. Throttling is safe because clients verify each batch's CRC themselves.
     fn run_checks(&self) {
         loop {
             let mut checks = lock(&self.checks);
@@ -535,14 +530,14 @@ impl Files {
                 bytes += batch;
                 if bytes >= CHECKED_AT_A_TIME {
                     bytes = 0;
-                    std::thread::sleep(CHECK_REST);
+                    std::thread::sleep(CHECK_PAUSE);
                 }
                 !lock(&self.checks).stopping
             });
         }
     }
 
-    /// Removes files at once, on this thread.
+    /// Removes files synchronously.
     pub(crate) fn remove(&self, files: &[PathBuf]) {
         for file in files {
             remove(&*self.disk, file);
@@ -554,7 +549,7 @@ impl Files {
             let mut syncing = lock(&self.syncing);
             loop {
                 let is_due = syncing.is_due();
-                if syncing.is_looked_at()
+                if syncing.take_idle_check()
                     && let Some(rested) = self.rested.get()
                 {
                     drop(syncing);
@@ -566,13 +561,13 @@ impl Files {
                     break;
                 }
                 if syncing.due_at().is_some_and(|due| syncing.written >= due) {
-                    syncing = wait_for(&self.sync, syncing, LOOK);
+                    syncing = wait_for(&self.sync, syncing, RATE_SAMPLE_INTERVAL);
                     continue;
                 }
-                // without a dirty segment, wake up when there is one
+                // If no segment is dirty, wake on the next write.
                 let due = syncing.due_at().unwrap_or(0);
                 syncing.wake_at(due);
-                syncing = match syncing.look_at {
+                syncing = match syncing.idle_check_at {
                     Some(at) => wait_for(&self.sync, syncing, at.saturating_duration_since(Instant::now())),
                     None => wait(&self.sync, syncing),
                 };
@@ -581,7 +576,7 @@ impl Files {
                 let dirty: Vec<Arc<Segment>> = syncing.dirty.drain(..).map(|dirty| dirty.segment).collect();
                 drop(syncing);
                 let written = self.write_checkpoint(&request, &dirty);
-                lock(&self.syncing).rest = REST;
+                lock(&self.syncing).pause = WRITE_BACK_PAUSE;
                 match written {
                     Ok(written) => (request.done)(written),
                     Err(error) => return (self.fatal)(&error),
@@ -606,20 +601,20 @@ impl Files {
         }
     }
 
-    /// Writes the unsynced bytes of a segment back, at the limited pace. The segment still has to be synced later.
+    /// Writes back a segment's dirty bytes, throttled. The segment still needs an fsync later.
     fn write_back(&self, segment: &Segment) -> Result<(), LogStoreError> {
-        lock(&self.syncing).begin_pace();
+        lock(&self.syncing).reset_throttle();
         let mut unsynced = segment.unsynced_bytes();
-        while unsynced >= LEAST_PIECE {
+        while unsynced >= MIN_CHUNK {
             let mut left = unsynced;
             while left > 0 {
-                let Some(piece) = self.next_piece(left) else { return Ok(()) };
-                segment.write_back(piece)?;
-                left -= piece;
+                let Some(chunk) = self.next_chunk(left) else { return Ok(()) };
+                segment.write_back(chunk)?;
+                left -= chunk;
             }
             let written_meanwhile = segment.unsynced_bytes();
             if written_meanwhile > unsynced / 4 * 3 {
-                // the node writes faster than the disk, and other segments are due
+                // Writeback is not keeping up with this segment; move on to the others.
                 break;
             }
             unsynced = written_meanwhile;
@@ -627,37 +622,38 @@ impl Files {
         Ok(())
     }
 
-    /// Waits until the next piece of zeros is due. Zeros make the first sync of small rounds cheaper. Large rounds gain less than
-    /// the zeros cost, so a busy node does without, and so does a flusher that waits for the file.
+    /// Waits until the next chunk of a new WAL file may be zero-filled, or returns `false` to stop. Zero-filling speeds
+    /// up the first fsync of small group commits, but costs more than it saves for large ones. It is skipped when the
+    /// node is busy or the flusher is waiting for the file.
     fn wants_zeros(&self) -> bool {
-        let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZEROS_REST);
-        while !syncing.is_in_hurry() && !syncing.is_busy() {
-            let Some(rest) = due.checked_duration_since(Instant::now()) else { return true };
-            syncing = wait_for(&self.sync, syncing, rest);
+        let (mut syncing, due) = (lock(&self.syncing), Instant::now() + ZERO_FILL_PAUSE);
+        while !syncing.is_unthrottled() && !syncing.is_busy() {
+            let Some(pause) = due.checked_duration_since(Instant::now()) else { return true };
+            syncing = wait_for(&self.sync, syncing, pause);
         }
         false
     }
 
-    /// Waits until the pace allows a piece of the remaining `left` bytes to be written; returns its size. `None` if the
-    /// flusher is waiting, because the pace does not apply then.
-    pub(crate) fn next_piece(&self, left: u64) -> Option<u64> {
+    /// Waits for writeback budget and returns the next chunk size, at most `left`. Returns `None` if throttling is off
+    /// because the flusher is waiting.
+    pub(crate) fn next_chunk(&self, left: u64) -> Option<u64> {
         let mut syncing = lock(&self.syncing);
-        let rested = Instant::now() + syncing.rest;
+        let rested = Instant::now() + syncing.pause;
         while syncing.allowance == 0 {
-            let at = syncing.written_at_look + LEAST_PIECE / CATCH_UP;
-            let rest = rested.saturating_duration_since(Instant::now());
-            if syncing.written < at && !rest.is_zero() && !syncing.is_in_hurry() {
+            let at = syncing.written_at_refill + MIN_CHUNK / WRITE_BACK_RATIO;
+            let pause = rested.saturating_duration_since(Instant::now());
+            if syncing.written < at && !pause.is_zero() && !syncing.is_unthrottled() {
                 syncing.wake_at(at);
-                syncing = wait_for(&self.sync, syncing, rest);
+                syncing = wait_for(&self.sync, syncing, pause);
                 continue;
             }
-            let written = syncing.written - syncing.written_at_look;
-            syncing.allowance = (CATCH_UP * written).clamp(LEAST_PIECE, LARGEST_PIECE);
-            syncing.written_at_look = syncing.written;
+            let written = syncing.written - syncing.written_at_refill;
+            syncing.allowance = (WRITE_BACK_RATIO * written).clamp(MIN_CHUNK, MAX_CHUNK);
+            syncing.written_at_refill = syncing.written;
         }
-        let piece = left.min(syncing.allowance);
-        syncing.allowance -= piece;
-        (!syncing.is_in_hurry()).then_some(piece)
+        let chunk = left.min(syncing.allowance);
+        syncing.allowance -= chunk;
+        (!syncing.is_unthrottled()).then_some(chunk)
     }
 
     fn write_checkpoint(&self, request: &Request, dirty: &[Arc<Segment>]) -> Result<bool, LogStoreError> {
@@ -672,14 +668,14 @@ impl Files {
             Ok(()) => Ok(true),
             // the previous checkpoint is not touched until the new one is complete
             Err(error) if error.is_out_of_space() => {
-                tracing::warn!(%error, "the checkpoint is tried again: free space on this disk");
+                tracing::warn!(%error, "failed to write the checkpoint; will retry: free space on this disk");
                 Ok(false)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// The bug: checkpoints are written before their segments are synced.
+    /// Planted bug: writes checkpoints before their segments are synced.
     #[cfg(test)]
     pub(crate) fn write_checkpoints_first(&self) {
         self.checkpoint_first.store(true, std::sync::atomic::Ordering::SeqCst);
@@ -706,16 +702,16 @@ impl Files {
         match job {
             Job::FinishRolled(partition) => {
                 if let Some(Err(error)) = partition.in_directory(|log| log.finish_rolled()) {
-                    tracing::warn!(%error, ?partition, "a closed segment is sealed later");
+                    tracing::warn!(%error, ?partition, "failed to seal a closed segment; will retry");
                 }
             }
             Job::Unlink(files) => self.remove(&files),
             Job::ProducerSnapshot(path, bytes) => {
-                // a file that is durable must not be replaced by one that is not
-                if self.whole_snapshot(&path).is_none()
+                // Never replace a durable snapshot with an unsynced one.
+                if self.open_valid_snapshot(&path).is_none()
                     && let Err(error) = write_cache_file(&*self.disk, &path, &bytes)
                 {
-                    tracing::debug!(%error, path = %path.display(), "producer state is rebuilt from headers");
+                    tracing::debug!(%error, path = %path.display(), "failed to write a producer snapshot; the state will be rebuilt from batch headers");
                 }
             }
             Job::Run(run) => run(&*self.disk),
@@ -729,7 +725,7 @@ fn snapshot_name(base_offset: i64) -> String {
 
 pub(crate) fn write_indexes(partition: &Partition) {
     if let Some(Err(error)) = partition.in_directory(|log| log.write_indexes()) {
-        tracing::warn!(%error, ?partition, "indexes are rebuilt at the next start");
+        tracing::warn!(%error, ?partition, "failed to write indexes; they will be rebuilt at the next start");
     }
 }
 
@@ -737,7 +733,7 @@ fn remove(disk: &dyn Disk, path: &Path) {
     match disk.remove_file(path) {
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        // recovery removes it at the next start
-        Err(error) => tracing::warn!(%error, path = %path.display(), "a needless file could not be removed"),
+        // Recovery removes the file at the next start.
+        Err(error) => tracing::warn!(%error, path = %path.display(), "failed to remove an obsolete file"),
     }
 }

@@ -1,27 +1,27 @@
-//! The flusher: writes the queued work of all groups of the node into rounds of the write-ahead log, and runs the callbacks
-//! of each round once it is durable.
+//! The flusher: writes the queued work of all Raft groups to the write-ahead log (WAL) and runs the callbacks once it
+//! is durable. A *round* is one WAL group commit. The *ring* is the set of reused WAL files. A *lane* is one runtime's
+//! flush queue.
 //!
 //! ```text
-//!   lanes ──submit──> queue ──> gather: write batches into their segments, encode the round      (<= 8 MiB)
+//!   lanes ──submit──> queue ──> gather: write batches to their segments, encode the round      (<= 8 MiB)
 //!                                 │
-//!                                 v  only when the round before is durable
-//!                               write the round, sync it, fold its records into the shadow, callbacks in order
+//!                                 v  only once the previous round is durable
+//!                               apply the records to the shadow state, write and fsync the round, run callbacks in order
 //! ```
 //!
-//! Two threads take turns. While one syncs round k, the other gathers round k+1, and then goes on to sync it itself. So a
-//! single batch on an idle node wakes only one thread, and on a busy node no work has to be handed to another thread.
-//! Batches are written to their segments before the round, but only into the page cache: nothing of a round is promised
-//! until the round is durable. If a round has many bytes for one segment, that segment is synced first, and the round
-//! refers to the batches there instead of containing them. So large batches on a busy node go to the disk only once, see
-//! `segment_sync`. A round waits a moment for the producers that the previous round answered, see `queue`.
+//! Two threads alternate: while one syncs round k, the other gathers round k+1 and then syncs it itself. A single batch
+//! on an idle node thus wakes only one thread, and a busy node needs no handoff between threads. Batches are written to
+//! their segments first, but only to the page cache; nothing is reported durable until the round is. If a round has
+//! many bytes for one segment, that segment is fsynced first and the round stores references instead of the batches, so
+//! large batches on a busy node reach the disk only once (see `SegmentSyncer`). A round lingers briefly for the
+//! producers that the previous round acknowledged (see `Queue`).
 //!
-//! The *shadow* is a copy of every group's durable state as of the last complete round. A checkpoint is this copy written
-//! to disk, together with what the running partitions know about commits, but never beyond the group's own end (durability
-//! rule 4).
+//! The *shadow* is an in-memory copy of every Raft group's durable state as of the last complete round. A checkpoint
+//! writes it to disk along with each running partition's commit index, clamped to the durable log end (durability rule
+//! 4).
 //!
-//! The first error of a sync, or of a write to the write-ahead log or the checkpoint, is final: the process aborts, and
-//! recovery finds out at the next start what is durable (durability rule 6). An error of a write into a segment stops only
-//! that group.
+//! Any failed fsync, WAL write or checkpoint write is fatal: the process aborts, and recovery determines what is
+//! durable at the next start (durability rule 6). A failed segment write stops only that Raft group.
 //!
 //! `round` builds a round and `commit` makes it durable. `checkpoint` frees WAL space, `zeroing` erases old records, and
 //! `faults` handles fatal errors.
@@ -61,14 +61,14 @@ pub(crate) use self::planted::Mutation;
 pub(crate) use self::queue::{AfterDurable, Queue, Work};
 pub(crate) use self::{
     commit::Finished,
-    faults::{Fatal, Faults, Indispensable},
+    faults::{Fatal, FatalOnPanic, Faults},
 };
 use self::{queue::RECORD_BYTES, round::Round, segment_sync::SegmentSyncer};
 use super::{background::Files, lane::Lane, space::Space};
 use crate::{Partition, Tuning, lock};
 
-/// How long to wait after a failed attempt to make a file of the ring or a checkpoint.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+/// Retry backoff after failing to create a WAL file or to write a checkpoint.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The write-ahead log, and the state that is durable in it. Used by one thread at a time.
 struct Durable {
@@ -79,25 +79,24 @@ struct Durable {
     checkpointing: bool,
     /// Set after a checkpoint failed because the disk was full: no new one is begun before this time.
     checkpoint_after: Option<Duration>,
-    /// Set after a file of the ring could not be made: none is requested before this time.
+    /// Set after creating a WAL file failed: no retry before this time.
     grow_after: Option<Duration>,
     /// When the last checkpoint was begun.
     checkpoint_begun: Duration,
-    /// A round is waiting for a free file of the ring.
+    /// A round is waiting for a free WAL file.
     waits_for_room: bool,
-    /// Total bytes of all rounds at the last check whether the node is idle, and the result of that check.
-    bytes_at_look: u64,
-    rests: bool,
+    /// Total WAL bytes written at the last idle check, and whether the node was idle.
+    bytes_at_idle_check: u64,
+    is_idle: bool,
 }
 
-/// Everything that the flusher of a node needs to start.
+/// Arguments of `Flusher::start`.
 pub(crate) struct FlusherSetup {
     pub(crate) wal: WalWriter,
     pub(crate) states: GroupStates,
-    /// Groups whose state recovery could not read.
+    /// Raft groups whose state was unreadable during recovery.
     pub(crate) damaged: Vec<DamagedGroup>,
-    /// Segments with batches that are still in the rounds of before the start, and the replicas that have records in these
-    /// rounds.
+    /// The segments and replicas affected by the WAL records that recovery replayed.
     pub(crate) dirty: Vec<Arc<Segment>>,
     pub(crate) touched: HashSet<ReplicaId>,
     pub(crate) disk: Arc<dyn Disk>,
@@ -109,11 +108,11 @@ pub(crate) struct FlusherSetup {
     pub(crate) faults: Faults,
 }
 
-/// The flusher of a node.
+/// Performs WAL group commits for all of a node's Raft groups.
 pub(crate) struct Flusher {
     queue: Arc<Queue>,
     durable: Mutex<Durable>,
-    /// Notified when a file of the ring was made, or when a checkpoint freed some.
+    /// Notified when a WAL file is created or a checkpoint frees some.
     room: Condvar,
     lanes: Mutex<Vec<Arc<Lane>>>,
     partitions: Mutex<HashMap<ReplicaId, Arc<Partition>>>,
@@ -128,13 +127,13 @@ pub(crate) struct Flusher {
     segment_syncer: SegmentSyncer,
     rounds: AtomicU64,
     round_total_bytes: AtomicU64,
-    /// Number of the last durable round.
+    /// Sequence number of the last durable WAL round.
     durable_round: AtomicU64,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Rounds that a planted bug wrote but did not sync yet.
     #[cfg(test)]
     overtaken: Mutex<Vec<Round>>,
-    /// An answer that a planted bug delays.
+    /// A completion that a planted bug delays.
     #[cfg(test)]
     late: Mutex<Option<Finished>>,
 }
@@ -145,12 +144,12 @@ impl fmt::Debug for Flusher {
     }
 }
 
-/// Counters of the flusher since the node's start.
+/// Flusher statistics since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlusherStats {
-    /// Rounds written and synced.
+    /// Number of WAL group commits.
     pub rounds: u64,
-    /// Bytes of these rounds.
+    /// Total bytes written to the WAL.
     pub bytes: u64,
     /// Bytes queued and not yet durable.
     pub queued_bytes: u64,
@@ -189,8 +188,8 @@ impl Flusher {
                 grow_after: None,
                 checkpoint_begun,
                 waits_for_room: false,
-                bytes_at_look: 0,
-                rests: false,
+                bytes_at_idle_check: 0,
+                is_idle: false,
             }),
             room: Condvar::new(),
             lanes: Mutex::default(),
@@ -220,11 +219,11 @@ impl Flusher {
         }
         flusher.files.wrote(dirty, 0);
         let this = Arc::downgrade(&flusher);
-        flusher.files.when_rested(move || {
+        flusher.files.set_idle_callback(move || {
             if let Some(this) = this.upgrade().filter(|this| !this.is_ending()) {
                 let mut durable = lock(&this.durable);
                 this.make_room(&mut durable);
-                this.look_whether_it_rests(&mut durable);
+                this.shrink_if_idle(&mut durable);
             }
         });
         test_hook! {
@@ -242,22 +241,21 @@ impl Flusher {
         Ok(flusher)
     }
 
-    /// The threads that do the slow work on files.
+    /// The background file I/O threads.
     pub(crate) fn files(&self) -> &Arc<Files> {
         &self.files
     }
 
-    /// The queue, for a new lane.
     pub(crate) fn queue(&self) -> &Arc<Queue> {
         &self.queue
     }
 
-    /// The largest batch whose record fits into a file of the ring.
+    /// The largest batch that fits in a WAL file.
     pub(crate) fn max_batch_bytes(&self) -> usize {
         self.max_record_bytes - RECORD_BYTES
     }
 
-    /// Adds a lane. `make` gets the lane's number, which all of its work carries.
+    /// Adds a flush lane. `make` receives the lane's index, which tags all its work.
     pub(crate) fn add_lane(&self, make: impl FnOnce(usize) -> Arc<Lane>) -> Arc<Lane> {
         let mut lanes = lock(&self.lanes);
         let lane = make(lanes.len());
@@ -265,12 +263,12 @@ impl Flusher {
         lane
     }
 
-    /// Adds a partition, so that checkpoints can ask it what is committed.
+    /// Registers a partition, so that checkpoints can read its commit index.
     pub(crate) fn add_partition(&self, partition: &Arc<Partition>) {
         lock(&self.partitions).insert(partition.replica(), Arc::clone(partition));
     }
 
-    /// The state of a replica as of the last durable round.
+    /// The state of a replica as of the last durable WAL round.
     pub(crate) fn durable_state(&self, replica: ReplicaId) -> Option<GroupState> {
         lock(&self.durable).shadow.get(replica).cloned()
     }
@@ -280,7 +278,7 @@ impl Flusher {
         lock(&self.partitions).get(&replica).cloned()
     }
 
-    /// Every replica that is open, including that of the metadata.
+    /// All open replicas, including the metadata replica.
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
         lock(&self.partitions).values().cloned().collect()
     }
@@ -290,12 +288,11 @@ impl Flusher {
         lock(&self.partitions).remove(&replica);
     }
 
-    /// Number of the last durable round.
+    /// Sequence number of the last durable WAL round.
     pub(crate) fn durable_round(&self) -> u64 {
         self.durable_round.load(Ordering::Acquire)
     }
 
-    /// Counters.
     pub(crate) fn stats(&self) -> FlusherStats {
         FlusherStats {
             rounds: self.rounds.load(Ordering::Relaxed),
@@ -304,11 +301,11 @@ impl Flusher {
         }
     }
 
-    /// Makes all queued work durable, writes a checkpoint, and ends the threads.
+    /// Makes all queued work durable, writes a checkpoint, and stops the threads.
     pub(crate) fn stop(self: &Arc<Self>) {
         self.queue.stop();
         for thread in std::mem::take(&mut *lock(&self.threads)) {
-            // a thread that panicked has said so
+            // A panic has already been logged.
             let _ = thread.join();
         }
         if self.queue.is_ended() {
@@ -320,15 +317,15 @@ impl Flusher {
         durable = self.checkpointed(durable);
         self.begin_checkpoint(&mut durable, false);
         let mut durable = self.checkpointed(durable);
-        // the checkpoint covers all rounds, so backups of the directory need no other files of the ring
-        let needless = durable.wal.shrink_to(1);
-        while zeroing::wipe_piece(&mut durable) {}
+        // The checkpoint covers the whole WAL, so shrink it to one file to keep backups small.
+        let obsolete = durable.wal.shrink_to(1);
+        while zeroing::wipe_chunk(&mut durable) {}
         drop(durable);
         self.files.stop();
-        self.files.remove(&needless);
+        self.files.remove(&obsolete);
     }
 
-    /// Ends at once, as a killed process does: queued work is lost, and no checkpoint is written.
+    /// Simulates a kill: queued work is lost, and no checkpoint is written.
     #[cfg(test)]
     pub(crate) fn abandon(&self) {
         self.queue.end();
@@ -343,7 +340,7 @@ impl Flusher {
     }
 
     fn run(self: Arc<Self>) {
-        let _indispensable = Indispensable(Arc::clone(&self.faults.fatal));
+        let _panic_guard = FatalOnPanic(Arc::clone(&self.faults.fatal));
         let mut round = Round::new(lock(&self.durable).wal.builder());
         while let Some(gathered) = self.queue.gather(self.round_bytes, |work| self.encode(work, &mut round)) {
             let begun = Instant::now();

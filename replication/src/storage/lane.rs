@@ -1,15 +1,15 @@
-//! Connects one runtime with the flusher.
+//! A lane is a flush queue that connects one runtime to the flusher.
 //!
-//! A group's core, its state machine and the connections that wait for it run on the same single-threaded runtime. The lane
-//! collects what they hand to the flusher, and what the flusher hands back. So a round costs one wake in each direction,
-//! however many groups and batches it has:
+//! A partition's Raft task, its state machine and the connections waiting on it share one single-threaded runtime. The
+//! lane batches their submissions to the flusher and the completions coming back, so a group commit costs one wakeup in
+//! each direction, regardless of the number of partitions and batches:
 //!
 //! ```text
-//!  cores ── append ──> queued ──(one task, after a yield)──> Flusher ── round ──> finished ──(one task)──> callbacks
+//!  Raft tasks ─ append ─> queued ─(one task, after a yield)─> Flusher ─ round ─> finished ─(one task)─> callbacks
 //! ```
 //!
-//! The yield lets all cores that are ready run first. With 64 busy partitions a round then has the batches of all of them;
-//! without it, rounds had only four batches.
+//! The yield lets all ready Raft tasks run first. With 64 busy partitions, a group commit then includes batches from
+//! all of them; without the yield it had only four batches.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,13 +21,13 @@ use tokio::{
 use super::flusher::{Finished, Queue, Work};
 use crate::{lock, partition::unsent::UNSENT_BYTES, supervise};
 
-/// From so many bytes on, the lane hands over without waiting for the other cores that are ready, so that the disk can work
-/// while they run. If the value is larger than what producers have in flight, batches move in lockstep: all are received,
-/// then all written, then all answered. Six producers of eight batches of 16 KiB each wrote a tenth to three fifths more
-/// with this value than with 1 MiB.
-const HAND_OVER_BYTES: usize = 128 << 10;
+/// Once this many bytes are queued, the lane submits them without waiting for other ready Raft tasks, so that disk and
+/// CPU work overlap. If the value exceeds what producers have in flight, batches move in lockstep: all received, then
+/// all written, then all acknowledged. Six producers with eight 16 KiB batches each were 10% to 60% faster with this
+/// value than with 1 MiB.
+const SUBMIT_BYTES: usize = 128 << 10;
 
-/// One runtime's side of the flusher.
+/// One runtime's flush queue.
 #[derive(Debug)]
 pub(crate) struct Lane {
     number: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Lane {
     hand_over: Notify,
     finished: Mutex<Vec<Finished>>,
     complete: Notify,
-    unsent_room: Arc<Semaphore>,
+    unsent_budget: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
@@ -45,12 +45,12 @@ struct Queued {
     work: Vec<Work>,
     /// Total bytes of `work`.
     bytes: usize,
-    /// Whether the task that hands over was already notified.
+    /// Whether the submitting task has already been notified.
     announced: bool,
 }
 
 impl Lane {
-    /// Makes the lane of `runtime` and starts its two tasks.
+    /// Creates the lane for `runtime` and spawns its submission and completion tasks.
     pub(crate) fn start(number: usize, runtime: Handle, queue: Arc<Queue>) -> Arc<Self> {
         let lane = Arc::new(Self {
             number,
@@ -60,31 +60,30 @@ impl Lane {
             hand_over: Notify::new(),
             finished: Mutex::default(),
             complete: Notify::new(),
-            unsent_room: Arc::new(Semaphore::new(UNSENT_BYTES)),
+            unsent_budget: Arc::new(Semaphore::new(UNSENT_BYTES)),
         });
         let (sending, completing) = (Arc::clone(&lane), Arc::clone(&lane));
-        runtime.spawn(supervise("flush queue", move || Arc::clone(&sending).run_hand_over()));
+        runtime.spawn(supervise("flush queue", move || Arc::clone(&sending).run_submissions()));
         runtime.spawn(supervise("flush completions", move || Arc::clone(&completing).run_completions()));
         lane
     }
 
-    /// The runtime that the lane belongs to.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// The bytes that leaders on this lane may still keep in memory for their followers.
-    pub(crate) fn unsent_room(&self) -> &Arc<Semaphore> {
-        &self.unsent_room
+    /// The remaining memory budget, in bytes, for entries that this lane's leaders cache for their followers.
+    pub(crate) fn unsent_budget(&self) -> &Arc<Semaphore> {
+        &self.unsent_budget
     }
 
-    /// Queues work of a group. The work of one group stays in order.
+    /// Queues work, preserving the order within each Raft group.
     pub(crate) fn push(&self, work: Work) {
         let announce = {
             let mut queued = lock(&self.queued);
             queued.bytes += work.bytes();
             queued.work.push(work.of_lane(self.number));
-            if queued.bytes >= HAND_OVER_BYTES {
+            if queued.bytes >= SUBMIT_BYTES {
                 self.submit(&mut queued);
             }
             !std::mem::replace(&mut queued.announced, true)
@@ -94,26 +93,25 @@ impl Lane {
         }
     }
 
-    /// Gives the queued work to the flusher. The caller has the lock on the queue, which keeps the order.
+    /// Submits the queued work to the flusher. The caller holds the queue lock, which preserves the order.
     fn submit(&self, queued: &mut Queued) {
         queued.bytes = 0;
         self.queue.submit(std::mem::take(&mut queued.work));
     }
 
-    /// Takes the finished work of a round, in order, and wakes the task that runs its callbacks.
+    /// Queues a group commit's completions, in order, and wakes the task that runs them.
     pub(crate) fn finish(&self, finished: &mut Vec<Finished>) {
         lock(&self.finished).append(finished);
         self.complete.notify_one();
     }
 
-    /// Hands over the queued work when the node stops.
+    /// Submits the remaining work at shutdown.
     pub(crate) async fn drain(&self) {
         self.submit(&mut lock(&self.queued));
         tokio::task::yield_now().await;
     }
 
-    /// Drops work that will never be completed. It refers to partitions, and these refer to the lane, so it would keep all
-    /// of them alive.
+    /// Drops work that will never complete, to break the reference cycle between the lane and its partitions.
     #[cfg(test)]
     pub(crate) fn forget(&self) {
         let queued = std::mem::take(&mut lock(&self.queued).work);
@@ -121,7 +119,7 @@ impl Lane {
         drop((queued, finished));
     }
 
-    async fn run_hand_over(self: Arc<Self>) {
+    async fn run_submissions(self: Arc<Self>) {
         loop {
             self.hand_over.notified().await;
             tokio::task::yield_now().await;

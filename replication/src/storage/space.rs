@@ -1,8 +1,8 @@
-//! Free space on the data disk: refuses appends before the disk is full, and accepts them again when there is space.
+//! Tracks free space on the data disk, and rejects appends while it is nearly full.
 //!
-//! The reserve is the size of the write-ahead log's ring, which the node may still need, plus an eighth. If less is free,
-//! produces are refused. Reads, offset commits, checkpoints and records that a commit waits for may use the reserve. Produces are
-//! accepted again when an eighth more than the reserve is free, so that the state does not flip back and forth.
+//! The reserve is the WAL's full size plus an eighth. Below it, produce requests are rejected. Reads, offset commits,
+//! checkpoints and replicated records needed for a commit may use the reserve. Produce resumes once free space exceeds
+//! the reserve by an eighth, to avoid flapping.
 
 use std::{
     fmt, io,
@@ -17,11 +17,11 @@ use log_store::disk::Disk;
 
 use crate::ReplicationError;
 
-/// How often the free space is checked while little is written, milliseconds.
+/// How often free space is checked under light load.
 const INTERVAL_MS: i64 = 1_000;
-/// There is ample space if so many times the reserve is free.
+/// Space counts as ample if this multiple of the reserve is free.
 const AMPLE: u64 = 8;
-/// Number of bytes written between two checks while much is written.
+/// Under heavy load, free space is checked each time this many bytes have been written.
 const INTERVAL_BYTES: u64 = 16 << 20;
 
 /// The free space of the data disk.
@@ -29,9 +29,9 @@ const INTERVAL_BYTES: u64 = 16 << 20;
 pub struct DiskSpace {
     /// Bytes that can still be written.
     pub free_bytes: u64,
-    /// If fewer bytes are free, appends are refused.
+    /// If fewer bytes are free, appends are rejected.
     pub reserve_bytes: u64,
-    /// Whether appends are refused now.
+    /// Whether appends are currently rejected.
     pub full: bool,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Space {
     reserve: u64,
     now: Arc<dyn Fn() -> i64 + Send + Sync>,
     full: AtomicBool,
-    asked_ms: AtomicI64,
+    checked_ms: AtomicI64,
     written: AtomicU64,
 }
 
@@ -69,10 +69,10 @@ impl Space {
             reserve: ring_bytes + ring_bytes / 8,
             now,
             full: AtomicBool::new(false),
-            asked_ms: AtomicI64::new(i64::MIN),
+            checked_ms: AtomicI64::new(i64::MIN),
             written: AtomicU64::new(0),
         };
-        space.ask();
+        space.refresh();
         space
     }
 
@@ -84,14 +84,14 @@ impl Space {
         if !self.full.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.ask_again();
+        self.refresh_if_due();
         match self.full.load(Ordering::Relaxed) {
             true => Err(ReplicationError::DiskFull { wanted: self.wanted(true) }),
             false => Ok(()),
         }
     }
 
-    /// Checks that a follower may use the reserve for so many bytes that its leader has accepted. The last eighth stays free.
+    /// Checks that a follower may store `bytes` of replicated data in the reserve. The last eighth always stays free.
     pub(crate) fn admit_from_reserve(&self, bytes: u64) -> Result<(), ReplicationError> {
         let wanted = self.reserve / 8 + bytes;
         match self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= wanted) {
@@ -114,20 +114,20 @@ impl Space {
     pub(crate) fn wrote(&self, bytes: u64) {
         let before = self.written.fetch_add(bytes, Ordering::Relaxed);
         if before / INTERVAL_BYTES != (before + bytes) / INTERVAL_BYTES {
-            self.ask();
+            self.refresh();
         } else {
-            self.ask_again();
+            self.refresh_if_due();
         }
     }
 
-    /// Refuses appends from now on, because a write failed on a full disk although the reserve seemed free: a quota, or
+    /// Marks the disk full after a write ran out of space despite the reserve, for example because of a quota or
     /// another process.
-    pub(crate) fn met_full_disk(&self) {
-        self.asked_ms.store((self.now)(), Ordering::Relaxed);
+    pub(crate) fn mark_full(&self) {
+        self.checked_ms.store((self.now)(), Ordering::Relaxed);
         self.set(true, 0);
     }
 
-    /// Whether so much more than the reserve is free that the write-ahead log may grow beyond its smallest size.
+    /// Whether there is enough free space for the WAL to grow beyond its minimum size.
     pub(crate) fn is_ample(&self) -> bool {
         self.disk.free_bytes(&self.dir).is_ok_and(|free| free / AMPLE >= self.reserve)
     }
@@ -135,9 +135,9 @@ impl Space {
     /// Checks the free space now.
     ///
     /// # Errors
-    /// Those of the system.
+    /// I/O errors.
     pub(crate) fn state(&self) -> io::Result<DiskSpace> {
-        self.ask();
+        self.refresh();
         Ok(DiskSpace {
             free_bytes: self.disk.free_bytes(&self.dir)?,
             reserve_bytes: self.reserve,
@@ -145,23 +145,23 @@ impl Space {
         })
     }
 
-    /// Makes the free space be checked now.
+    /// Forces a free space check.
     #[cfg(test)]
     pub(crate) fn forget(&self) {
-        self.ask();
+        self.refresh();
     }
 
-    fn ask_again(&self) {
+    fn refresh_if_due(&self) {
         let now = (self.now)();
-        let asked = self.asked_ms.load(Ordering::Relaxed);
-        if now.saturating_sub(asked) >= INTERVAL_MS || now < asked {
-            self.ask();
+        let checked = self.checked_ms.load(Ordering::Relaxed);
+        if now.saturating_sub(checked) >= INTERVAL_MS || now < checked {
+            self.refresh();
         }
     }
 
-    fn ask(&self) {
-        self.asked_ms.store((self.now)(), Ordering::Relaxed);
-        // if the disk does not answer, writes will report the error
+    fn refresh(&self) {
+        self.checked_ms.store((self.now)(), Ordering::Relaxed);
+        // Ignore errors: a failing disk is reported by the next write.
         let Ok(free) = self.disk.free_bytes(&self.dir) else { return };
         self.set(free < self.wanted(self.full.load(Ordering::Relaxed)), free);
     }
@@ -180,11 +180,11 @@ impl Space {
             let wanted = self.wanted(true);
             tracing::error!(
                 free, wanted, to_free = wanted.saturating_sub(free), %dir,
-                "disk nearly full: produce is refused (error 56), fetch goes on; free `to_free` bytes more on this disk (lower \
-                 retention, delete topics), and writing begins again by itself"
+                "disk nearly full: produce is rejected with KAFKA_STORAGE_ERROR, fetch still works; writes resume \
+                 automatically once `to_free` more bytes are free (lower retention or delete topics)"
             );
         } else {
-            tracing::info!(free, %dir, "enough space on the disk: produce is taken again");
+            tracing::info!(free, %dir, "enough space on the disk: accepting produce again");
         }
     }
 }

@@ -1,15 +1,19 @@
-//! A cluster in one process, on virtual time: several nodes with the real log, flusher and openraft, over a simulated
-//! network and disks that lose what was not synced. One seed gives the faults, the times and openraft's chance.
+//! Deterministic cluster simulation in one process, on virtual time. Nodes run the real log, flusher and openraft over
+//! a simulated network and disks that lose unsynced writes. One seed determines the faults, the timing and openraft's
+//! randomness. One such run is called a history.
 //!
 //! ```text
-//!  producers ── append, again until it succeeds ──> leader of each partition
-//!  faults    ── kill, power cut, one-way cut, loss ──> nodes and links    then: mend all, wait, compare the replicas
+//!  producers ── append, retrying until acknowledged ──> leader of each partition
+//!  faults    ── kill, power cut, one-way link cut, message loss ──> nodes and links
+//!  finally:     heal all faults, wait, compare the replicas
 //! ```
 //!
-//! In every second history the nodes found the cluster themselves, speak their real protocol and elect by signs of life. In the
-//! others a simpler wire carries openraft's requests, and openraft's own timers elect.
+//! In every other run, the nodes bootstrap the cluster themselves, use the real peer protocol, and start elections
+//! based on node heartbeats. In the rest, a simpler transport carries openraft's requests, and openraft's own timers
+//! start elections.
 //!
-//! These histories heal every fault before they check. `liveness` has histories whose faults last, of many more kinds (`faults`).
+//! These runs heal every fault before checking the result. The `liveness` module tests persistent faults, of the many
+//! more kinds in `Fault`.
 //!
 //! `ALLUVIUM_SEEDS=7` runs one seed, `ALLUVIUM_SEEDS=1000..2000` a range of them.
 
@@ -64,10 +68,10 @@ use crate::{
     storage::flusher::{Faults, Mutation},
 };
 
-/// A source of random numbers that a seed repeats.
-pub(super) struct Chance(u64);
+/// A seeded, deterministic random number generator.
+pub(super) struct SeededRng(u64);
 
-impl Chance {
+impl SeededRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -88,12 +92,12 @@ impl Chance {
     }
 }
 
-/// How a node ends.
+/// How a node crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fall {
-    /// The process ends; the system keeps what it wrote.
+enum CrashKind {
+    /// The process is killed; its unsynced writes survive in the page cache.
     Killed,
-    /// What was not synced is lost, or only a part of it.
+    /// Some or all unsynced writes are lost.
     PowerCut,
 }
 
@@ -101,10 +105,10 @@ struct Member {
     id: i32,
     dir: tempfile::TempDir,
     disk: Arc<OverlayDisk>,
-    /// What the running node sees of `disk`; its free space can be set.
+    /// The wrapper around `disk` that the running node uses. It lets tests set the free space.
     limited: Mutex<Option<TestDisk>>,
     node: Option<Arc<Node>>,
-    /// How far its wall clock is ahead.
+    /// How far the node's wall clock is ahead of simulated time.
     ahead_ms: Arc<AtomicI64>,
 }
 
@@ -118,24 +122,24 @@ impl Member {
 
 struct Cluster {
     seed: u64,
-    chance: Chance,
+    chance: SeededRng,
     network: Arc<Network>,
     members: Vec<Member>,
     topics: Vec<TopicInfo>,
     begun: Instant,
     /// Errors after which a real node aborts.
     fatal: Arc<Mutex<Vec<String>>>,
-    /// A bug in the flusher of each node.
+    /// The bug planted in every node's flusher.
     mutation: Mutation,
-    /// Whether the nodes found the cluster themselves and speak their real protocol.
-    whole: bool,
-    /// The nodes that each node is told of.
+    /// Whether the nodes bootstrap the cluster themselves and use the real peer protocol.
+    uses_peer_protocol: bool,
+    /// The seed nodes that every node is configured with.
     seeds: Vec<i32>,
     /// How long each sync takes on nodes with a slow disk.
     slow_disks: Arc<Mutex<BTreeMap<i32, Duration>>>,
-    /// Topic, offset and value of what `write` wrote.
+    /// Topic, offset and value of each record acknowledged to `write`.
     acknowledged: Mutex<Vec<(Uuid, i64, String)>>,
-    /// The last run of each node, from the moment it serves.
+    /// The latest incarnation of each node, registered as soon as it starts serving.
     running: Mutex<BTreeMap<i32, Weak<Node>>>,
 }
 
@@ -146,19 +150,19 @@ impl Cluster {
         Self::start_with(seed, nodes, Mutation::None).await
     }
 
-    /// Nodes that will found a cluster themselves and speak their real protocol.
+    /// Creates nodes, not yet started, that will bootstrap a cluster over the real peer protocol.
     fn unstarted(seed: u64, nodes: i32, mutation: Mutation) -> Self {
         chance::seed(seed);
         Self {
             seed,
-            chance: Chance::new(seed),
+            chance: SeededRng::new(seed),
             network: Network::new(seed + 1),
             members: (1..=nodes).map(Member::new).collect(),
             topics: Vec::new(),
             begun: Instant::now(),
             fatal: Arc::default(),
             mutation,
-            whole: true,
+            uses_peer_protocol: true,
             seeds: (1..=nodes).collect(),
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
@@ -166,7 +170,7 @@ impl Cluster {
         }
     }
 
-    /// [`Cluster::unstarted`] once it is founded, with the topics on all nodes.
+    /// Bootstraps a cluster and creates the test topics with a replica on every node.
     async fn found(seed: u64, nodes: i32, mutation: Mutation) -> Self {
         let mut cluster = Self::unstarted(seed, nodes, mutation);
         cluster.heal().await;
@@ -174,7 +178,7 @@ impl Cluster {
         cluster
     }
 
-    /// One node, which others can join.
+    /// Starts a single-node cluster that other nodes can join.
     async fn alone(seed: u64) -> Self {
         Self::found(seed, 1, Mutation::None).await
     }
@@ -182,8 +186,10 @@ impl Cluster {
     /// Creates the topics with a replica on each of these nodes.
     async fn create_topics(&mut self, nodes: Vec<i32>) {
         let cluster = self;
-        let controller =
-            cluster.members.iter().find_map(|member| member.node.clone().filter(|it| it.decides()));
+        let controller = cluster
+            .members
+            .iter()
+            .find_map(|member| member.node.clone().filter(|it| it.handles_metadata_changes()));
         let new = |name: &&str| NewTopic {
             name: name.to_string(),
             partitions: vec![nodes.clone()],
@@ -221,14 +227,14 @@ impl Cluster {
         let members = ids.iter().copied().map(Member::new).collect();
         let mut cluster = Self {
             seed,
-            chance: Chance::new(seed),
+            chance: SeededRng::new(seed),
             network,
             members,
             topics,
             begun: Instant::now(),
             fatal: Arc::default(),
             mutation,
-            whole: false,
+            uses_peer_protocol: false,
             seeds: Vec::new(),
             slow_disks: Arc::default(),
             acknowledged: Mutex::default(),
@@ -253,8 +259,9 @@ impl Cluster {
         let member = &self.members[at];
         let (begun, ahead_ms) = (self.begun, Arc::clone(&member.ahead_ms));
         let defaults = LogConfig { segment_bytes: 4000, ..LogConfig::default() };
-        // each start has a number of its own, by which the others notice a node that forgot
-        let own = Mutex::new(Chance::new(
+        // Seed each start differently: peers use a random per-start number to detect a node that lost acknowledged
+        // writes.
+        let own = Mutex::new(SeededRng::new(
             self.seed + 1000 * member.id as u64 + (begun.elapsed().as_micros() as u64) * 10_000,
         ));
         let disk = lock(&member.limited).insert(TestDisk::over(member.disk.clone())).clone();
@@ -267,12 +274,12 @@ impl Cluster {
             wal_file_bytes: 128 << 10,
             log_defaults: defaults,
             broker: BrokerInfo { id: member.id, endpoints: Vec::new(), rack: None, peer: None },
-            cluster: self.whole.then(|| ClusterOptions {
+            cluster: self.uses_peer_protocol.then(|| ClusterOptions {
                 net: Port::open(member.id, &self.network),
                 address: address(member.id),
                 seeds: self.seeds.iter().map(|node| address(*node)).collect(),
                 topics_grow: true,
-                founds_with_all: false,
+                requires_all_seeds: false,
             }),
             ..options_on(Arc::new(disk), member.dir.path(), &super::Clock::new())
         };
@@ -280,7 +287,7 @@ impl Cluster {
         let mut faults = Faults::new(Arc::new(move |error| lock(&fatal).push(error.to_string())));
         faults.mutation = self.mutation;
         let slow = self.seed.is_multiple_of(3);
-        let syncs = Mutex::new(Chance::new(self.seed + 77));
+        let syncs = Mutex::new(SeededRng::new(self.seed + 77));
         let (slow_disks, id) = (Arc::clone(&self.slow_disks), member.id);
         faults.simulated = Some(Arc::new(move || {
             if let Some(takes) = lock(&slow_disks).get(&id) {
@@ -299,7 +306,7 @@ impl Cluster {
         self.network.join(member.id, &node.context.replicas);
         lock(&self.running).insert(member.id, Arc::downgrade(&node));
         tracing::info!(node = at + 1, "started");
-        if self.whole {
+        if self.uses_peer_protocol {
             return Ok(node);
         }
         let known = node.metadata();
@@ -309,10 +316,10 @@ impl Cluster {
         Ok(node)
     }
 
-    async fn end_node(&mut self, at: usize, fall: Fall) {
+    async fn crash_node(&mut self, at: usize, crash_kind: CrashKind) {
         let member = &mut self.members[at];
         let Some(node) = member.node.take() else { return };
-        tracing::info!(node = member.id, ?fall, "ends");
+        tracing::info!(node = member.id, fall = ?crash_kind, "ends");
         self.network.leave(member.id);
         let mut partitions = node.context.replicas.partitions();
         partitions.push(Arc::clone(&node.context.metadata));
@@ -321,23 +328,23 @@ impl Cluster {
         }
         // nothing more reaches the disk from here on
         node.abandon();
-        crate::partition::replicas::end_cores(&partitions).await;
+        crate::partition::replicas::stop_raft_tasks(&partitions).await;
         let gone = Arc::downgrade(&node.context);
         drop((partitions, node));
-        // tasks that talk to other nodes notice the end when they get no answer
+        // Tasks that call other nodes keep the node alive until their requests time out.
         while gone.strong_count() > 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        if fall == Fall::PowerCut {
+        if crash_kind == CrashKind::PowerCut {
             let write_back_seed = self.chance.below(1000);
             member.disk = Arc::new(OverlayDisk::new(OverlayFaults { write_back_seed, ..Default::default() }));
         }
     }
 
-    /// Ends all nodes. None may have aborted before.
+    /// Stops all nodes and asserts that none hit a fatal error.
     async fn stop(&mut self) {
         for at in 0..self.members.len() {
-            self.end_node(at, Fall::Killed).await;
+            self.crash_node(at, CrashKind::Killed).await;
         }
         assert_eq!(*lock(&self.fatal), [""; 0], "seed {}: a node aborts", self.seed);
     }
@@ -347,15 +354,15 @@ impl Cluster {
         self.members.iter().filter(|member| member.node.is_some()).count()
     }
 
-    /// Lets something fail, or come back.
+    /// Injects or heals a random fault.
     async fn fault(&mut self) {
         let count = self.members.len();
-        // in some histories nodes stay away for long, so that they need snapshots
+        // With some seeds, nodes stay offline long enough to need a snapshot.
         let away = if self.seed % 5 < 2 { 8 } else { 2 };
         let back: Vec<usize> =
             (0..count).filter(|at| self.members[*at].node.is_none() && self.chance.one_in(away)).collect();
         self.start_nodes(back).await;
-        if self.whole && count > 3 && self.chance.one_in(3) {
+        if self.uses_peer_protocol && count > 3 && self.chance.one_in(3) {
             self.reassign().await;
         }
         let leader = self.network.leader(self.topics[0].id).filter(|_| self.chance.one_in(2));
@@ -364,13 +371,13 @@ impl Cluster {
             None => self.chance.below(count as u64) as usize,
         };
         let other = (at + 1 + self.chance.below(count as u64 - 1) as usize) % count;
-        let fall = if self.chance.one_in(2) { Fall::Killed } else { Fall::PowerCut };
+        let crash_kind = if self.chance.one_in(2) { CrashKind::Killed } else { CrashKind::PowerCut };
         let what = self.chance.below(22);
-        tracing::info!(now = ?self.begun.elapsed(), what, at, other, ?fall, "fault");
+        tracing::info!(now = ?self.begun.elapsed(), what, at, other, fall = ?crash_kind, "fault");
         match what {
             0 => {
                 for at in 0..count {
-                    self.end_node(at, fall).await;
+                    self.crash_node(at, crash_kind).await;
                 }
             }
             1..4 => {
@@ -386,25 +393,28 @@ impl Cluster {
                     self.network.cut(other.id, self.members[at].id, true);
                 }
             }
-            6..11 => self.network.mend(),
+            6..11 => self.network.heal_all(),
             11..13 => self.network.lose(1 + self.chance.below(30)),
-            _ if self.alive() > count / 2 + 1 || self.chance.one_in(8) => self.end_node(at, fall).await,
+            _ if self.alive() > count / 2 + 1 || self.chance.one_in(8) => {
+                self.crash_node(at, crash_kind).await
+            }
             _ => {}
         }
     }
 
-    /// The position of the living node with this replica.
+    /// The index in `members` of the running node that hosts this replica.
     fn node_of(&self, replica: &Partition) -> usize {
         let has = |node: &Arc<Node>| node.context.replicas.by_replica(replica.replica()).is_some();
         self.members.iter().position(|member| member.node.as_ref().is_some_and(has)).unwrap()
     }
 
-    /// The node that decides, if there is one now.
+    /// The current controller, if any.
     fn controller(&self) -> Option<Arc<Node>> {
-        self.members.iter().find_map(|member| member.node.clone().filter(|it| it.leads_metadata()))
+        self.members.iter().find_map(|member| member.node.clone().filter(|it| it.is_metadata_leader()))
     }
 
-    /// Waits until a node decides. A node that was cut off comes back with a higher term, which costs the metadata one election.
+    /// Waits for a controller. There may briefly be none, because a node that was partitioned returns with a higher
+    /// term and forces an election.
     async fn elected(&self) -> Arc<Node> {
         for _ in 0..600 {
             match self.controller() {
@@ -415,7 +425,7 @@ impl Cluster {
         panic!("no node leads the metadata");
     }
 
-    /// Asks for replicas of a topic on other nodes, or takes that back.
+    /// Starts or cancels a random partition reassignment.
     async fn reassign(&mut self) {
         let Some(node) = self.controller() else { return };
         let mut nodes: Vec<i32> = self.members.iter().map(|member| member.id).collect();
@@ -427,13 +437,13 @@ impl Cluster {
         let topic = self.topics[self.chance.below(TOPICS.len() as u64) as usize].id;
         let to = (!self.chance.one_in(4)).then_some(nodes);
         tracing::info!(?to, %topic, "replicas are asked to move");
-        // the node may end meanwhile
+        // Run in the background, because the node may crash before this completes.
         tokio::spawn(async move {
             node.reassign(vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }]).await
         });
     }
 
-    /// Waits until no replica comes or goes.
+    /// Waits until all reassignments have completed.
     async fn settle(&self) {
         let mut seen = String::new();
         for _ in 0..1200 {
@@ -447,24 +457,25 @@ impl Cluster {
         panic!("seed {}: replicas still move two minutes after all faults: {seen}", self.seed);
     }
 
-    /// Has a leader remove a random part of its oldest records.
+    /// Advances a leader's log start offset by a random amount.
     fn trim(&mut self) {
         let topic = self.chance.below(TOPICS.len() as u64) as usize;
         let Some(leader) = self.network.leader(self.topics[topic].id) else { return };
         let Ok(offsets) = leader.offsets() else { return };
         let kept = self.chance.below(1 + (offsets.high_watermark - offsets.log_start) as u64);
         let to = offsets.high_watermark - kept as i64;
-        // it may lose its leadership meanwhile
+        // Run in the background, because leadership may be lost before this completes.
         tokio::spawn(async move { leader.trim(to).await });
     }
 
-    /// Starts nodes at the same time: each waits until a majority of them is there, so that nothing is done where they are fewer.
+    /// Starts nodes concurrently. Startup waits for a quorum, so this does nothing if a majority would still be
+    /// missing.
     async fn start_nodes(&mut self, nodes: Vec<usize>) {
-        if self.whole && self.alive() + nodes.len() <= self.members.len() / 2 {
+        if self.uses_peer_protocol && self.alive() + nodes.len() <= self.members.len() / 2 {
             return;
         }
-        if self.whole && !nodes.is_empty() {
-            self.network.mend();
+        if self.uses_peer_protocol && !nodes.is_empty() {
+            self.network.heal_all();
         }
         let started = join_all(nodes.iter().map(|at| self.boot(*at))).await;
         for (at, node) in nodes.into_iter().zip(started) {
@@ -472,9 +483,9 @@ impl Cluster {
         }
     }
 
-    /// Mends everything.
+    /// Heals the network and restarts all stopped nodes.
     async fn heal(&mut self) {
-        self.network.mend();
+        self.network.heal_all();
         let missing = (0..self.members.len()).filter(|at| self.members[*at].node.is_none()).collect();
         self.start_nodes(missing).await;
     }
@@ -502,7 +513,7 @@ impl Cluster {
                 })
                 .collect();
             let placed = |topic: usize| match self.controller() {
-                Some(node) if self.whole => {
+                Some(node) if self.uses_peer_protocol => {
                     node.metadata().topics_by_id[&self.topics[topic].id].partitions[0].len()
                 }
                 _ => self.members.len(),
@@ -521,24 +532,24 @@ impl Cluster {
     }
 }
 
-async fn pass(ms: u64) {
+async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
 impl Cluster {
-    /// The leader of a topic, as soon as there is one.
-    async fn led(&self, topic: usize) -> Arc<Partition> {
+    /// Waits for the topic's partition to have a leader, and returns it.
+    async fn wait_for_leader(&self, topic: usize) -> Arc<Partition> {
         for _ in 0..600 {
             if let Some(leader) = self.network.leader(self.topics[topic].id) {
                 return leader;
             }
-            pass(10).await;
+            sleep_ms(10).await;
         }
         panic!("{} has no leader", TOPICS[topic]);
     }
 
-    async fn put_back(&mut self, at: usize, kept: &tempfile::TempDir) {
-        self.end_node(at, Fall::PowerCut).await;
+    async fn restore_backup(&mut self, at: usize, kept: &tempfile::TempDir) {
+        self.crash_node(at, CrashKind::PowerCut).await;
         copy(kept.path(), self.members[at].dir.path());
     }
 
@@ -547,24 +558,24 @@ impl Cluster {
     }
 }
 
-/// Copies a directory that no node uses, in place of another one.
+/// Replaces directory `to` with a copy of `from`. No node may be using them.
 fn copy(from: &Path, to: &Path) {
     _ = std::fs::remove_dir_all(to);
     assert!(std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
 impl Node {
-    /// Takes records into this node's own metadata, as if its cluster had decided them.
+    /// Commits records directly to this node's local metadata, as if the controller had replicated them.
     async fn adopt(&self, records: Vec<MetadataRecord>) {
-        let turn = self.context.store.turn().await;
+        let change_lock = self.context.store.change_lock().await;
         if !records.is_empty() {
-            self.context.store.commit(&turn, &records).await.unwrap();
+            self.context.store.commit(&change_lock, &records).await.unwrap();
         }
         self.context.replicas.reconcile(&self.metadata()).await.serve().await.unwrap();
     }
 }
 
-/// The values of a replica's log, whether it leads or not.
+/// The (offset, value) pairs in a leader's or follower's log.
 fn contents(partition: &Partition) -> Vec<(i64, String)> {
     let log = partition.log();
     let (mut next, end) = (log.log_start(), log.next_offset());
@@ -596,7 +607,8 @@ async fn send(network: &Network, topic: Uuid, producer: i64, sequence: i32) -> i
     }
 }
 
-/// A producer with this pause between its batches. One that is slow sends each batch again, as if the answer had been lost.
+/// Runs a producer that waits `pause` between batches. A slow producer also resends each batch, as if the response had
+/// been lost.
 async fn produce(
     network: Arc<Network>,
     topic: Uuid,
@@ -620,12 +632,12 @@ async fn produce(
     acknowledged
 }
 
-/// Runs one history, and checks it. Returns what happened in it.
+/// Runs and checks the simulation for one seed. Returns a summary of the run.
 async fn simulate(seed: u64, mutation: Mutation) -> String {
     bounded(seed, history(seed, mutation)).await
 }
 
-/// Producers would wait for ever for a partition that a bug took offline.
+/// Runs a simulation with a timeout, because producers would retry forever if a bug took a partition offline.
 async fn bounded(seed: u64, history: impl Future<Output = String>) -> String {
     let ended = tokio::time::timeout(Duration::from_secs(300), history).await;
     ended.unwrap_or_else(|_| panic!("seed {seed}: the history does not end"))
@@ -646,7 +658,7 @@ async fn history(seed: u64, mutation: Mutation) -> String {
             (topic, tokio::spawn(produce(network, topic, producer as i64, pause, Arc::clone(&stop))))
         })
         .collect();
-    // producers that fall silent are known as long as the cluster exists
+    // These producers write only at the start. Their state must survive the whole run.
     let mut silent = Vec::new();
     for (producer, topic) in (100..).zip(cluster.topics.iter().map(|topic| topic.id)) {
         for sequence in 0..3 {
@@ -673,7 +685,7 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         let again = send(&cluster.network, topic, producer, sequence).await;
         assert_eq!(again, offset, "seed {seed}: producer {producer}, sequence {sequence} was sent again");
     }
-    if cluster.whole {
+    if cluster.uses_peer_protocol {
         cluster.settle().await;
         cluster.agree_on_metadata().await;
     }
@@ -720,22 +732,23 @@ async fn history(seed: u64, mutation: Mutation) -> String {
         trace += &format!("; {}: {records} records, term {}, index {}", topic.name, last.term, last.index);
     }
     for topic in &cluster.topics {
-        // old segments that a former leader could not free go with the next ones
+        // Write more segments: deleting them also deletes old ones that a former leader could not.
         for sequence in 0..70 {
             send(&cluster.network, topic.id, 900, sequence).await;
         }
-        // the leader may move meanwhile
+        // Retry, because the leader may change.
         while match cluster.network.leader(topic.id) {
             Some(leader) => leader.trim(-1).await.is_err(),
             None => true,
         } {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        // openraft may keep them on an idle leader until the next record
+        // openraft may delay the purge on an idle leader until the next append.
         tokio::time::sleep(Duration::from_secs(1)).await;
         send(&cluster.network, topic.id, 900, 70).await;
     }
-    // what a leader could not free before it lost its lead is freed when it has rested and retention runs
+    // Segments that a leader could not delete before losing leadership are deleted by retention once the replica has
+    // hibernated.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for member in &cluster.members {
         member.node.as_ref().unwrap().retention(1_700_000_100_000, i64::MAX).await;
@@ -751,18 +764,19 @@ async fn history(seed: u64, mutation: Mutation) -> String {
 }
 
 fn seeds(default: Range<u64>) -> Range<u64> {
-    let Ok(asked) = std::env::var("ALLUVIUM_SEEDS") else { return default };
-    let number = |text: &str| text.parse().unwrap_or_else(|_| panic!("ALLUVIUM_SEEDS={asked} has no number"));
-    match asked.split_once("..") {
+    let Ok(requested) = std::env::var("ALLUVIUM_SEEDS") else { return default };
+    let number =
+        |text: &str| text.parse().unwrap_or_else(|_| panic!("ALLUVIUM_SEEDS={requested} has no number"));
+    match requested.split_once("..") {
         Some((from, to)) => number(from)..number(to),
-        None => number(&asked)..number(&asked) + 1,
+        None => number(&requested)..number(&requested) + 1,
     }
 }
 
-/// Nodes are killed and lose their power, and links are cut: what was acknowledged is there once, in order, and all
-/// replicas are equal.
+/// Despite kills, power cuts and network partitions, every acknowledged record is stored exactly once and in order, and
+/// all replicas are identical.
 ///
-/// In histories of five nodes, replicas move meanwhile.
+/// Five-node runs also reassign partitions.
 ///
 /// Proves: fault K01, fault K03, fault P01, fault P02, fault P06, fault P07, fault N01, fault N02, fault N05, fault R01, fault R04, fault R06, fault R09, fault R14,
 /// fault T01, fault T02.
@@ -771,17 +785,18 @@ fn a_cluster_loses_nothing() {
     simulate_all(seeds(0..40), "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
-/// The same with more seeds.
+/// Runs `a_cluster_loses_nothing` with more seeds.
 #[test]
 #[ignore = ".ci/run cluster"]
 fn more_seeds_lose_nothing() {
-    // The last ones found: a leader transfer that nobody took up, producers forgotten after a power cut, learners that stood for
-    // election, a follower that never learned the commit index, a late report that ended another move.
+    // The explicit seeds are regressions: a leadership transfer that no replica took up, producer state lost after a
+    // power cut, learners that started elections, a follower that never learned the commit index, and a stale report
+    // that completed a different reassignment.
     let seeds = (40..200).chain([200_075, 200_279, 201_523, 208_297, 509_211]);
     simulate_all(seeds, "a_cluster_loses_nothing", |seed| history(seed, Mutation::None));
 }
 
-/// Runs the history of each seed, on all cores. `test` repeats a seed.
+/// Runs the simulation for each seed, on all CPU cores. `test` is the test name to print for reproducing a failure.
 fn simulate_all<F: Future<Output = String>>(
     seeds: impl Iterator<Item = u64> + Send,
     test: &str,
@@ -806,7 +821,7 @@ fn simulate_all<F: Future<Output = String>>(
     assert!(failed.is_empty(), "\n{failed}");
 }
 
-/// A seed that found something finds it again, unless the machine is so busy that the threads which tend files are late.
+/// The same seed reproduces the same run, unless the machine is so busy that the background file threads fall behind.
 ///
 /// Proves: fault C03.
 #[test]
@@ -829,22 +844,22 @@ impl FormatTime for VirtualTime {
 fn on_virtual_time<T>(run: impl Future<Output = T>) -> T {
     if std::env::var_os("RUST_LOG").is_some() {
         let lines = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env());
-        // another test may have set it up
+        // Another test may already have installed the subscriber.
         let _ = lines.with_ansi(false).with_timer(VirtualTime(Instant::now())).try_init();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(run)
 }
 
-/// The simulation finds each of these bugs. `tests/durability.rs` shows that the flusher's own are found.
+/// The simulation detects each of these planted bugs. The `durability` tests cover the flusher's planted bugs.
 #[test]
 #[ignore = ".ci/run system"]
 fn planted_bugs_are_found() {
     let bugs = [
-        (Mutation::AnswerBeforeSync, None),
+        (Mutation::AckBeforeSync, None),
         (Mutation::None, Some(Bug::SnapshotWithoutProducers)),
         (Mutation::None, Some(Bug::ProducersNotKept)),
-        (Mutation::None, Some(Bug::ProducersEndedAlone)),
+        (Mutation::None, Some(Bug::ProducerErrorWithoutQuorum)),
         (Mutation::None, Some(Bug::CutForgotten)),
     ];
     let mut missed = Vec::new();

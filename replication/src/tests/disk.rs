@@ -1,5 +1,5 @@
-//! A disk for tests. It uses the real disk or another one, can block syncs and make writes fail, and records all operations
-//! in order.
+//! A fault-injecting disk for tests. It wraps the real disk or another `Disk`, can block syncs and fail writes, and
+//! records all operations in order.
 
 use std::{
     io::{self, IoSlice},
@@ -26,25 +26,25 @@ pub(crate) enum Event {
 
 #[derive(Debug, Default)]
 struct Rules {
-    /// Syncs of files whose names end like this are blocked.
+    /// Syncs of files with this suffix are blocked.
     held: Option<&'static str>,
-    /// Number of blocked syncs that may go on all the same.
+    /// Number of blocked syncs that are allowed to proceed.
     passes: usize,
     /// Number of syncs that are blocked now.
     waiting: usize,
-    /// Writes to files with this ending fail with this error, after so many successful ones.
+    /// Write failure to inject: (file suffix, error, number of writes that succeed first).
     failing_writes: Option<(&'static str, io::ErrorKind, usize)>,
-    /// Number of writes that failed in this way.
-    refused_writes: usize,
-    /// Reads of files with this ending fail.
+    /// Number of injected write failures so far.
+    rejected_writes: usize,
+    /// Reads of files with this suffix fail.
     failing_reads: Option<&'static str>,
-    /// The next sync of a file with this ending fails; later ones succeed.
+    /// The next sync of a file with this suffix fails; later ones succeed.
     failing_sync: Option<&'static str>,
-    /// No space can be reserved for files with this ending.
+    /// Preallocation fails for files with this suffix.
     failing_reservations: Option<&'static str>,
     /// No directory can be created.
     failing_dirs: bool,
-    /// Renames to a name with this ending fail.
+    /// Renames to a name with this suffix fail.
     failing_renames: Option<&'static str>,
     /// Removals of files are blocked.
     held_removals: bool,
@@ -58,8 +58,8 @@ struct Rules {
 struct Shared {
     rules: Mutex<Rules>,
     changed: Condvar,
-    /// Locked (shared) by each change while it goes on, and (exclusively) while a test looks at the disk at one instant.
-    /// Taken before `rules`.
+    /// Held shared during each disk modification, and exclusively while a test takes a consistent view of the disk.
+    /// Lock before `rules`.
     changing: RwLock<()>,
 }
 
@@ -69,7 +69,7 @@ impl Shared {
     }
 }
 
-/// The disk.
+/// A `Disk` wrapper that injects faults and records operations.
 #[derive(Clone, Debug)]
 pub(crate) struct TestDisk {
     disk: Arc<dyn Disk>,
@@ -87,7 +87,7 @@ impl TestDisk {
         Self { disk, shared: Arc::default() }
     }
 
-    /// Lets one blocked sync go on; returns once it does.
+    /// Unblocks one sync and waits until it has resumed.
     pub(crate) fn let_one_pass(&self) {
         let mut rules = lock(&self.shared.rules);
         rules.passes += 1;
@@ -108,7 +108,7 @@ impl TestDisk {
         lock(&self.shared.rules).unsynced.clone()
     }
 
-    /// Blocks syncs of files with this ending from now on.
+    /// Blocks syncs of files with this suffix from now on.
     pub(crate) fn hold_syncs(&self, suffix: &'static str) {
         lock(&self.shared.rules).held = Some(suffix);
     }
@@ -121,28 +121,28 @@ impl TestDisk {
         }
     }
 
-    /// Lets all blocked syncs go on.
+    /// Unblocks all syncs.
     pub(crate) fn release_syncs(&self) {
         lock(&self.shared.rules).held = None;
         self.shared.changed.notify_all();
     }
 
-    /// Makes writes to files with this ending fail from now on.
+    /// Makes writes to files with this suffix fail from now on.
     pub(crate) fn fail_writes(&self, suffix: &'static str, kind: io::ErrorKind) {
-        self.fail_writes_behind(0, suffix, kind);
+        self.fail_writes_after(0, suffix, kind);
     }
 
-    /// Makes writes to files with this ending fail after the next `writes`.
-    pub(crate) fn fail_writes_behind(&self, writes: usize, suffix: &'static str, kind: io::ErrorKind) {
+    /// Makes writes to files with this suffix fail after `writes` more have succeeded.
+    pub(crate) fn fail_writes_after(&self, writes: usize, suffix: &'static str, kind: io::ErrorKind) {
         lock(&self.shared.rules).failing_writes = Some((suffix, kind, writes));
     }
 
     /// Number of writes that failed so far.
-    pub(crate) fn refused_writes(&self) -> usize {
-        lock(&self.shared.rules).refused_writes
+    pub(crate) fn rejected_writes(&self) -> usize {
+        lock(&self.shared.rules).rejected_writes
     }
 
-    /// Makes reads of files with this ending fail from now on.
+    /// Makes reads of files with this suffix fail from now on.
     pub(crate) fn fail_reads(&self, suffix: &'static str) {
         lock(&self.shared.rules).failing_reads = Some(suffix);
     }
@@ -156,12 +156,12 @@ impl TestDisk {
         lock(&self.shared.rules).failing_writes = None;
     }
 
-    /// Makes the next sync of a file with this ending fail.
+    /// Makes the next sync of a file with this suffix fail.
     pub(crate) fn fail_next_sync(&self, suffix: &'static str) {
         lock(&self.shared.rules).failing_sync = Some(suffix);
     }
 
-    /// Makes reservations of space fail for files with this ending; `None` ends that.
+    /// Makes preallocation fail for files with this suffix; `None` clears the fault.
     pub(crate) fn fail_reservations(&self, suffix: Option<&'static str>) {
         lock(&self.shared.rules).failing_reservations = suffix;
     }
@@ -171,7 +171,7 @@ impl TestDisk {
         lock(&self.shared.rules).failing_dirs = fail;
     }
 
-    /// Makes renames to a name with this ending fail from now on; `None` ends that.
+    /// Makes renames to a name with this suffix fail; `None` clears the fault.
     pub(crate) fn fail_renames(&self, suffix: Option<&'static str>) {
         lock(&self.shared.rules).failing_renames = suffix;
     }
@@ -182,7 +182,7 @@ impl TestDisk {
         self.shared.changed.notify_all();
     }
 
-    /// Reports so many free bytes, whatever the real disk has.
+    /// Overrides the reported free space, in bytes.
     pub(crate) fn set_free(&self, free: u64) {
         lock(&self.shared.rules).free = Some(free);
     }
@@ -304,7 +304,7 @@ impl DiskFile for TestFile {
                     Some(rest) => *behind = rest,
                     None => {
                         let error = io::Error::from(*kind);
-                        rules.refused_writes += 1;
+                        rules.rejected_writes += 1;
                         return Err(error);
                     }
                 }

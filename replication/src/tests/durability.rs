@@ -1,8 +1,7 @@
-//! Tests for each rule of durability (`log_store`, "Order of durability"). Each test fails if the rule's planted bug is
-//! active.
+//! Tests for each of the numbered durability rules in the `log_store` crate documentation.
 //!
-//! Each rule is a function that returns what it observed. Its test requires that the rule is kept, and that the planted bug
-//! breaks it.
+//! Each rule has a check function. Its test requires the check to pass normally, and to fail when the rule's planted
+//! bug is active.
 
 use std::{
     io,
@@ -52,8 +51,8 @@ use crate::{
     },
 };
 
-/// `Ok` if a rule was kept; else how it was broken.
-type Seen = Result<(), String>;
+/// `Ok` if the rule held, otherwise a description of the violation.
+type RuleResult = Result<(), String>;
 
 /// A node on a test disk.
 struct Bench {
@@ -65,7 +64,7 @@ struct Bench {
     seconds: Arc<AtomicU64>,
 }
 
-/// Size of a small file of the ring, which takes one large batch.
+/// A small WAL file size, which fits one large batch.
 const SMALL_FILE: u64 = 64 << 10;
 const LARGE_BATCH: usize = 40 << 10;
 
@@ -75,7 +74,7 @@ impl Bench {
         Self::on(TestDisk::default(), 4 << 20, small_segments, mutation).await
     }
 
-    /// A bench on a disk that keeps only synced changes, with a small ring.
+    /// Starts a node with small WAL files, on a disk that persists only synced changes.
     async fn with_power_cuts(mutation: Mutation) -> Self {
         let disk = TestDisk::over(Arc::new(OverlayDisk::new(OverlayFaults::default())));
         Self::on(disk, SMALL_FILE, LogConfig::default(), mutation).await
@@ -97,7 +96,7 @@ impl Bench {
         Self { disk, node, fatal, dir, seconds }
     }
 
-    /// The files of the ring.
+    /// The paths of the WAL files.
     fn ring(&self) -> Vec<PathBuf> {
         let files = std::fs::read_dir(self.dir.path().join("wal")).unwrap();
         files.map(|file| file.unwrap().path()).filter(|path| is_wal(path)).collect()
@@ -109,14 +108,13 @@ impl Bench {
         tokio::task::spawn_blocking(move || disk.await_held_sync()).await.unwrap();
     }
 
-    /// Starts a node from the state that a power cut would leave now, and checks that everything in `acknowledged` (topic
-    /// and value) is there. Of the unsynced writes to the write-ahead log, those reach the disk for which `arrives` returns
-    /// `true`.
+    /// Starts a node from the state that a power cut would leave now, and checks that every (topic, value) in
+    /// `acknowledged` survived. `arrives` selects which unsynced WAL writes reach the disk.
     async fn survives_power_cut(
         &self,
         acknowledged: &[(&'static str, String)],
         arrives: impl Fn(usize) -> bool,
-    ) -> Seen {
+    ) -> RuleResult {
         let left = tempfile::tempdir().unwrap();
         let unsynced = self.disk.at_one_instant(|| {
             copy_directory(self.dir.path(), left.path());
@@ -172,15 +170,16 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Size of a value whose batch a round always contains; a round may refer to larger ones by position.
-const HELD: usize = 60 << 10;
+/// A value size whose batch is always copied into the WAL. Larger batches may be referenced by segment position
+/// instead.
+const INLINED_VALUE_BYTES: usize = 60 << 10;
 
-/// A value that fills most of a round.
+/// A value that fills most of a WAL round.
 fn large(number: usize) -> String {
     format!("{number:<LARGE_BATCH$}")
 }
 
-/// Creates topics of one partition, in shared rounds.
+/// Creates single-partition topics in one call, so that they share group commits.
 async fn partitions(bench: &Bench, topics: &[&str]) -> Vec<Arc<Partition>> {
     let topic = |name: &&str| NewTopic {
         name: name.to_string(),
@@ -192,7 +191,7 @@ async fn partitions(bench: &Bench, topics: &[&str]) -> Vec<Arc<Partition>> {
     created.into_iter().map(|topic| bench.node.partition(topic.unwrap().id, 0).unwrap()).collect()
 }
 
-/// Gives all tasks that can go on time to do so.
+/// Gives all runnable tasks time to make progress.
 async fn settle() {
     for _ in 0..50 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -203,12 +202,12 @@ fn is_wal(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "wal")
 }
 
-/// 1: no callback of a round before that round is durable.
-async fn answers_wait_for_the_sync(mutation: Mutation) -> Seen {
+/// Rule 1: a WAL round's callbacks run only after the round is durable.
+async fn answers_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
-    // a planted bug may answer the creation before its rounds are synced
+    // A planted bug may acknowledge the topic creation before it is synced, so wait for that sync.
     settle().await;
     bench.disk.hold_syncs(".wal");
     for (token, acks) in [(0, Acks::All), (1, Acks::Leader)] {
@@ -234,8 +233,8 @@ async fn answers_wait_for_the_sync(mutation: Mutation) -> Seen {
     Ok(())
 }
 
-/// 1: callbacks run in index order. If not, the group ends and acknowledges nothing more.
-async fn answers_come_in_order(mutation: Mutation) -> Seen {
+/// Rule 1: callbacks run in log index order. Otherwise the replica stops and acknowledges nothing more.
+async fn answers_come_in_order(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     let queue = Arc::new(CompletionQueue::default());
@@ -261,13 +260,13 @@ async fn answers_come_in_order(mutation: Mutation) -> Seen {
     offline.map_or(Ok(()), Err)
 }
 
-/// 1: no byte of a round is written before the previous round is durable. Otherwise a power cut may leave only the later
-/// round; that is damage, and the node does not start.
-async fn no_round_overtakes_another(mutation: Mutation) -> Seen {
+/// Rule 1: a WAL round is not written until the previous one is durable. Otherwise a power cut could keep only the
+/// later round, which recovery treats as corruption, and the node would not start.
+async fn no_round_overtakes_another(mutation: Mutation) -> RuleResult {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
     let bench = Bench::with_power_cuts(mutation).await;
     let partitions = partitions(&bench, &TOPICS).await;
-    // syncs what the planted bug has left unsynced until now
+    // This append syncs anything that the planted bug has left unsynced.
     partitions[0].append_committed(batch(&["first"])).await.map_err(|error| error.to_string())?;
     let queue = Arc::new(CompletionQueue::default());
     bench.disk.hold_syncs(".wal");
@@ -280,7 +279,7 @@ async fn no_round_overtakes_another(mutation: Mutation) -> Seen {
     };
     send(0, "small");
     bench.held_sync().await;
-    // after it, three that do not fit into one round
+    // Queue three more batches, too large for a single WAL round.
     for token in 1..TOPICS.len() {
         send(token, &large(token));
     }
@@ -301,8 +300,8 @@ async fn no_round_overtakes_another(mutation: Mutation) -> Seen {
     seen
 }
 
-/// Appends four batches of this size to each of two topics, in one round. Returns what was acknowledged, and how many bytes
-/// were added to the write-ahead log.
+/// Appends four batches of this size to each of two topics, in one group commit. Returns the acknowledged records, and
+/// how many bytes were added to the write-ahead log.
 async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str, String)>, u64) {
     const TOPICS: [&str; 2] = ["orders", "other"];
     let partitions = partitions(bench, &TOPICS).await;
@@ -320,8 +319,8 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
         partitions[topic].append(batch(&[&value]), Acks::All, completion);
         acknowledged.push((TOPICS[topic], value));
     }
-    // What is still queued when the held sync ends may be split into two rounds. Less than 64 KiB wakes no thread before that, and
-    // rounds of such batches hold them in any case.
+    // Wait for the queue to drain: batches still queued when the blocked sync ends could be split over two WAL rounds.
+    // Batches under 64 KiB wake no thread before then, but they are copied into the WAL in any case.
     let flusher = &bench.node.context.flusher;
     let is_taken = || bytes < 64 << 10 || flusher.queue().is_empty();
     let is_gathered = || flusher.stats().queued_bytes > 8 * bytes as u64 && is_taken();
@@ -340,8 +339,9 @@ async fn append_in_one_round(bench: &Bench, bytes: usize) -> (Vec<(&'static str,
     (acknowledged, bench.node.context.flusher.stats().bytes - before)
 }
 
-/// 1: batches that a round refers to are durable in their segments before the round is, and are not written twice.
-async fn placed_batches_are_durable_first(mutation: Mutation) -> Seen {
+/// Rule 1: batches that a WAL round references are durable in their segments before the round is, and are not written
+/// twice.
+async fn placed_batches_are_durable_first(mutation: Mutation) -> RuleResult {
     let disk = TestDisk::over(Arc::new(OverlayDisk::new(OverlayFaults::default())));
     let bench = Bench::on(disk, 4 << 20, LogConfig::default(), mutation).await;
     let (acknowledged, written) = append_in_one_round(&bench, 150 << 10).await;
@@ -352,8 +352,8 @@ async fn placed_batches_are_durable_first(mutation: Mutation) -> Seen {
     seen
 }
 
-/// 2: a vote returns when its round is durable.
-async fn votes_wait_for_the_sync(mutation: Mutation) -> Seen {
+/// Rule 2: saving a vote returns only once its WAL record is durable.
+async fn votes_wait_for_the_sync(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let group = bench.node.bare_partition();
     let mut log = RaftLog::new(Arc::clone(&group));
@@ -370,7 +370,7 @@ async fn votes_wait_for_the_sync(mutation: Mutation) -> Seen {
     if early { Err("a vote was answered before its round was durable".to_owned()) } else { Ok(()) }
 }
 
-/// A group whose log has `count` batches of one record, without a core.
+/// Creates a partition with `count` single-record batches and no Raft task.
 async fn filled(bench: &Bench, count: u64) -> (Arc<Partition>, RaftLog) {
     let group = bench.node.bare_partition();
     let mut log = RaftLog::new(Arc::clone(&group));
@@ -380,8 +380,8 @@ async fn filled(bench: &Bench, count: u64) -> (Arc<Partition>, RaftLog) {
     (group, log)
 }
 
-/// 3: the `Cut` record is durable, then the file is cut, then `truncate_after` returns.
-async fn the_cut_is_durable_before_the_file_is_cut(mutation: Mutation) -> Seen {
+/// Rule 3: the truncation's WAL record becomes durable, then the file is truncated, then `truncate_after` returns.
+async fn truncation_is_logged_before_the_file_is_truncated(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 3).await;
     bench.disk.take_events();
@@ -409,11 +409,11 @@ async fn the_cut_is_durable_before_the_file_is_cut(mutation: Mutation) -> Seen {
     }
 }
 
-/// 4: the committed entry in a checkpoint is never above the durable end.
-async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> Seen {
+/// Rule 4: the checkpointed commit index never exceeds the durable log end.
+async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 3).await;
-    // openraft may know commits that are not on this disk yet
+    // openraft's commit index may be ahead of the local disk.
     group.pretend_applied(LogId { term: 1, index: 9 });
     bench.node.shutdown().await;
     let checkpoint = Checkpoint::load(&log_store::disk::RealDisk, bench.dir.path()).unwrap().unwrap();
@@ -424,8 +424,9 @@ async fn a_checkpoint_is_never_above_its_log(mutation: Mutation) -> Seen {
     }
 }
 
-/// 4: a purge above the end of a log with records is refused if no snapshot covers it, and the node goes on.
-async fn a_purge_above_the_end_is_refused(mutation: Mutation) -> Seen {
+/// Rule 4: a purge beyond the end of a non-empty log is rejected unless a snapshot covers it, and the node keeps
+/// running.
+async fn a_purge_above_the_end_is_rejected(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     let (group, mut log) = filled(&bench, 3).await;
@@ -453,7 +454,7 @@ async fn a_purge_above_the_end_is_refused(mutation: Mutation) -> Seen {
     }
 }
 
-/// Appends to "orders" until much of the ring is in use and a checkpoint begins. Returns what was acknowledged.
+/// Appends to "orders" until the WAL is full enough to trigger a checkpoint. Returns the acknowledged records.
 async fn append_until_checkpoint(
     bench: &Bench,
     orders: &Arc<Partition>,
@@ -467,8 +468,8 @@ async fn append_until_checkpoint(
     Ok(acknowledged)
 }
 
-/// Checkpoint: its segments are durable before it is written.
-async fn segments_are_durable_before_their_checkpoint(mutation: Mutation) -> Seen {
+/// Checkpoint rule: segments are synced before the checkpoint that covers them is written.
+async fn segments_are_durable_before_their_checkpoint(mutation: Mutation) -> RuleResult {
     let bench = Bench::with_power_cuts(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     bench.disk.hold_syncs(".log");
@@ -480,8 +481,8 @@ async fn segments_are_durable_before_their_checkpoint(mutation: Mutation) -> See
     seen
 }
 
-/// Checkpoint: the ring's files are used again only once the checkpoint is durable.
-async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Seen {
+/// Checkpoint rule: WAL files are reused only after the checkpoint is durable.
+async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> RuleResult {
     let bench = Bench::with_power_cuts(mutation).await;
     const OTHERS: [&str; 5] = ["a", "b", "c", "d", "e"];
     let orders = partition(&bench.node, "orders").await;
@@ -489,7 +490,7 @@ async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Se
     bench.disk.hold_syncs("checkpoint.tmp");
     let mut acknowledged = append_until_checkpoint(&bench, &orders).await?;
     bench.held_sync().await;
-    // more than fits into the ring: some of them wait for the checkpoint
+    // Append more than the WAL can hold, so that some appends wait for the checkpoint.
     let queue = Arc::new(CompletionQueue::default());
     for (number, other) in others.iter().enumerate() {
         let completion = Completion::Queue(Arc::clone(&queue), number as u64);
@@ -512,8 +513,8 @@ async fn files_are_free_once_the_checkpoint_is_durable(mutation: Mutation) -> Se
     seen
 }
 
-/// 5: a file is removed only after the record that makes it needless is durable.
-async fn files_go_after_their_purge(mutation: Mutation) -> Seen {
+/// Rule 5: a file is deleted only after the WAL record that makes it obsolete is durable.
+async fn files_go_after_their_purge(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, mut log) = filled(&bench, 20).await;
     let files = bench.log_files(&group);
@@ -537,8 +538,8 @@ async fn files_go_after_their_purge(mutation: Mutation) -> Seen {
     }
 }
 
-/// 5: a deleted partition's directory is renamed only after the end of its replica is durable.
-async fn a_directory_stays_until_its_end_is_durable(mutation: Mutation) -> Seen {
+/// Rule 5: a deleted partition's directory is renamed only after the deletion's WAL record is durable.
+async fn a_directory_stays_until_its_deletion_is_durable(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     orders.append_committed(batch(&["kept"])).await.map_err(|error| error.to_string())?;
@@ -556,8 +557,8 @@ async fn a_directory_stays_until_its_end_is_durable(mutation: Mutation) -> Seen 
     if early { Err("it is gone before its end was durable".to_owned()) } else { Ok(()) }
 }
 
-/// 2: an installed snapshot returns only once its round is durable.
-async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> Seen {
+/// Rule 2: installing a snapshot returns only once its WAL record is durable.
+async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 3).await;
     let mut machine = StateMachine::new(Arc::clone(&group));
@@ -583,8 +584,9 @@ async fn an_installed_snapshot_waits_for_its_round(mutation: Mutation) -> Seen {
     }
 }
 
-/// 5: an installed snapshot returns only after the old files were removed, because the next append may use their names.
-async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> Seen {
+/// Rule 5: installing a snapshot returns only after the old files are deleted, because the next append may reuse their
+/// names.
+async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (group, _log) = filled(&bench, 20).await;
     let mut machine = StateMachine::new(Arc::clone(&group));
@@ -601,14 +603,14 @@ async fn installed_files_are_gone_when_it_returns(mutation: Mutation) -> Seen {
     if left.is_empty() { Ok(()) } else { Err(format!("{left:?} are still there")) }
 }
 
-/// 6: if the disk is full for one group, only that group stops, and it restarts by itself.
-async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> Seen {
+/// Rule 6: a disk-full error in one partition stops only that partition, which then restarts automatically.
+async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let (orders, other) = (partition(&bench.node, "orders").await, partition(&bench.node, "other").await);
     orders.append_committed(batch(&["a"])).await.map_err(|error| error.to_string())?;
     other.append_committed(batch(&["a"])).await.map_err(|error| error.to_string())?;
     bench.disk.fail_writes("orders-0/00000000000000000000.log", io::ErrorKind::StorageFull);
-    // both in one round
+    // Block the WAL sync, so that both partitions' appends land in one group commit.
     bench.disk.hold_syncs(".wal");
     let queue = Arc::new(CompletionQueue::default());
     other.append(batch(&["b"]), Acks::All, Completion::Queue(Arc::clone(&queue), 9));
@@ -649,8 +651,8 @@ async fn a_full_disk_stops_one_group_alone(mutation: Mutation) -> Seen {
     Ok(())
 }
 
-/// 6: the first failed sync is final, even if the next one would succeed.
-async fn a_failed_sync_is_final(mutation: Mutation) -> Seen {
+/// Rule 6: a failed sync is fatal, even if a retry would succeed.
+async fn a_failed_sync_is_final(mutation: Mutation) -> RuleResult {
     let bench = Bench::new(mutation).await;
     let orders = partition(&bench.node, "orders").await;
     bench.disk.fail_next_sync(".wal");
@@ -668,22 +670,22 @@ async fn a_failed_sync_is_final(mutation: Mutation) -> Seen {
     if fatal == 0 { Err("nobody was told of the failed sync".to_owned()) } else { Ok(()) }
 }
 
-/// Proves: durability rule 1, fault P02 (order): ack before sync is found.
+/// Proves: durability rule 1, fault P02 (order): acknowledging before the sync is detected.
 #[tokio::test]
 async fn rule_1_answers_wait_for_the_sync() {
     answers_wait_for_the_sync(Mutation::None).await.unwrap();
-    answers_wait_for_the_sync(Mutation::AnswerBeforeSync).await.unwrap_err();
+    answers_wait_for_the_sync(Mutation::AckBeforeSync).await.unwrap_err();
 }
 
-/// Proves: durability rule 1, fault R03: answers out of their order are found, also in release builds.
+/// Proves: durability rule 1, fault R03: out-of-order acknowledgements are detected, in release builds too.
 #[tokio::test]
 async fn rule_1_answers_come_in_order() {
     answers_come_in_order(Mutation::None).await.unwrap();
-    let seen = answers_come_in_order(Mutation::AnswersOutOfOrder).await.unwrap_err();
-    assert!(seen.contains("was said to be durable after"), "{seen}");
+    let seen = answers_come_in_order(Mutation::AcksOutOfOrder).await.unwrap_err();
+    assert!(seen.contains("was reported durable after"), "{seen}");
 }
 
-/// Proves: durability rule 1: a round written before the one in front of it is durable is found.
+/// Proves: durability rule 1: writing a WAL round before the previous one is durable is detected.
 #[tokio::test]
 async fn rule_1_no_round_overtakes_another() {
     no_round_overtakes_another(Mutation::None).await.unwrap();
@@ -691,14 +693,16 @@ async fn rule_1_no_round_overtakes_another() {
     assert!(seen.contains("no start"), "{seen}");
 }
 
-/// Proves: durability rule 1, fault P01: a round that is written before the segments in which its batches lie are synced is found.
+/// Proves: durability rule 1, fault P01: writing a WAL round before syncing the segments that it references is
+/// detected.
 #[tokio::test]
 async fn rule_1_placed_batches_are_durable_first() {
     placed_batches_are_durable_first(Mutation::None).await.unwrap();
     placed_batches_are_durable_first(Mutation::RoundBeforeItsSegments).await.unwrap_err();
 }
 
-/// Rounds contain their batches if one sync for all is less work: if there are few bytes for each segment, or few in total.
+/// Batches are copied into the WAL when one WAL sync is cheaper than syncing each segment: when there are few bytes per
+/// segment, or few in total.
 #[tokio::test]
 async fn small_rounds_hold_their_batches() {
     for (bytes, is_held) in [(40 << 10, true), (63 << 10, true), (80 << 10, false), (200 << 10, false)] {
@@ -713,7 +717,7 @@ async fn small_rounds_hold_their_batches() {
     }
 }
 
-/// Proves: durability rule 6, fault D01: a segment that a round waits for and that cannot be synced is final.
+/// Proves: durability rule 6, fault D01: failure to sync a segment that a WAL round references is fatal.
 #[tokio::test]
 async fn rule_6_a_failed_sync_of_placed_batches_is_final() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
@@ -725,96 +729,96 @@ async fn rule_6_a_failed_sync_of_placed_batches_is_final() {
     bench.node.abandon();
 }
 
-/// Proves: durability rule 2: a snapshot that counts as installed before its round is durable is found.
+/// Proves: durability rule 2: reporting a snapshot as installed before its WAL record is durable is detected.
 #[tokio::test]
 async fn rule_2_installed_snapshots_wait_for_the_sync() {
     an_installed_snapshot_waits_for_its_round(Mutation::None).await.unwrap();
     an_installed_snapshot_waits_for_its_round(Mutation::InstalledBeforeItsRound).await.unwrap_err();
 }
 
-/// Proves: durability rule 4: a purge above the end that is taken is found.
+/// Proves: durability rule 4: accepting a purge beyond the log end is detected.
 #[tokio::test]
-async fn rule_4_a_purge_above_the_end_is_refused() {
-    a_purge_above_the_end_is_refused(Mutation::None).await.unwrap();
-    a_purge_above_the_end_is_refused(Mutation::PurgedBeyondEnd).await.unwrap_err();
+async fn rule_4_a_purge_above_the_end_is_rejected() {
+    a_purge_above_the_end_is_rejected(Mutation::None).await.unwrap();
+    a_purge_above_the_end_is_rejected(Mutation::PurgedBeyondEnd).await.unwrap_err();
 }
 
-/// Proves: the order of a checkpoint, fault P01: one written before its segments are durable is found.
+/// Proves: checkpoint ordering, fault P01: writing a checkpoint before its segments are durable is detected.
 #[tokio::test]
 async fn a_checkpoint_follows_its_segments() {
     segments_are_durable_before_their_checkpoint(Mutation::None).await.unwrap();
     segments_are_durable_before_their_checkpoint(Mutation::CheckpointBeforeSegments).await.unwrap_err();
 }
 
-/// Proves: the order of a checkpoint, fault P01: files of the ring that are used again before it is durable are found.
+/// Proves: checkpoint ordering, fault P01: reusing WAL files before the checkpoint is durable is detected.
 #[tokio::test]
-async fn the_ring_goes_round_behind_a_checkpoint() {
+async fn wal_files_are_reused_only_after_a_checkpoint() {
     files_are_free_once_the_checkpoint_is_durable(Mutation::None).await.unwrap();
     files_are_free_once_the_checkpoint_is_durable(Mutation::ReleaseBeforeCheckpoint).await.unwrap_err();
 }
 
-/// Proves: durability rule 2, fault R02: a vote answered before it is durable is found.
+/// Proves: durability rule 2, fault R02: granting a vote before it is durable is detected.
 #[tokio::test]
 async fn rule_2_votes_wait_for_the_sync() {
     votes_wait_for_the_sync(Mutation::None).await.unwrap();
     votes_wait_for_the_sync(Mutation::VotePastTheQueue).await.unwrap_err();
 }
 
-/// Proves: durability rule 3: a file cut before its record is durable is found.
+/// Proves: durability rule 3: truncating a file before the WAL record is durable is detected.
 #[tokio::test]
-async fn rule_3_the_cut_is_durable_first() {
-    the_cut_is_durable_before_the_file_is_cut(Mutation::None).await.unwrap();
-    the_cut_is_durable_before_the_file_is_cut(Mutation::FileCutBeforeItsRecord).await.unwrap_err();
+async fn rule_3_truncation_is_logged_first() {
+    truncation_is_logged_before_the_file_is_truncated(Mutation::None).await.unwrap();
+    truncation_is_logged_before_the_file_is_truncated(Mutation::FileCutBeforeItsRecord).await.unwrap_err();
 }
 
-/// Proves: durability rule 4: a checkpoint above its log is found.
+/// Proves: durability rule 4: a checkpointed commit index beyond the log end is detected.
 #[tokio::test]
 async fn rule_4_a_checkpoint_is_clamped() {
     a_checkpoint_is_never_above_its_log(Mutation::None).await.unwrap();
     a_checkpoint_is_never_above_its_log(Mutation::CheckpointUnclamped).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: a file unlinked before its purge is durable is found.
+/// Proves: durability rule 5: unlinking a file before its purge is durable is detected.
 #[tokio::test]
 async fn rule_5_files_go_after_their_purge() {
     files_go_after_their_purge(Mutation::None).await.unwrap();
     files_go_after_their_purge(Mutation::UnlinkedBeforePurge).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: a directory that gets another name before the end of its replica is durable is found.
+/// Proves: durability rule 5: renaming a directory before the replica's deletion is durable is detected.
 #[tokio::test]
-async fn rule_5_directories_go_after_their_end() {
-    a_directory_stays_until_its_end_is_durable(Mutation::None).await.unwrap();
-    a_directory_stays_until_its_end_is_durable(Mutation::MovedAsideBeforeDropped).await.unwrap_err();
+async fn rule_5_directories_are_renamed_after_durable_deletion() {
+    a_directory_stays_until_its_deletion_is_durable(Mutation::None).await.unwrap();
+    a_directory_stays_until_its_deletion_is_durable(Mutation::MovedAsideBeforeDropped).await.unwrap_err();
 }
 
-/// Proves: durability rule 5: a snapshot that returns while its files are there is found.
+/// Proves: durability rule 5: a snapshot install that returns before the old files are deleted is detected.
 #[tokio::test]
 async fn rule_5_installed_files_are_gone() {
     installed_files_are_gone_when_it_returns(Mutation::None).await.unwrap();
     installed_files_are_gone_when_it_returns(Mutation::InstalledBeforeFilesAreGone).await.unwrap_err();
 }
 
-/// Proves: durability rule 6, fault D04, fault D05: one group's full disk that reaches another group is found.
+/// Proves: durability rule 6, fault D04, fault D05: a disk-full error that spreads to another partition is detected.
 #[tokio::test]
 async fn rule_6_a_full_disk_stops_one_group_alone() {
     a_full_disk_stops_one_group_alone(Mutation::None).await.unwrap();
     a_full_disk_stops_one_group_alone(Mutation::ErrorSpreads).await.unwrap_err();
 }
 
-/// Proves: durability rule 6, fault D01: an acknowledgement after a failed sync is found.
+/// Proves: durability rule 6, fault D01: an acknowledgement after a failed sync is detected.
 #[tokio::test]
 async fn rule_6_a_failed_sync_is_final() {
     a_failed_sync_is_final(Mutation::None).await.unwrap();
     a_failed_sync_is_final(Mutation::FailedSyncIgnored).await.unwrap_err();
 }
 
-/// A write fails for another reason than a full disk: the failed batch is not visible, other groups go on, and the next
-/// batch gets its offset.
+/// After a write error other than disk full, the failed batch is not visible, other partitions continue, and the next
+/// batch reuses its offset.
 ///
 /// Proves: fault D02.
 #[tokio::test]
-async fn a_write_that_fails_leaves_nothing_to_be_seen() {
+async fn a_failed_write_is_not_visible() {
     let bench = Bench::new(Mutation::None).await;
     let (orders, other) = (partition(&bench.node, "orders").await, partition(&bench.node, "other").await);
     orders.append_committed(batch(&["a"])).await.unwrap();
@@ -837,7 +841,7 @@ async fn a_write_that_fails_leaves_nothing_to_be_seen() {
     bench.node.shutdown().await;
 }
 
-/// A round fits into a file of the ring, however many appends openraft merges into one.
+/// A WAL round always fits in one WAL file, however many appends openraft merges.
 #[tokio::test]
 async fn merged_appends_fit_into_the_ring() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -862,13 +866,13 @@ async fn merged_appends_fit_into_the_ring() {
     bench.node.shutdown().await;
 }
 
-/// A segment's bytes are written back in pieces, and only the last few are left for its sync. So a sync of the write-ahead
-/// log that comes in between waits for one piece at most.
+/// Segment data is written back in chunks, leaving little for the final sync, so a concurrent WAL sync waits for at
+/// most one chunk.
 #[tokio::test]
 async fn segments_go_to_the_disk_in_pieces() {
     let bench = Bench::on(TestDisk::default(), 4 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
-    let value = "v".repeat(HELD);
+    let value = "v".repeat(INLINED_VALUE_BYTES);
     while !bench.node.context.flusher.is_checkpointing() {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
@@ -878,22 +882,23 @@ async fn segments_go_to_the_disk_in_pieces() {
         _ => None,
     });
     let pieces: Vec<_> = pieces.collect();
-    // The checkpoint comes at 16 MiB, or earlier where the machine is so slow that the node counts as idle. One batch may follow it.
+    // The checkpoint starts at 16 MiB, or earlier if the machine is so slow that the node appears idle. One more batch
+    // may follow it.
     let (end, size) = (pieces.last().map_or(0, |last| last.end), orders.size());
-    assert!(size > 3 << 20 && end + 2 * HELD as u64 > size, "{size} bytes: {pieces:?}");
+    assert!(size > 3 << 20 && end + 2 * INLINED_VALUE_BYTES as u64 > size, "{size} bytes: {pieces:?}");
     assert!(pieces.iter().all(|piece| piece.end - piece.start <= 4 << 20), "{pieces:?}");
     assert!(pieces.windows(2).all(|pair| pair[0].end == pair[1].start), "{pieces:?}");
     bench.node.shutdown().await;
 }
 
-/// A segment's bytes are written back long before its sync. Otherwise the system would write all of them at once.
+/// Segment data is written back long before the sync. Otherwise the OS would flush it all in one burst.
 #[tokio::test]
 async fn segments_go_to_the_disk_long_before_their_sync() {
-    // a large file, so that no further file of the ring has to be made, which would be written first
+    // Use a large WAL file, so that creating another one does not take priority over the write-back.
     let bench = Bench::on(TestDisk::default(), 16 << 20, LogConfig::default(), Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
-    let value = "v".repeat(HELD);
-    for _ in 0..(10 << 20) / HELD {
+    let value = "v".repeat(INLINED_VALUE_BYTES);
+    for _ in 0..(10 << 20) / INLINED_VALUE_BYTES {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
     let mut events = Vec::new();
@@ -914,8 +919,8 @@ fn is_log_of_orders(path: &Path) -> bool {
     path.ends_with("00000000000000000000.log") && path.to_string_lossy().contains("orders")
 }
 
-/// The syncer may write back twice as many bytes as the node writes meanwhile, or a little after a pause; everything if the
-/// flusher is waiting.
+/// Background write-back is limited to twice the bytes that the node writes, plus a small allowance after a pause. It
+/// is unlimited while the flusher is waiting.
 #[test]
 fn the_pace_follows_what_the_node_writes() {
     let dir = tempfile::tempdir().unwrap();
@@ -928,7 +933,7 @@ fn the_pace_follows_what_the_node_writes() {
         fatal,
     )
     .unwrap();
-    let allowed = |bytes: u64| files.next_piece(bytes);
+    let allowed = |bytes: u64| files.next_chunk(bytes);
     assert_eq!(allowed(1 << 20), Some(256 << 10), "after a rest");
     files.wrote(Vec::new(), 1 << 20);
     assert_eq!(allowed(1 << 20), Some(1 << 20));
@@ -943,9 +948,10 @@ fn the_pace_follows_what_the_node_writes() {
     files.stop();
 }
 
-/// Proves: fault D04, fault D05: below the reserve produce is refused and reading goes on; it resumes by itself, not at once.
+/// Proves: fault D04, fault D05: when free space is below the reserve, produce is rejected and reads continue. Produce
+/// resumes automatically, but not immediately.
 #[tokio::test]
-async fn a_nearly_full_disk_refuses_produce_and_resumes() {
+async fn a_nearly_full_disk_rejects_produce_and_resumes() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     let offsets = partition(&bench.node, "__consumer_offsets").await;
@@ -954,14 +960,14 @@ async fn a_nearly_full_disk_refuses_produce_and_resumes() {
     let reserve = (4 << 20) * 8 * 9 / 8;
     bench.disk.set_free(reserve - 1);
     bench.node.context.space.forget();
-    let refused = orders.append_committed(one_record_batch()).await;
-    assert!(matches!(refused, Err(ReplicationError::DiskFull { .. })), "{refused:?}");
+    let rejected = orders.append_committed(one_record_batch()).await;
+    assert!(matches!(rejected, Err(ReplicationError::DiskFull { .. })), "{rejected:?}");
     assert_eq!(crate::tests::values(&orders, 0).len(), 1, "reading goes on");
-    // the broker's own topics may use the reserve, but a client's topic is not one of them because of its name
+    // Internal topics may use the disk reserve. A client topic with an internal-looking name may not.
     assert!(bench.node.next_producer_id().await.is_ok());
     assert_eq!(offsets.append_committed(one_record_batch()).await.unwrap().base_offset, 0);
-    let refused = disguised.append_committed(one_record_batch()).await;
-    assert!(matches!(refused, Err(ReplicationError::DiskFull { .. })), "{refused:?}");
+    let rejected = disguised.append_committed(one_record_batch()).await;
+    assert!(matches!(rejected, Err(ReplicationError::DiskFull { .. })), "{rejected:?}");
     bench.disk.set_free(reserve + 1);
     bench.node.context.space.forget();
     assert!(orders.append_committed(one_record_batch()).await.is_err(), "a little more does not flutter");
@@ -971,7 +977,7 @@ async fn a_nearly_full_disk_refuses_produce_and_resumes() {
     bench.node.shutdown().await;
 }
 
-/// Appends more than the ring can take, while checkpoints fail because the disk is full.
+/// Appends more than the WAL can hold, while checkpoints fail because the disk is full.
 async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
     const APPENDED: usize = 40;
     let orders = partition(&bench.node, "orders").await;
@@ -980,17 +986,17 @@ async fn fill_the_ring(bench: &Bench, queue: &Arc<CompletionQueue>) -> usize {
     for token in 0..APPENDED {
         orders.append(batch(&[&large(token)]), Acks::All, Completion::Queue(Arc::clone(queue), token as u64));
     }
-    // wait until the flusher knows it, too, and has read the clock that is changed next
-    let refused =
-        |count| bench.disk.refused_writes() == count && !bench.node.context.flusher.is_checkpointing();
-    until("a checkpoint finds no room", || refused(1)).await;
+    // Before advancing the clock, wait until the flusher has seen the checkpoint fail and has read the time.
+    let rejected =
+        |count| bench.disk.rejected_writes() == count && !bench.node.context.flusher.is_checkpointing();
+    until("a checkpoint finds no room", || rejected(1)).await;
     bench.seconds.store(1, Ordering::SeqCst);
-    until("the next one, too", || refused(2)).await;
+    until("the next one, too", || rejected(2)).await;
     APPENDED
 }
 
-/// Proves: fault D04: a checkpoint that finds no room is no end of the node: the one before holds, rounds wait where the ring is
-/// full, and go on once there is room for the next.
+/// Proves: fault D04: a checkpoint that fails on a full disk is not fatal. The previous checkpoint stays valid, and
+/// appends wait while the WAL is full and resume once a checkpoint succeeds.
 #[tokio::test]
 async fn a_checkpoint_without_room_is_tried_again() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1011,8 +1017,8 @@ async fn a_checkpoint_without_room_is_tried_again() {
     bench.node.shutdown().await;
 }
 
-/// Proves: fault D04: a node stops though its ring is full and no checkpoint finds room; what it acknowledged is there at the
-/// next start.
+/// Proves: fault D04: a node can shut down even if the WAL is full and there is no space for a checkpoint. Acknowledged
+/// records survive the restart.
 #[tokio::test]
 async fn a_node_without_room_for_a_checkpoint_stops() {
     let bench = Bench::with_power_cuts(Mutation::None).await;
@@ -1029,10 +1035,10 @@ async fn a_node_without_room_for_a_checkpoint_stops() {
     bench.survives_power_cut(&acknowledged, |_| false).await.unwrap();
 }
 
-/// Proves: fault D04: where the disk has no room for a further file of the write-ahead log, rounds go on in those that there are;
-/// the ring grows once it can, and is not tried at every round.
+/// Proves: fault D04: if there is no space for another WAL file, the existing files are reused. The WAL grows once
+/// space is available, and growth is not retried on every group commit.
 #[tokio::test]
-async fn a_ring_that_cannot_grow_goes_round() {
+async fn a_wal_ring_that_cannot_grow_reuses_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let disk = TestDisk::default();
     let seconds = Arc::new(AtomicU64::new(0));
@@ -1042,8 +1048,8 @@ async fn a_ring_that_cannot_grow_goes_round() {
     let node = Node::start(options).await.unwrap();
     let orders = partition(&node, "orders").await;
     let ring = |number: usize| dir.path().join(format!("wal/{number}.wal"));
-    let value = "v".repeat(HELD);
-    // the second file is made once the first one is in use
+    let value = "v".repeat(INLINED_VALUE_BYTES);
+    // The second WAL file is created once the first is in use.
     let mut before = 0;
     while !ring(1).exists() {
         orders.append_committed(batch(&[&value])).await.unwrap();
@@ -1051,8 +1057,8 @@ async fn a_ring_that_cannot_grow_goes_round() {
     }
     disk.fail_reservations(Some(".wal.tmp"));
     disk.take_events();
-    // five times the size of the two files of 4 MiB
-    let appends = (40 << 20) / HELD as i64;
+    // Write five times the capacity of the two 4 MiB WAL files.
+    let appends = (40 << 20) / INLINED_VALUE_BYTES as i64;
     for offset in 0..appends {
         let appended = orders.append_committed(batch(&[&value]));
         let appended = tokio::time::timeout(Duration::from_secs(60), appended).await;
@@ -1065,10 +1071,10 @@ async fn a_ring_that_cannot_grow_goes_round() {
     assert_eq!(attempts(&disk.take_events()), 1, "no second passed by the node's clock");
     assert!(!ring(2).exists() && !dir.path().join("wal/2.wal.tmp").exists());
     disk.fail_reservations(None);
-    // quick checkpoints would free the two files in time, and no third one would be needed
+    // Block checkpoints, which would otherwise free the two WAL files before a third is needed.
     disk.hold_syncs("checkpoint.tmp");
     seconds.store(1, Ordering::SeqCst);
-    let more = (10 << 20) / HELD as i64;
+    let more = (10 << 20) / INLINED_VALUE_BYTES as i64;
     for _ in 0..more {
         orders.append_committed(batch(&[&value])).await.unwrap();
     }
@@ -1081,9 +1087,9 @@ async fn a_ring_that_cannot_grow_goes_round() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04, A2: a topic that cannot be made on a full disk is not left half made, and can be made later.
+/// Proves: fault D04, A2: topic creation that fails on a full disk leaves no partial topic, and can be retried.
 #[tokio::test]
-async fn a_topic_that_cannot_be_made_is_not_there() {
+async fn failed_topic_creation_leaves_nothing_behind() {
     let bench = Bench::new(Mutation::None).await;
     bench.disk.fail_dirs(true);
     let topic = |partitions| NewTopic {
@@ -1092,10 +1098,10 @@ async fn a_topic_that_cannot_be_made_is_not_there() {
         configs: Default::default(),
         is_pinned: false,
     };
-    let refused = bench.node.create_topics(vec![topic(3)], false).await;
+    let rejected = bench.node.create_topics(vec![topic(3)], false).await;
     assert!(
-        matches!(refused[0], Err(MetadataError::Replication(ReplicationError::Storage(_)))),
-        "{refused:?}"
+        matches!(rejected[0], Err(MetadataError::Replication(ReplicationError::Storage(_)))),
+        "{rejected:?}"
     );
     assert!(!bench.node.metadata().topics.contains_key("orders"));
     assert!(bench.node.partitions().is_empty());
@@ -1109,18 +1115,21 @@ async fn a_topic_that_cannot_be_made_is_not_there() {
     bench.node.shutdown().await;
 }
 
-/// Proves: O11: a deletion whose directory keeps its name is no success, and a new topic of that name begins empty all
-/// the same, also after a kill.
+/// Proves: O11: topic deletion reports an error if the directory cannot be renamed. A recreated topic still starts
+/// empty, even after a kill.
 #[tokio::test]
-async fn a_deletion_that_cannot_rename_says_so() {
+async fn a_deletion_that_cannot_rename_reports_an_error() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     for _ in 0..20 {
         orders.append_committed(one_record_batch()).await.unwrap();
     }
     bench.disk.fail_renames(Some("-delete"));
-    let refused = bench.node.delete_topic(orders.topic_id()).await;
-    assert!(matches!(refused, Err(MetadataError::Replication(ReplicationError::Storage(_)))), "{refused:?}");
+    let rejected = bench.node.delete_topic(orders.topic_id()).await;
+    assert!(
+        matches!(rejected, Err(MetadataError::Replication(ReplicationError::Storage(_)))),
+        "{rejected:?}"
+    );
     assert!(!bench.node.metadata().topics.contains_key("orders"), "it is deleted all the same");
     let topic = || NewTopic {
         name: "orders".to_owned(),
@@ -1143,8 +1152,8 @@ async fn a_deletion_that_cannot_rename_says_so() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04: the metadata group that a full disk stopped starts again, by the next change and by the timer, and what
-/// it said before is known.
+/// Proves: fault D04: after a disk-full error, the metadata Raft group restarts on the next change or on a timer, and
+/// keeps its earlier state.
 #[tokio::test]
 async fn metadata_outlives_a_full_disk() {
     for by_timer in [false, true] {
@@ -1161,7 +1170,7 @@ async fn metadata_outlives_a_full_disk() {
         bench.disk.heal_writes();
         bench.node.context.space.forget();
         if by_timer {
-            until("it has restarted", || bench.node.leads_metadata()).await;
+            until("it has restarted", || bench.node.is_metadata_leader()).await;
         }
         for attempt in 0.. {
             let made = bench.node.create_topics(vec![topic("after")], false).await;
@@ -1178,10 +1187,10 @@ async fn metadata_outlives_a_full_disk() {
     }
 }
 
-/// A change succeeds even if the disk is full when the metadata log should be rewritten, and later changes do not get the
-/// same replica ids.
+/// A metadata change succeeds even if the log rewrite that it triggers fails on a full disk, and later changes do not
+/// reuse its replica IDs.
 #[tokio::test]
-async fn a_metadata_log_that_cannot_be_rewritten_gives_no_number_twice() {
+async fn a_failed_metadata_rewrite_reuses_no_replica_id() {
     let bench = Bench::new(Mutation::None).await;
     let topic = |name: &str| NewTopic {
         name: name.to_owned(),
@@ -1195,7 +1204,7 @@ async fn a_metadata_log_that_cannot_be_rewritten_gives_no_number_twice() {
         bench.node.context.metadata.append_committed(MetadataRecord::batch(&records, 0)).await.unwrap();
     }
     let log = "__cluster_metadata-0/00000000000000000000.log";
-    bench.disk.fail_writes_behind(1, log, io::ErrorKind::StorageFull);
+    bench.disk.fail_writes_after(1, log, io::ErrorKind::StorageFull);
     assert!(bench.node.create_topics(vec![topic("b")], false).await[0].is_ok());
     assert!(bench.node.context.metadata.offsets().is_err(), "the rewrite was to fail");
     bench.disk.heal_writes();
@@ -1222,9 +1231,10 @@ async fn a_metadata_log_that_cannot_be_rewritten_gives_no_number_twice() {
     again.shutdown().await;
 }
 
-/// A change that was committed although it was reported as failed is known to the next change, and its topic serves.
+/// A metadata change that was reported as failed but did commit is visible to the next change, and its topic becomes
+/// available.
 #[tokio::test]
-async fn what_is_committed_counts_whatever_was_told() {
+async fn a_committed_change_applies_even_if_reported_as_failed() {
     let bench = Bench::new(Mutation::None).await;
     let image = bench.node.metadata();
     let told_failed = TopicInfo {
@@ -1248,8 +1258,8 @@ async fn what_is_committed_counts_whatever_was_told() {
     bench.node.shutdown().await;
 }
 
-/// An append with `acks=1` that the core takes after its group was stopped fails, and is not answered by the entry that
-/// gets its index later.
+/// An `acks=1` append that reaches the Raft task after the replica has stopped must fail. It must not be acknowledged
+/// when another entry later takes its index.
 ///
 /// Proves: fault D04.
 #[tokio::test]
@@ -1257,7 +1267,7 @@ async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     orders.append_committed(batch(&["a"])).await.unwrap();
-    orders.break_off("planted");
+    orders.stop_after_write_error("planted");
     let queue = Arc::new(CompletionQueue::default());
     let end = orders.log().last_log_id().unwrap();
     let late = LogId { term: end.term, index: end.index + 1 };
@@ -1279,7 +1289,7 @@ async fn an_append_behind_a_failed_write_is_not_acknowledged() {
     bench.node.shutdown().await;
 }
 
-/// Proves: fault D03: where openraft cannot read the log, which ends the group, the partition says that its storage failed.
+/// Proves: fault D03: if a log read error stops openraft, the partition reports a storage error.
 #[tokio::test]
 async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     let bench = Bench::new(Mutation::None).await;
@@ -1287,13 +1297,13 @@ async fn a_log_that_cannot_be_read_takes_its_partition_offline() {
     orders.append_committed(one_record_batch()).await.unwrap();
     bench.disk.fail_reads(".log");
     RaftLog::new(Arc::clone(&orders)).try_get_log_entries(0..).await.unwrap_err();
-    let refused = orders.append_committed(one_record_batch()).await;
-    assert!(matches!(refused, Err(ReplicationError::Storage(_))), "{refused:?}");
+    let rejected = orders.append_committed(one_record_batch()).await;
+    assert!(matches!(rejected, Err(ReplicationError::Storage(_))), "{rejected:?}");
     assert!(matches!(orders.offsets(), Err(ReplicationError::Storage(_))));
     bench.node.abandon();
 }
 
-/// Proves: a group whose Raft task crashed is restarted, and goes offline if that happens again and again.
+/// Proves: a crashed Raft task is restarted, and the replica goes offline after repeated crashes.
 #[tokio::test]
 async fn a_raft_task_that_crashes_is_restarted() {
     let bench = Bench::new(Mutation::None).await;
@@ -1309,14 +1319,15 @@ async fn a_raft_task_that_crashes_is_restarted() {
     bench.node.abandon();
 }
 
-/// Clients send nothing to a partition without a leader, so no append asks for another attempt.
+/// A failed replica restart is retried automatically: clients send nothing to a leaderless partition, so no append
+/// would trigger it.
 #[tokio::test]
 async fn a_restart_that_fails_is_retried() {
     let bench = Bench::new(Mutation::None).await;
     let orders = partition(&bench.node, "orders").await;
     orders.append_committed(one_record_batch()).await.unwrap();
     bench.disk.fail_reads(".log");
-    orders.break_off("planted");
+    orders.stop_after_write_error("planted");
     until("an attempt has failed", || orders.failed_restarts() > 0).await;
     bench.disk.heal_reads();
     until("it serves", || orders.offsets().is_ok()).await;
@@ -1324,7 +1335,8 @@ async fn a_restart_that_fails_is_retried() {
     bench.node.abandon();
 }
 
-/// Proves: a thread that panics is as final as a failed sync: without it checkpoints end, and then every answer.
+/// Proves: a panic in a storage thread is fatal, like a failed sync. Without the thread, checkpoints would stop, and
+/// eventually all acknowledgements.
 #[test]
 fn a_panic_of_an_indispensable_thread_is_final() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,17 +1,16 @@
-//! Bugs that the simulation of a cluster plants in the product, to show that it finds them.
+//! Bugs that the cluster simulation injects into production code, to show that it detects them.
 
 use std::cell::Cell;
 
-/// The bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// A snapshot comes without the producers' state.
+    /// Snapshots omit the producer state.
     SnapshotWithoutProducers,
-    /// The producers' state of purged batches is only in a cache.
+    /// The producer state of purged batches is only cached, not persisted.
     ProducersNotKept,
-    /// A leader without its peers ends producers that it does not know.
-    ProducersEndedAlone,
-    /// Entries that another leader replaced are cut in memory only.
+    /// A leader returns fatal producer errors without confirming its leadership with a quorum.
+    ProducerErrorWithoutQuorum,
+    /// Entries replaced by a new leader are truncated only in memory.
     CutForgotten,
 }
 

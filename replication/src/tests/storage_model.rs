@@ -1,4 +1,4 @@
-//! Compares the group's storage with a model in memory: after any sequence of appends, truncations, purges, votes, clean
+//! Compares Raft log storage with an in-memory model: after any sequence of appends, truncations, purges, votes, clean
 //! stops and kills, both have the same content.
 
 use std::{path::Path, sync::Arc};
@@ -39,11 +39,11 @@ use crate::{
 /// An operation on the storage.
 #[derive(Clone, Debug)]
 enum Op {
-    /// Appends entries: the number of records of each batch, 0 for a control entry. `raise` is added to the term before.
+    /// Raises the term by `raise`, then appends `entries`: each is a batch's record count, or 0 for a control entry.
     Append { raise: u64, entries: Vec<u8>, wait: bool },
-    /// Truncates: keeps this part, in 255ths, of the entries that may be removed.
+    /// Truncates the log, keeping this fraction (out of 255) of the removable entries.
     Truncate(u8),
-    /// Purges this part of the entries, in 255ths.
+    /// Purges this fraction (out of 255) of the entries.
     Purge(u8),
     /// Saves a vote of the current term or a later one.
     Vote { raise: u64, committed: bool },
@@ -65,9 +65,9 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// One entry as the model knows it.
+/// A log entry in the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Known {
+struct ModelEntry {
     log_id: LogId,
     /// Number of records, 0 for a control entry.
     records: u8,
@@ -76,7 +76,7 @@ struct Known {
 
 #[derive(Clone, Debug, Default)]
 struct Model {
-    entries: Vec<Known>,
+    entries: Vec<ModelEntry>,
     floor: Option<LogId>,
     floor_offset: i64,
     term: u64,
@@ -99,7 +99,7 @@ impl Model {
     }
 }
 
-/// A group's storage without a core.
+/// A replica's storage, without a Raft task.
 struct Storage {
     directory: Option<DataDirectory>,
     flusher: Arc<Flusher>,
@@ -109,7 +109,7 @@ struct Storage {
 
 fn settings(options: &NodeOptions) -> NodeOptions {
     NodeOptions {
-        // so small that a segment takes a few batches, and a file of the ring a few hundred
+        // Small sizes: a segment holds a few batches, and a WAL file a few hundred.
         log_defaults: LogConfig { segment_bytes: 700, ..LogConfig::default() },
         wal_file_bytes: 64 << 10,
         ..options.clone()
@@ -182,7 +182,7 @@ impl Storage {
     }
 }
 
-fn entry(known: &Known) -> RaftEntry {
+fn entry(known: &ModelEntry) -> RaftEntry {
     let payload = match known.records {
         0 => Payload::Blank,
         records => {
@@ -197,8 +197,8 @@ fn entry(known: &Known) -> RaftEntry {
     RaftEntry { log_id: to_raft(known.log_id), payload }
 }
 
-/// Whether a stored header belongs to a known entry.
-fn same(header: &BatchHeader, known: &Known) -> bool {
+/// Whether a stored batch header matches the model's entry.
+fn same(header: &BatchHeader, known: &ModelEntry) -> bool {
     let Payload::Batch { batch, .. } = entry(known).payload else { return false };
     header.base_offset == known.offset
         && header.record_count == i32::from(known.records)
@@ -206,7 +206,7 @@ fn same(header: &BatchHeader, known: &Known) -> bool {
         && header.crc == batch.header().crc
 }
 
-/// Compares everything that can be read.
+/// Asserts that all readable state of the storage matches the model.
 async fn compare(storage: &mut Storage, model: &Model) {
     let log = storage.partition.log();
     assert_eq!(log.last_log_id().or(log.floor()), model.last(), "the last entry");
@@ -233,7 +233,7 @@ async fn compare(storage: &mut Storage, model: &Model) {
     assert_eq!(entries.len(), model.entries.len());
     for (entry, known) in entries.iter().zip(&model.entries) {
         if let Entry::Batch { batch, .. } = entry {
-            assert!(batch.crc_holds() && same(&batch.header(), known), "{batch:?} is not {known:?}");
+            assert!(batch.is_crc_valid() && same(&batch.header(), known), "{batch:?} is not {known:?}");
         }
     }
     let keys = storage.log.get_key_log_ids(to_raft(first)..=to_raft(last)).await.unwrap();
@@ -258,7 +258,7 @@ async fn run(ops: &[Op], dir: &Path) {
                 let mut appended = Vec::new();
                 for records in entries {
                     let log_id = LogId { term: model.term, index: model.next_index() };
-                    let known = Known { log_id, records: *records, offset: model.next_offset() };
+                    let known = ModelEntry { log_id, records: *records, offset: model.next_offset() };
                     appended.push(entry(&known));
                     model.entries.push(known);
                 }
@@ -337,7 +337,7 @@ async fn run(ops: &[Op], dir: &Path) {
 /// Appends one batch of one record and waits until it is durable.
 pub(crate) async fn append_one(log: &mut RaftLog, log_id: LogId) {
     let (sender, receiver) = oneshot::channel();
-    let known = Known { log_id, records: 1, offset: 0 };
+    let known = ModelEntry { log_id, records: 1, offset: 0 };
     log.append([entry(&known)], IOFlushed::signal(openraft_oneshot(sender))).await.unwrap();
     receiver.await.unwrap();
 }
@@ -360,7 +360,7 @@ fn openraft_oneshot(
 
 /// Proves: L8, fault P03. `ALLUVIUM_CASES` sets the number of cases.
 #[test]
-fn the_storage_is_what_the_model_says() {
+fn storage_matches_the_model() {
     let cases = std::env::var("ALLUVIUM_CASES").map_or(150, |cases| cases.parse().unwrap());
     let memory = Path::new("/dev/shm");
     let base = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };

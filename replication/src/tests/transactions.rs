@@ -1,4 +1,5 @@
-//! Transactions as a partition sees them: what is stable, what was aborted, and which batches may come.
+//! Partition-level transaction tests: last stable offset, aborted transactions, and verification of transactional
+//! batches.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::{Clock, batch, options, partition, reopened, sequenced};
 use crate::{
-    Acks, AppendResult, Completion, Isolation, Node, Partition, Question, ReplicationError, Waiting,
+    Acks, AppendResult, Completion, Isolation, Node, Partition, ReplicationError, VerificationGuard, Waiting,
     partition::producers::{Admission, Producers},
 };
 
@@ -23,16 +24,20 @@ fn in_transaction(producer: i64, epoch: i16, sequence: i32) -> RecordBatch {
     builder.build()
 }
 
-async fn append(partition: &Arc<Partition>, batch: RecordBatch, asked: Option<Question>) -> AppendResult {
+async fn append(
+    partition: &Arc<Partition>,
+    batch: RecordBatch,
+    requested: Option<VerificationGuard>,
+) -> AppendResult {
     let (sender, appended) = oneshot::channel();
-    partition.append_in_transaction(batch, Acks::All, Completion::Once(sender), asked);
+    partition.append_in_transaction(batch, Acks::All, Completion::Once(sender), requested);
     appended.await.unwrap()
 }
 
-/// Appends a batch as after an answer of the producer's coordinator; returns its offset.
+/// Appends a transactional batch as if the coordinator had verified it. Returns its offset.
 async fn write(partition: &Arc<Partition>, producer: i64, epoch: i16, sequence: i32) -> i64 {
-    let asked = partition.question(producer, epoch);
-    append(partition, in_transaction(producer, epoch, sequence), asked).await.unwrap().base_offset
+    let requested = partition.start_verification(producer, epoch);
+    append(partition, in_transaction(producer, epoch, sequence), requested).await.unwrap().base_offset
 }
 
 async fn end(partition: &Arc<Partition>, producer: (i64, i16), commits: bool, bumped: bool) -> AppendResult {
@@ -42,7 +47,7 @@ async fn end(partition: &Arc<Partition>, producer: (i64, i16), commits: bool, bu
     appended.await.unwrap()
 }
 
-/// The aborted transactions that a reader of committed records is told of who reads everything from an offset on.
+/// The aborted transactions reported to a `read_committed` consumer that reads from `offset` to the end.
 fn aborted(partition: &Arc<Partition>, offset: i64) -> Vec<(i64, i64)> {
     let mut aborted = Vec::new();
     let mut next = offset;
@@ -56,12 +61,12 @@ fn aborted(partition: &Arc<Partition>, offset: i64) -> Vec<(i64, i64)> {
     aborted
 }
 
-/// Readers of committed records see nothing from the first open transaction on, and hear of those that were aborted: in the segment that is
-/// written, in closed ones, after a restart, and if the files that know it are missing.
+/// `read_committed` fetches stop at the first open transaction and list aborted ones. Checked for the active segment,
+/// for closed segments, after a restart, and with the transaction index files missing.
 ///
 /// Proves: F7, F8, T7, T11.
 #[tokio::test]
-async fn readers_of_committed_records_hear_what_was_aborted() {
+async fn read_committed_fetches_list_aborted_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -79,7 +84,7 @@ async fn readers_of_committed_records_hear_what_was_aborted() {
     assert_eq!(write(&orders, PRODUCER, 0, 1).await, 4);
     assert_eq!(end(&orders, (8, 0), true, false).await.unwrap().base_offset, 5);
     orders.log().roll();
-    // 6: the end of a transaction that began two segments ago
+    // Offset 6: the abort marker of a transaction that began two segments earlier.
     assert_eq!(end(&orders, (PRODUCER, 0), false, false).await.unwrap().base_offset, 6);
     assert_eq!(stable(&orders), 7);
     let mut running = Some((node, orders));
@@ -105,7 +110,8 @@ async fn readers_of_committed_records_hear_what_was_aborted() {
     running.unwrap().0.abandon();
 }
 
-/// A batch belongs to a transaction that is open, or of which the coordinator said so after the last marker.
+/// A transactional batch is accepted only if its transaction is open, or the coordinator verified it after the last
+/// marker.
 ///
 /// Proves: T19, U4, U5, U7.
 #[tokio::test]
@@ -113,39 +119,39 @@ async fn a_late_batch_opens_no_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
     let orders = partition(&node, "orders").await;
-    let refused = |result: AppendResult| matches!(result, Err(ReplicationError::NotInTransaction { .. }));
-    assert!(refused(append(&orders, in_transaction(PRODUCER, 0, 0), None).await));
+    let rejected = |result: AppendResult| matches!(result, Err(ReplicationError::NotInTransaction { .. }));
+    assert!(rejected(append(&orders, in_transaction(PRODUCER, 0, 0), None).await));
     write(&orders, PRODUCER, 0, 0).await;
-    assert!(orders.question(PRODUCER, 0).is_none(), "it is open here");
+    assert!(orders.start_verification(PRODUCER, 0).is_none(), "it is open here");
     append(&orders, in_transaction(PRODUCER, 0, 1), None).await.unwrap();
-    assert!(refused(append(&orders, sequenced(PRODUCER, 0, 2, &["plain"]), None).await));
-    // another batch is asked about, and the transaction ends before the answer
-    let asked = orders.question(8, 0);
+    assert!(rejected(append(&orders, sequenced(PRODUCER, 0, 2, &["plain"]), None).await));
+    // The transaction ends while a batch's verification is still pending.
+    let requested = orders.start_verification(8, 0);
     end(&orders, (8, 0), false, false).await.unwrap();
-    assert!(refused(append(&orders, in_transaction(8, 0, 0), asked).await));
-    // the marker has the next epoch: whatever comes with the last one is too late
+    assert!(rejected(append(&orders, in_transaction(8, 0, 0), requested).await));
+    // The marker bumps the producer epoch, so batches with the previous epoch are fenced.
     end(&orders, (PRODUCER, 1), true, true).await.unwrap();
-    let late = append(&orders, in_transaction(PRODUCER, 0, 2), orders.question(PRODUCER, 0)).await;
+    let late = append(&orders, in_transaction(PRODUCER, 0, 2), orders.start_verification(PRODUCER, 0)).await;
     assert!(matches!(late, Err(ReplicationError::ProducerFenced { .. })), "{late:?}");
     end(&orders, (PRODUCER, 1), true, true).await.expect("a marker that comes again");
     write(&orders, PRODUCER, 1, 0).await;
     let repeated = end(&orders, (PRODUCER, 1), true, true).await;
     assert!(matches!(repeated, Err(ReplicationError::ProducerFenced { .. })), "{repeated:?}");
-    // a producer that is not known begins anew
-    let asked = orders.question(9, 0).map(Question::for_new_producer);
-    let gap = append(&orders, in_transaction(9, 0, 5), asked).await;
+    // An unknown producer must start at sequence 0.
+    let requested = orders.start_verification(9, 0).map(VerificationGuard::for_new_producer);
+    let gap = append(&orders, in_transaction(9, 0, 5), requested).await;
     assert!(matches!(gap, Err(ReplicationError::OutOfOrderSequence { .. })), "{gap:?}");
     node.abandon();
 }
 
-/// A producer begins its next transaction while the marker of the last one is on its way (KIP-890).
+/// A producer starts its next transaction while the previous one's marker is still in flight (KIP-890).
 #[tokio::test]
 async fn a_marker_cancels_only_the_transaction_that_it_ends() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(options(dir.path(), &Clock::new())).await.unwrap();
     let orders = partition(&node, "orders").await;
     write(&orders, PRODUCER, 0, 0).await;
-    let next = orders.question(PRODUCER, 1);
+    let next = orders.start_verification(PRODUCER, 1);
     end(&orders, (PRODUCER, 1), true, true).await.unwrap();
     // the marker is repeated while the next transaction's first batch is in flight
     let (first, repeated) = tokio::join!(
@@ -157,29 +163,30 @@ async fn a_marker_cancels_only_the_transaction_that_it_ends() {
     assert!(matches!(repeated, Err(ReplicationError::ProducerFenced { .. })), "{repeated:?}");
     assert_eq!(orders.offsets().unwrap().last_stable, 2);
     // a late batch of the ended transaction cannot use the verification of the next one
-    let (late, _next) = (orders.question(8, 0), orders.question(8, 1));
+    let (late, _next) = (orders.start_verification(8, 0), orders.start_verification(8, 1));
     let (ended, late) = tokio::join!(biased; end(&orders, (8, 1), false, true), append(&orders, in_transaction(8, 0, 0), late));
     ended.unwrap();
     assert!(matches!(late, Err(ReplicationError::NotInTransaction { .. })), "{late:?}");
     node.abandon();
 }
 
-/// Retention runs often while the coordinator responds. A verification that is dropped without a marker gives a retriable error.
+/// Retention may run many times while a transaction verification is pending. If the verification is dropped without a
+/// marker, the producer gets a retriable error.
 #[tokio::test(start_paused = true)]
 async fn a_lost_verification_is_not_fatal() {
-    let admit = |producers: &mut Producers, producer, asked| {
-        producers.admit(&in_transaction(producer, 0, 0).header(), &mut Completion::Nowhere, asked)
+    let admit = |producers: &mut Producers, producer, requested| {
+        producers.admit(&in_transaction(producer, 0, 0).header(), &mut Completion::Discard, requested)
     };
     let mut producers = Producers::default();
-    let [slow, old] = [1, 2].map(|producer| producers.question(producer, 0));
+    let [slow, old] = [1, 2].map(|producer| producers.start_verification(producer, 0));
     (0..3).for_each(|_| producers.expire(0));
     assert_eq!(admit(&mut producers, 1, slow).unwrap(), Admission::New);
     tokio::time::advance(std::time::Duration::from_secs(61)).await;
     producers.expire(0);
     assert!(matches!(admit(&mut producers, 2, old), Err(ReplicationError::NotLeader)));
-    let before_an_election = producers.question(2, 0);
+    let before_an_election = producers.start_verification(2, 0);
     producers.lose_in_flight();
     assert!(matches!(admit(&mut producers, 2, before_an_election), Err(ReplicationError::NotLeader)));
-    let again = producers.question(2, 0);
+    let again = producers.start_verification(2, 0);
     assert_eq!(admit(&mut producers, 2, again).unwrap(), Admission::New);
 }

@@ -1,16 +1,17 @@
-//! What a queue knows of the records beyond its lookahead, for its counts alone: which offsets are delayed, or have nothing to deliver.
+//! Tracks which offsets beyond a queue's lookahead are delayed or have nothing to deliver. Used only for record counts.
 
 use std::{collections::VecDeque, ops::Range};
 
-use super::{Queue, Sighting};
+use super::{Queue, RecordMeta};
 
-/// So many offsets beyond the lookahead are counted by state, unless they have more runs than this.
+/// Limits on the scan beyond the lookahead: offsets scanned, and runs of offsets kept in memory.
 const MAX_OFFSETS: i64 = 1_000_000;
 const MAX_RUNS: usize = 100_000;
-/// Neighbours that are due within the same interval of this length share a run.
+/// Adjacent records that are due within the same interval of this length are merged into one run.
 const PRECISION_MS: i64 = 1000;
 
-/// Consecutive offsets, and when the last of them is due; `None` for markers, aborted records and those of other groups.
+/// A range of offsets and their latest due time. `None` means nothing to deliver: transaction markers, aborted records,
+/// or records meant for other groups.
 type Run = (Range<i64>, Option<i64>);
 
 #[derive(Debug, Default)]
@@ -32,7 +33,7 @@ impl Backlog {
         }
     }
 
-    /// How many records of these offsets are ready, and how many delayed. An offset that was not scanned counts as ready.
+    /// Returns the (ready, delayed) record counts in this range. Offsets not yet scanned count as ready.
     pub(super) fn count(&self, offsets: Range<i64>, now_ms: i64) -> (u64, u64) {
         let overlap = |it: &Range<i64>| {
             u64::try_from(it.end.min(offsets.end) - it.start.max(offsets.start)).unwrap_or(0)
@@ -57,14 +58,14 @@ impl Backlog {
 }
 
 impl Queue {
-    /// The offsets to scan next for [`Queue::counts`], in a log with these offsets.
+    /// The offsets to scan next to make `counts` accurate, given the log's offset range.
     pub fn uncounted(&self, log: Range<i64>, now_ms: i64) -> Option<Range<i64>> {
         let unread = self.pages.unknown(self.end, now_ms).next().unwrap_or(self.end).max(log.start);
         let range = self.backlog.end.max(unread)..log.end.min(unread + MAX_OFFSETS);
         (!range.is_empty() && self.backlog.runs.len() < MAX_RUNS).then_some(range)
     }
 
-    /// How many records are delayed in pages that wait to be read again, as after a leader change.
+    /// Number of delayed records in pages that have yet to be re-read from the log, for example after a leader change.
     pub(super) fn delayed_in_unread_pages(&self, now_ms: i64) -> u64 {
         let Backlog { end, runs } = &self.backlog;
         let scanned = |offset: &i64| {
@@ -77,8 +78,8 @@ impl Queue {
         unknown.filter(|it| due_ms(it) > Some(now_ms) && !self.dead.contains(it)).count() as u64
     }
 
-    /// Takes the records at the start of [`Queue::uncounted`], in order. It changes nothing but the counts.
-    pub fn counted(&mut self, range: Range<i64>, records: &[Sighting], now_ms: i64) {
+    /// Adds the records scanned from a prefix of the `uncounted` range, in offset order. Affects only the counts.
+    pub fn counted(&mut self, range: Range<i64>, records: &[RecordMeta], now_ms: i64) {
         if range.start < self.backlog.end {
             return;
         }

@@ -1,38 +1,38 @@
-//! Which records of a queue are unfinished, and when the waiting ones among them are due.
+//! Tracks a queue's unfinished records and their due times, in pages of consecutive offsets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
 
-use super::Sighting;
-use crate::share::{Bits, PAGE, Page, Tried};
+use super::RecordMeta;
+use crate::share::{Bits, FailedDeliveries, PAGE, Page};
 
-/// How many waiting records a page remembers. More take memory; with fewer the log is read more often.
-const NEXT: usize = 32;
+/// Number of delayed records cached per page. Trades memory against re-reads of the log.
+const CACHED_RECORDS_PER_PAGE: usize = 32;
 
 #[derive(Debug)]
 struct Entry {
     open: Bits,
-    /// Those of `open` that wait.
+    /// The unfinished records (`open`) that are waiting for their due time.
     waiting: Bits,
-    /// The waiting records that are due first, the last of them first.
-    next: Vec<Sighting>,
-    /// When the first of the other waiting records is due.
-    rest_ms: i64,
+    /// Cache of the waiting records that are due soonest, sorted by descending due time.
+    next: Vec<RecordMeta>,
+    /// Earliest due time of the waiting records that are not in `next`.
+    uncached_due_ms: i64,
 }
 
 impl Entry {
     fn due_ms(&self) -> i64 {
-        self.next.last().map_or(self.rest_ms, |record| record.due_ms.min(self.rest_ms))
+        self.next.last().map_or(self.uncached_due_ms, |record| record.due_ms.min(self.uncached_due_ms))
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Pages {
-    /// By first offset.
+    /// Keyed by the page's base offset.
     entries: BTreeMap<i64, Entry>,
-    /// (time, first offset) of the pages with waiting records.
+    /// (due time, base offset) of each page with waiting records.
     timers: BTreeSet<(i64, i64)>,
     changed: BTreeSet<i64>,
 }
@@ -46,7 +46,9 @@ impl Pages {
         let mut pages = Self::default();
         for (base, page) in stored {
             let Some(Page { open, due_ms, .. }) = page else { continue };
-            pages.entries.insert(base, Entry { open, waiting: open, next: Vec::new(), rest_ms: due_ms });
+            pages
+                .entries
+                .insert(base, Entry { open, waiting: open, next: Vec::new(), uncached_due_ms: due_ms });
             pages.timers.insert((due_ms, base));
         }
         pages
@@ -68,7 +70,7 @@ impl Pages {
     pub(super) fn count(&self, now_ms: i64) -> (u64, u64) {
         let delayed = |entry: &Entry| {
             let due = entry.next.iter().filter(|it| it.due_ms <= now_ms).count();
-            if entry.rest_ms > now_ms {
+            if entry.uncached_due_ms > now_ms {
                 entry.waiting.count() - due as i64
             } else {
                 (entry.next.len() - due) as i64
@@ -78,9 +80,10 @@ impl Pages {
         counts.fold((0, 0), |sum, it| (sum.0 + it.0.unsigned_abs(), sum.1 + it.1.unsigned_abs()))
     }
 
-    /// The waiting records below `end` that [`Pages::count`] takes for due, because their page has to be read again.
+    /// The waiting offsets below `end` whose due time is unknown until their page is re-read. `count` treats them as
+    /// due.
     pub(super) fn unknown(&self, end: i64, now_ms: i64) -> impl Iterator<Item = i64> {
-        let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.rest_ms <= now_ms);
+        let overdue = self.entries.range(..end).filter(move |(_, entry)| entry.uncached_due_ms <= now_ms);
         overdue.flat_map(|(base, entry)| {
             let mut rest = entry.waiting;
             entry.next.iter().for_each(|record| rest.set(record.offset, false));
@@ -101,8 +104,12 @@ impl Pages {
     }
 
     pub(super) fn open(&mut self, offset: i64) {
-        let new =
-            || Entry { open: Bits::default(), waiting: Bits::default(), next: Vec::new(), rest_ms: i64::MAX };
+        let new = || Entry {
+            open: Bits::default(),
+            waiting: Bits::default(),
+            next: Vec::new(),
+            uncached_due_ms: i64::MAX,
+        };
         self.entries.entry(base_of(offset)).or_insert_with(new).open.set(offset, true);
         self.touch(offset);
     }
@@ -116,33 +123,34 @@ impl Pages {
         });
     }
 
-    pub(super) fn wait(&mut self, record: Sighting) {
-        self.edit(record.offset, |Entry { waiting, next, rest_ms, .. }| {
+    pub(super) fn wait(&mut self, record: RecordMeta) {
+        self.edit(record.offset, |Entry { waiting, next, uncached_due_ms, .. }| {
             waiting.set(record.offset, true);
-            if record.due_ms < *rest_ms && next.len() == NEXT {
-                *rest_ms = if record.due_ms < next[0].due_ms { next.remove(0).due_ms } else { record.due_ms };
+            if record.due_ms < *uncached_due_ms && next.len() == CACHED_RECORDS_PER_PAGE {
+                *uncached_due_ms =
+                    if record.due_ms < next[0].due_ms { next.remove(0).due_ms } else { record.due_ms };
             }
-            if record.due_ms < *rest_ms {
+            if record.due_ms < *uncached_due_ms {
                 next.insert(next.partition_point(|later| later.due_ms > record.due_ms), record);
             }
         });
     }
 
-    /// When the next record is due, and its page.
+    /// The earliest due time, and the base offset of its page.
     pub(super) fn next_due(&self) -> Option<(i64, i64)> {
         self.timers.first().copied()
     }
 
-    /// The next record if it is due, unless its page has to be read again.
-    pub(super) fn take_due(&mut self, now_ms: i64) -> Option<Sighting> {
+    /// Pops the next due record. Returns `None` if none is due or its page must first be re-read from the log.
+    pub(super) fn take_due(&mut self, now_ms: i64) -> Option<RecordMeta> {
         let (_, base) = self.next_due().filter(|(due_ms, _)| *due_ms <= now_ms)?;
         self.edit(base, |entry| entry.next.pop().inspect(|record| entry.waiting.set(record.offset, false)))?
     }
 
-    /// Forgets when the records of a page are due, because it was read again. Returns its unfinished offsets.
-    pub(super) fn begin_anew(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
+    /// Clears a page's due times after it was re-read from the log. Returns its unfinished offsets.
+    pub(super) fn reset_page(&mut self, base: i64) -> impl Iterator<Item = i64> + use<> {
         let open = self.edit(base, |entry| {
-            (entry.waiting, entry.next, entry.rest_ms) = (Bits::default(), Vec::new(), i64::MAX);
+            (entry.waiting, entry.next, entry.uncached_due_ms) = (Bits::default(), Vec::new(), i64::MAX);
             entry.open
         });
         self.touch(base);
@@ -150,21 +158,21 @@ impl Pages {
     }
 
     pub(super) fn postpone(&mut self, base: i64, until_ms: i64) {
-        self.edit(base, |entry| entry.rest_ms = until_ms);
+        self.edit(base, |entry| entry.uncached_due_ms = until_ms);
     }
 
-    /// Lets a record wait until its page is read again, which is no later than `until_ms`.
+    /// Defers a record until its page is re-read from the log, at `until_ms` at the latest.
     pub(super) fn read_again(&mut self, offset: i64, until_ms: i64) {
         self.edit(offset, |entry| {
             entry.waiting.set(offset, true);
-            entry.rest_ms = entry.rest_ms.min(until_ms);
+            entry.uncached_due_ms = entry.uncached_due_ms.min(until_ms);
             entry.next.retain(|record| record.due_ms < until_ms);
         });
     }
 
-    /// Has all pages read again.
-    pub(super) fn forget_times(&mut self) {
-        self.entries.values_mut().for_each(|entry| (entry.next, entry.rest_ms) = (Vec::new(), 0));
+    /// Clears all due times, which forces every page to be re-read from the log.
+    pub(super) fn clear_due_times(&mut self) {
+        self.entries.values_mut().for_each(|entry| (entry.next, entry.uncached_due_ms) = (Vec::new(), 0));
         self.timers = self.entries.keys().map(|base| (0, *base)).collect();
         self.changed.extend(self.entries.keys());
     }
@@ -177,7 +185,10 @@ impl Pages {
         !self.changed.is_empty()
     }
 
-    pub(super) fn take_changed(&mut self, tried: &BTreeMap<i64, Tried>) -> BTreeMap<i64, Option<Page>> {
+    pub(super) fn take_changed(
+        &mut self,
+        tried: &BTreeMap<i64, FailedDeliveries>,
+    ) -> BTreeMap<i64, Option<Page>> {
         let page = |base: i64, entry: &Entry| Page {
             open: entry.open,
             due_ms: if entry.waiting == entry.open { entry.due_ms() } else { 0 },
@@ -187,7 +198,7 @@ impl Pages {
         changed.map(|base| (base, self.entries.get(&base).map(|entry| page(base, entry)))).collect()
     }
 
-    /// Changes the page of an offset, and moves its timer.
+    /// Modifies the page that contains `offset` and updates the page's timer.
     fn edit<T>(&mut self, offset: i64, edit: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let base = base_of(offset);
         let entry = self.entries.get_mut(&base)?;

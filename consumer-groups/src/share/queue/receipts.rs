@@ -1,32 +1,32 @@
-//! Acknowledgements of consumers that hold a receipt for each record. Unlike Kafka's, each succeeds or fails by itself.
+//! Acknowledgement by per-record receipt. Unlike in ShareAcknowledge, each record succeeds or fails independently.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Queue, Verdict};
+use super::{AckType, Queue};
 
 /// How many accepted receipts a queue remembers, so that repeating their acknowledgement succeeds.
-const REMEMBERED: usize = 10_000;
-/// Most dead records whose reasons are kept while their letters wait.
-const MOST_REASONS: usize = 2_000;
+const MAX_ACCEPTED_RECEIPTS: usize = 10_000;
+/// Maximum number of failure reasons kept for records waiting to be dead-lettered.
+const MAX_REASONS: usize = 2_000;
 
-/// What a consumer says of records.
+/// A consumer's acknowledgement of one or more records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settlement {
-    /// `None` returns records that the consumer never got, which counts as no delivery.
-    pub verdict: Option<Verdict>,
-    /// For a release: the pause before the next delivery, in place of the group's backoff.
+    /// `None` unlocks records that never reached the consumer, without counting a delivery attempt.
+    pub verdict: Option<AckType>,
+    /// Redelivery delay for a release; overrides the group's backoff.
     pub delay_ms: Option<i64>,
-    /// For the dead letter, if there is one.
+    /// Failure reason to include in the dead-letter record, if one is written.
     pub reason: Option<String>,
 }
 
 impl Queue {
-    /// Settles records. Returns the offsets whose locks this owner no longer has.
+    /// Acknowledges records individually. Returns the offsets that failed because `owner` no longer holds their locks.
     pub fn settle(&mut self, owner: &str, offsets: &[i64], settlement: &Settlement, now_ms: i64) -> Vec<i64> {
         let reason: Option<Arc<str>> = settlement.reason.as_deref().map(Arc::from);
-        let accepts = settlement.verdict == Some(Verdict::Accept);
+        let accepts = settlement.verdict == Some(AckType::Accept);
         let mut ended = Vec::new();
         for &offset in offsets {
             let Some(lock) = self.locked.get(&offset).filter(|lock| *lock.owner == *owner) else {
@@ -41,17 +41,20 @@ impl Queue {
                 Some(verdict) => self.apply(offset, verdict, settlement.delay_ms, now_ms),
                 None => self.give_back(owner, [offset].into_iter(), now_ms),
             }
-            if self.dead.contains(&offset) && self.reasons.len() < MOST_REASONS {
+            if self.dead.contains(&offset) && self.reasons.len() < MAX_REASONS {
                 self.reasons.extend(reason.clone().map(|reason| (offset, reason)));
             }
         }
-        for oldest in self.accepted_order.drain(..self.accepted_order.len().saturating_sub(REMEMBERED)) {
+        for oldest in
+            self.accepted_order.drain(..self.accepted_order.len().saturating_sub(MAX_ACCEPTED_RECEIPTS))
+        {
             self.accepted.remove(&oldest);
         }
         ended
     }
 
-    /// What its consumer said of a dead record. It is lost when the partition gets another leader before the letter is written.
+    /// The consumer-supplied failure reason of a record waiting to be dead-lettered. Lost if the partition leader
+    /// changes before the dead-letter record is written.
     pub fn reason(&self, offset: i64) -> Option<Arc<str>> {
         self.reasons.get(&offset).cloned()
     }

@@ -1,4 +1,5 @@
-//! Compaction against a model: whatever is appended, compacted, removed and interrupted, the newest record of each key stays.
+//! Model-based compaction tests: the latest record of each key survives any sequence of appends, compactions, purges
+//! and crashes.
 
 use std::{
     collections::BTreeMap,
@@ -13,14 +14,14 @@ use super::*;
 use crate::{
     compaction::Rules,
     disk::{Access, DirEntry, DiskFile},
-    log::clean::{Cleaned, Cleaning},
+    log::clean::{CompactionJob, CompactionResult},
 };
 
-/// A disk on which only so many changes of names succeed: the process ends there.
+/// A disk that simulates a crash by failing after a given number of directory operations.
 #[derive(Debug)]
-struct Ending(AtomicI64);
+struct CrashingDisk(AtomicI64);
 
-impl Ending {
+impl CrashingDisk {
     fn step(&self) -> io::Result<()> {
         match self.0.fetch_sub(1, Ordering::Relaxed) > 0 {
             true => Ok(()),
@@ -29,7 +30,7 @@ impl Ending {
     }
 }
 
-impl Disk for Ending {
+impl Disk for CrashingDisk {
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         if access == Access::Replace || access == Access::Write {
             self.step()?;
@@ -78,14 +79,14 @@ fn key(number: u8) -> [u8; 1] {
     [number]
 }
 
-/// The log's records by key, as readers get them.
+/// The log's records by key, as consumers see them.
 fn read_all(node: &Node) -> BTreeMap<Vec<u8>, Vec<Kept>> {
     let start = node.log.log_start();
     let read = node.log.read(start, usize::MAX, true, i64::MAX, Waiting::ForDisk).unwrap();
     let mut bytes = Bytes::from(node.bytes(&read));
     let (mut records, mut next) = (BTreeMap::<Vec<u8>, Vec<Kept>>::new(), None);
     while let Some(batch) = RecordBatch::take_first(&mut bytes).unwrap() {
-        assert!(batch.crc_holds());
+        assert!(batch.is_crc_valid());
         assert!(next.is_none_or(|next| next == batch.base_offset()), "readers go on by the last offset");
         next = Some(batch.next_offset());
         let mut stream = batch.stream().unwrap();
@@ -99,26 +100,26 @@ fn read_all(node: &Node) -> BTreeMap<Vec<u8>, Vec<Kept>> {
     records
 }
 
-/// Compacts what is closed.
-fn compact(node: &Node, now_ms: i64, memory: usize) -> Result<Option<Cleaned>, LogStoreError> {
-    let Some(dirt) = node.log.dirt(i64::MAX, now_ms) else { return Ok(None) };
+/// Compacts the closed segments.
+fn compact(node: &Node, now_ms: i64, memory: usize) -> Result<Option<CompactionResult>, LogStoreError> {
+    let Some(dirty_range) = node.log.dirty_range(i64::MAX, now_ms) else { return Ok(None) };
     let rules = Rules {
         now_ms,
         delete_retention_ms: 1000,
-        copied_upto: i64::MAX,
+        peers_compacted_upto: i64::MAX,
         is_aborted: &|_| false,
-        is_last_trace: &|_| false,
+        is_last_of_active_producer: &|_| false,
     };
-    let (owns_directory, may_go_on) = (&Mutex::new(true), &mut |_| true);
-    node.log.compact(&mut Cleaning { dirt, rules, memory, owns_directory, may_go_on })
+    let (owns_directory, should_continue) = (&Mutex::new(true), &mut |_| true);
+    node.log.compact(&mut CompactionJob { dirty_range, rules, memory, owns_directory, should_continue })
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Keys, each with a value or a deletion.
+    /// Keys, each with a value or a tombstone.
     Append(Vec<(u8, bool)>),
     Control,
-    /// Memory for keys, and after how many changes of the disk the process ends.
+    /// (offset map size, number of disk operations before a simulated crash)
     Compact(usize, Option<i64>),
     Later,
     Purge(usize),
@@ -169,14 +170,14 @@ fn run(steps: Vec<Step>) {
             Step::Compact(memory, Some(changes)) => {
                 node.apply(255);
                 node.checkpoint();
-                let ending = Arc::new(Ending(AtomicI64::new(1 << 40)));
+                let ending = Arc::new(CrashingDisk(AtomicI64::new(1 << 40)));
                 let there = std::mem::replace(
                     &mut node.pool,
                     pool(&(Arc::clone(&ending) as _), PoolLimits::default()),
                 );
                 node.reopen();
                 ending.0.store(changes, Ordering::Relaxed);
-                // it may end before that
+                // The compaction may or may not finish before the simulated crash.
                 _ = compact(&node, now_ms, memory);
                 node.pool = there;
                 node.reopen();
@@ -184,7 +185,7 @@ fn run(steps: Vec<Step>) {
             }
             Step::Later => now_ms += 2000,
             Step::Purge(part) => {
-                // between two segments, as the node does
+                // Purge at a segment boundary, as the broker does.
                 let log_ids: Vec<LogId> = node.entries.iter().map(|entry| entry.log_id).collect();
                 let segments = node.log.segments();
                 let first = segments.get(segments.len() * part / 100).and_then(|it| it.first_index);
@@ -232,7 +233,7 @@ fn check(node: &Node, newest: &BTreeMap<Vec<u8>, Kept>) {
             None => assert!(expected.2.is_none(), "only a deletion may be gone, and {key:?} is {expected:?}"),
         }
     }
-    // the same entries as before, for replicas that still have to get them
+    // Compaction must preserve every Raft entry, because lagging replicas still need them.
     let Some(first) = node.entries.first().map(|entry| entry.log_id.index) else { return };
     let behind = node.next_index();
     for from in first..behind {
@@ -245,7 +246,7 @@ fn check(node: &Node, newest: &BTreeMap<Vec<u8>, Kept>) {
             assert_eq!(entry.log_id(), known.log_id);
             if let (EntryHead::Batch { log_id, header }, Entry::Batch { batch, .. }) = (head, entry) {
                 assert_eq!((*log_id, *header), (known.log_id, batch.header()));
-                assert!(batch.crc_holds() && !known.records.is_empty());
+                assert!(batch.is_crc_valid() && !known.records.is_empty());
                 assert!(next.is_none_or(|next| next == header.base_offset), "offsets have no holes");
                 next = Some(header.next_offset());
             } else {
@@ -264,7 +265,7 @@ proptest! {
     }
 }
 
-/// A replica gets the log in pieces, each from one of two others that compact at other times.
+/// A replica fetches the log in chunks from two other replicas that compact at different times.
 fn copy(steps: Vec<(Vec<(u8, bool)>, u8)>) {
     let dir = tempfile::tempdir().unwrap();
     let config = LogConfig { segment_bytes: 300, index_interval_bytes: 1, ..LogConfig::default() };
@@ -348,9 +349,9 @@ fn a_compacted_log_stays_small() {
     assert_eq!(node.log.heads(0..2000).unwrap().len(), 2000);
 }
 
-/// The table has room for 48 keys, so each compaction ends within the first segment, before the deletion.
+/// The offset map holds 48 keys, so each compaction stops within the first segment, before the tombstone.
 #[test]
-fn a_deletion_stays_until_its_key_was_taken_in() {
+fn a_tombstone_is_kept_until_the_offset_map_covers_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), LogConfig { segment_bytes: 16_000, ..LogConfig::default() });
     let records = (0..200).map(|number| (number, Some(&b"v"[..]))).chain([(0, None)]);

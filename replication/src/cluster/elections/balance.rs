@@ -1,4 +1,4 @@
-//! Moves leaders to their preferred replicas, and away from a node that should lead nothing.
+//! Preferred leader election, and moving leadership off nodes that should not lead.
 
 use std::{
     collections::BTreeMap,
@@ -10,46 +10,53 @@ use futures_util::future::join_all;
 use log_store::ReplicaId;
 use tokio::time::Instant;
 
-use super::{ELECTIONS_AT_ONCE, Elections, names};
+use super::{Elections, MAX_CONCURRENT_ELECTIONS, names};
 use crate::{Partition, cluster::placement::NodeState};
 
-/// How often leaders that are not the first of their placement are looked for.
+/// How often to check for leaders that are not the preferred replica.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The same while there are more of them than move at once, or the disk is full.
+/// The check interval while transfers are backlogged or the disk is full.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-/// The same while both hold.
+/// The check interval while transfers are backlogged and the disk is full.
 const URGENT_INTERVAL: Duration = Duration::from_millis(10);
-/// Most leaders that a node moves at once, unless its disk is full.
-const MOVED_AT_ONCE: usize = 50;
+/// Maximum concurrent leadership transfers, unless the disk is full.
+const MAX_CONCURRENT_TRANSFERS: usize = 50;
 
-/// A partition that is led here, and the replicas that could take it over, each with its node.
+/// A partition that this node leads, and its possible successors as (node, replica).
 type Candidates = (Arc<Partition>, Vec<(i32, ReplicaId)>);
 
 impl Elections {
-    /// Transfers each partition to the first of its candidates that confirms that it is online and not corrupt. That a replica is in
-    /// sync shows neither: on an idle partition nobody asks it. Returns how many partitions were moved.
-    pub(crate) async fn transfer_leaders(&self, candidates: Vec<Candidates>, why: &str) -> usize {
-        let mut asked: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
+    /// Transfers each partition to the first candidate that confirms it is online and not corrupt. ISR membership
+    /// proves neither, because followers of an idle partition are never contacted. Returns the number of partitions
+    /// moved.
+    pub(crate) async fn transfer_leaders(&self, candidates: Vec<Candidates>, reason: &str) -> usize {
+        let mut requested: BTreeMap<i32, Vec<ReplicaId>> = BTreeMap::new();
         for (node, replica) in candidates.iter().flat_map(|(_, successors)| successors) {
-            asked.entry(*node).or_default().push(*replica);
+            requested.entry(*node).or_default().push(*replica);
         }
-        let survey = self.membership.survey(asked).await;
+        let survey = self.membership.survey(requested).await;
         let moves = candidates.into_iter().filter_map(|(partition, successors)| {
             Some((partition, successors.into_iter().find(|(_, replica)| survey.is_intact(*replica))?))
         });
         let moves: Vec<_> = moves
-            .take(if self.context.space.admit().is_err() { ELECTIONS_AT_ONCE } else { MOVED_AT_ONCE })
+            .take(if self.context.space.admit().is_err() {
+                MAX_CONCURRENT_ELECTIONS
+            } else {
+                MAX_CONCURRENT_TRANSFERS
+            })
             .collect();
         if !moves.is_empty() {
-            self.context
-                .note(&format!("leaders move: {why}"), names(moves.iter().map(|(partition, _)| partition)));
+            self.context.note(
+                &format!("transferring leadership: {reason}"),
+                names(moves.iter().map(|(partition, _)| partition)),
+            );
         }
         join_all(moves.into_iter().map(|(partition, to)| self.hand_over(partition, to))).await.len()
     }
 
-    /// Transfers the leaders of a node that no other node reaches. They still replicate, but get no transaction markers, and their followers
-    /// cannot replace a busy one, because a candidate's log is behind by the time that it asks for votes. Only a partition whose other
-    /// replicas can elect a leader without this one is transferred.
+    /// Transfers leadership away when no peer can reach this node. Its leaders still replicate, but receive no
+    /// transaction markers. Followers cannot depose a busy leader themselves, because a candidate's log is stale by the
+    /// time it requests votes. Only transfers partitions whose other replicas can elect a leader without this node.
     async fn leave_unreachable(&self) {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
@@ -64,8 +71,9 @@ impl Elections {
         self.transfer_leaders(candidates.collect(), "no other node reaches this one").await;
     }
 
-    /// After a leader here was replaced because it committed nothing, transfers the others before each gets stuck in turn. One with
-    /// uncommitted entries stays, because its successor would wait for them. Returns how many were moved.
+    /// After one local leader was deposed for failing to commit, transfers the remaining leaderships before they get
+    /// stuck too. Skips partitions with uncommitted entries, which the successor would have to wait for. Returns the
+    /// number moved.
     async fn leave_after_replacement(&self) -> usize {
         let image = self.context.metadata();
         let candidates = self.context.replicas.partitions().into_iter().filter_map(|partition| {
@@ -80,8 +88,8 @@ impl Elections {
     }
 }
 
-/// Moves leaders to the first replica of their placement once that is in sync, and away from this node while its disk is full, it is
-/// unreachable or it is in maintenance, as long as the node exists.
+/// Moves leadership to preferred replicas once they are in sync, and away from this node while it has a full disk, is
+/// unreachable or is in maintenance. Runs until the node is dropped.
 pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
     let (mut due, mut is_urgent) = (Instant::now() + INTERVAL, false);
     loop {
@@ -94,9 +102,11 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
         }
         let progress = elections.context.replicas.progress();
         if progress.take_was_replaced() {
-            while elections.leave_after_replacement().await >= MOVED_AT_ONCE && progress.is_on_probation() {}
+            while elections.leave_after_replacement().await >= MAX_CONCURRENT_TRANSFERS
+                && progress.is_on_probation()
+            {}
         }
-        // each leader on a full disk rejects writes, a new one too
+        // With a full disk, check on every iteration: every local leader rejects writes, including newly elected ones.
         let is_full = elections.context.space.admit().is_err();
         if !is_full && !is_urgent && Instant::now() < due {
             continue;
@@ -118,13 +128,13 @@ pub(crate) async fn balance_leaders(elections: Weak<Elections>) {
             };
             (!successors.is_empty()).then_some((partition, successors))
         });
-        let why = match (serves, is_full) {
-            (false, _) => "this node is to lead nothing",
-            (true, true) => "the disk here is full",
+        let reason = match (serves, is_full) {
+            (false, _) => "this node is being drained",
+            (true, true) => "this node's disk is full",
             (true, false) => "preferred leader election",
         };
-        let moved = elections.transfer_leaders(candidates.collect(), why).await;
-        is_urgent = is_full && moved >= MOVED_AT_ONCE;
-        due = Instant::now() + if moved >= MOVED_AT_ONCE { BUSY_INTERVAL } else { INTERVAL };
+        let moved = elections.transfer_leaders(candidates.collect(), reason).await;
+        is_urgent = is_full && moved >= MAX_CONCURRENT_TRANSFERS;
+        due = Instant::now() + if moved >= MAX_CONCURRENT_TRANSFERS { BUSY_INTERVAL } else { INTERVAL };
     }
 }

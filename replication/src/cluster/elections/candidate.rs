@@ -1,11 +1,11 @@
 //! One replica's part in an election: the pre-vote and the candidacy.
 //!
-//! A replica stands only if a majority has no more entries than it, in both sets of voters while these change: else it could not win, and
-//! would only use up the term in which another one can. A candidate denies the pre-vote to a replica with the same log, because the two
-//! would split the vote. If they stand together all the same, Raft's votes decide.
+//! A replica campaigns only if its log is at least as up to date as a majority's (in both voter sets during joint
+//! consensus). Otherwise it could not win and would waste a term. A candidate denies the pre-vote to a replica with an
+//! identical log, to avoid a split vote. If both campaign anyway, the normal Raft vote decides.
 //!
-//! A replica may still stand in vain, if it counts on one whose vote comes too late. So after an election without a winner, a candidate
-//! first catches up with the highest term of the others: it could otherwise stay one term behind for ever.
+//! A campaign can still fail if a vote arrives too late. After an election without a winner, a candidate therefore
+//! first advances to the highest term among the voters; otherwise it could stay one term behind forever.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use log_store::{LogId, ReplicaId, Vote};
 use openraft::raft::VoteRequest;
 use tokio::time::Instant;
 
-use super::{LEADERLESS, LOOK};
+use super::{ELECTION_CHECK_INTERVAL, LEADERLESS_TIMEOUT};
 use crate::{
     Partition,
     metadata::NO_REPLICA,
@@ -31,40 +31,43 @@ use crate::{
     },
 };
 
-/// How long a candidate waits for its disk. After that the disk counts as stalled, and the node's replicas do not stand.
-const VOTE_STORED: Duration = Duration::from_secs(2);
+/// How long a candidate waits for its vote to be persisted. After that the disk counts as stalled, and local replicas
+/// stop campaigning.
+const VOTE_PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a replica stands for election now. Its vote shows that only once the disk has stored it.
+/// Whether a replica is campaigning. Its vote reflects that only after being persisted.
 #[derive(Default)]
 pub(crate) struct Candidacy(AtomicBool);
 
 impl Partition {
-    /// Stands for election.
-    pub(super) async fn stand(self: &Arc<Self>) {
+    /// Starts an election.
+    pub(super) async fn start_election(self: &Arc<Self>) {
         if let Some(core) = self.awake().await {
-            tracing::debug!(partition = ?self, replica = %self.replica(), "stands for election");
-            // a core that ended has no vote
+            tracing::debug!(partition = ?self, replica = %self.replica(), "starting election");
+            // Ignore the error: a stopped Raft task cannot campaign.
             let _ = core.trigger().elect(false).await;
         }
     }
 
-    /// Stands, after entering a later term if one is given, and waits for the result. `false` if it stands already, or another replica stood first.
+    /// Advances to `later_term` if given, starts an election and waits for the result. Returns `false` if this replica
+    /// is already campaigning or another one started first.
     pub(super) async fn campaign(self: &Arc<Self>, later_term: Option<u64>) -> bool {
         if self.candidacy().0.swap(true, Ordering::Relaxed) {
             return false;
         }
-        let has_stood = self.stand_and_wait(later_term).await;
+        let has_campaigned = self.elect_and_wait(later_term).await;
         self.candidacy().0.store(false, Ordering::Relaxed);
-        has_stood
+        has_campaigned
     }
 
-    /// Whether this replica would vote for one whose log ends with `last`, as far as the logs and its own candidacy decide that.
+    /// Whether to grant a pre-vote to a candidate whose log ends at `last`, considering only the logs and this
+    /// replica's own candidacy.
     pub(crate) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         let (last, own) = (last.map(to_raft), self.log().last_log_id().map(to_raft));
         last > own || last == own && !self.candidacy().0.load(Ordering::Relaxed)
     }
 
-    async fn stand_and_wait(self: &Arc<Self>, later_term: Option<u64>) -> bool {
+    async fn elect_and_wait(self: &Arc<Self>, later_term: Option<u64>) -> bool {
         if let Some(term) = later_term {
             self.enter_term(term).await;
             if self.vote().is_none_or(|now| now.term != term || now.committed) {
@@ -72,20 +75,20 @@ impl Partition {
             }
         }
         let (before, begun) = (self.vote(), Instant::now());
-        self.stand().await;
-        let _ = tokio::time::timeout(LEADERLESS, self.serving()).await;
-        // standing again before the disk has stored the vote would only use up terms
-        while self.vote() == before && begun.elapsed() < VOTE_STORED {
-            tokio::time::sleep(LOOK).await;
+        self.start_election().await;
+        let _ = tokio::time::timeout(LEADERLESS_TIMEOUT, self.serving()).await;
+        // Campaigning again before the vote is persisted would only waste terms.
+        while self.vote() == before && begun.elapsed() < VOTE_PERSIST_TIMEOUT {
+            tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
         }
         true
     }
 
-    /// Gives up its lead and stands for election.
-    pub(crate) async fn lead_anew(self: &Arc<Self>) {
-        // openraft lets no leader stand
+    /// Steps down and starts a new election.
+    pub(crate) async fn step_down_and_campaign(self: &Arc<Self>) {
+        // openraft does not let a leader start an election.
         self.step_down().await;
-        self.stand().await;
+        self.start_election().await;
     }
 
     pub(super) async fn step_down(&self) {
@@ -94,51 +97,51 @@ impl Partition {
         }
     }
 
-    /// Votes for nobody in a term, if that is later than this replica's.
+    /// Advances to `term`, if it is higher, by voting for a nonexistent replica.
     async fn enter_term(&self, term: u64) {
         let Some(core) = self.core() else { return };
-        // Replicas vote only for those that have no fewer entries, and an entry of that term comes after all of this log.
+        // Claim a last log entry in the new term, so that the request passes Raft's up-to-date check.
         let vote = Vote { term, node: NO_REPLICA.0, committed: false };
         let mut request = VoteRequest::new(vote_to_raft(vote), Some(to_raft(LogId { term, index: 0 })));
         request.leadership_transfer = true;
-        // a core that ended has no vote
+        // Ignore the error: a stopped Raft task cannot vote.
         let _ = core.vote(request).await;
     }
 
-    /// Asks the other voters, and changes nothing. `None` unless those that elect a leader have no more entries than this replica, as far
-    /// as it needs them. Otherwise the term that it has to enter before it stands, if any.
+    /// Runs a pre-vote, which changes no state. Returns `None` unless a quorum grants it. Otherwise returns the term,
+    /// if any, that this replica must advance to before campaigning.
     pub(super) async fn pre_vote(&self, transport: &dyn Transport) -> Option<Option<u64>> {
         let Some(vote) = self.vote().filter(|_| self.is_online()) else { return Some(None) };
-        let electorates = self.electorates();
+        let voter_sets = self.voter_sets();
         let wins = |granted: &BTreeSet<u64>| {
-            electorates.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
+            voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
         };
         let last = self.log().last_log_id().map(to_raft);
         let own = self.replica().0;
-        let others: BTreeSet<u64> = electorates.iter().flatten().copied().filter(|it| *it != own).collect();
-        let mut asked: FuturesUnordered<_> = others
+        let others: BTreeSet<u64> = voter_sets.iter().flatten().copied().filter(|it| *it != own).collect();
+        let mut requested: FuturesUnordered<_> = others
             .into_iter()
             .map(async |replica| {
                 let target =
                     Target { topic: self.topic_id(), partition: self.index(), replica: ReplicaId(replica) };
-                let answer = transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await;
-                answer.ok().filter(|it| it.vote_granted).map(|it| (replica, it.vote.leader_id.term))
+                let response = transport.vote(target, VoteRequest::new(vote_to_raft(vote), last), true).await;
+                response.ok().filter(|it| it.vote_granted).map(|it| (replica, it.vote.leader_id.term))
             })
             .collect();
         let mut terms = BTreeMap::from([(own, vote.term)]);
         while !wins(&terms.keys().copied().collect()) {
-            terms.extend(asked.next().await?);
+            terms.extend(requested.next().await?);
         }
         if vote.committed {
             return Some(None);
         }
-        // the rival in the last election need not be among the first to respond
+        // Wait briefly for the remaining responses, which may include the term of the last election's rival.
         let rest = async {
-            while let Some(granted) = asked.next().await {
+            while let Some(granted) = requested.next().await {
                 terms.extend(granted);
             }
         };
-        let _ = tokio::time::timeout(LOOK, rest).await;
+        let _ = tokio::time::timeout(ELECTION_CHECK_INTERVAL, rest).await;
         Some(terms.into_values().max().filter(|term| *term > vote.term))
     }
 }

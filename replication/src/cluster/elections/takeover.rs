@@ -1,8 +1,9 @@
-//! How far a new leader has come, as one of its followers sees it.
+//! Tracks, on a follower, a new leader's progress toward its first commit.
 //!
-//! A leader serves, and is announced, only after its first commit. Before that, openraft finds the end of each follower's log by a binary
-//! search, one round trip a step. With a long log and busy nodes that takes longer than an election, and the next leader would need as
-//! long. So each step forward restarts the follower's election timeout. A term has few steps, and none after its first commit.
+//! A leader serves, and is announced, only after its first commit. Before that, openraft finds the end of each
+//! follower's log by a binary search, one round trip per step. With a long log and busy nodes that takes longer than an
+//! election, and the next leader would need as long. So each step forward restarts the follower's election timeout. A
+//! term has few steps, and none after its first commit.
 
 use std::sync::Mutex;
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  controller   asks the replicas where their logs end -> commits an assignment of the winner and new replicas
 //!  winner       sees that assignment, and so rejects the old members -> makes itself the only voter -> leads
-//!  from then on `reconfiguration` adds the new replicas, as in any reassignment
+//!  afterwards   the leader adds the new replicas, as in any reassignment
 //! ```
 //! An election that was interrupted leaves the partition offline, and is repeated from the start.
 //!
@@ -37,19 +37,20 @@ use crate::{
     membership::Membership,
     metadata::{MetadataError, NO_REPLICA, TopicInfo, controller::Controller},
     partition::Health,
-    peers::{Failure, PATIENCE, Question, unreachable},
+    peers::{Failure, NodeRequest, TIMEOUT, unreachable},
     raft::entry::{Payload, RaftEntry, to_raft, vote_to_raft},
 };
 
-/// How far the leader epoch rises. The lost replicas may have held elections that the survivor missed, and clients remember their epochs.
+/// How much an unclean election raises the leader epoch. The lost replicas may have held elections that the survivor
+/// missed, and clients remember those epochs.
 const EPOCH_STEP: u64 = 1 << 16;
-/// How long a winner may take to lead.
+/// Timeout for the winner to become leader.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Which records that were acknowledged with `acks=all` an unclean election loses.
+/// Whether an unclean election loses records acknowledged with `acks=all`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Every majority included one of the survivors.
+    /// No loss: every possible majority included a survivor.
     None,
     /// The lost replicas may have committed records without the survivors.
     Possible,
@@ -62,9 +63,8 @@ pub enum Loss {
 pub struct UncleanElection {
     /// The new leader's node.
     pub node: i32,
-    /// The offset after its last record.
+    /// The new leader's log end offset.
     pub end_offset: i64,
-    /// What may be lost.
     pub loss: Loss,
 }
 
@@ -87,8 +87,8 @@ struct LogEnd {
     last: Option<LogId>,
     offset: i64,
     is_corrupt: bool,
-    /// Two while the voters change.
-    electorates: Vec<BTreeSet<u64>>,
+    /// The voter sets: two during joint consensus, otherwise one.
+    voter_sets: Vec<BTreeSet<u64>>,
 }
 
 fn put_log_end(out: &mut BytesMut, replica: ReplicaId, end: &LogEnd) {
@@ -96,8 +96,8 @@ fn put_log_end(out: &mut BytesMut, replica: ReplicaId, end: &LogEnd) {
     [replica.0, term, next].into_iter().for_each(|number| out.put_u64(number));
     out.put_i64(end.offset);
     out.put_u8(end.is_corrupt.into());
-    out.put_u32(end.electorates.len() as u32);
-    for voters in &end.electorates {
+    out.put_u32(end.voter_sets.len() as u32);
+    for voters in &end.voter_sets {
         out.put_u32(voters.len() as u32);
         voters.iter().for_each(|voter| out.put_u64(*voter));
     }
@@ -109,22 +109,23 @@ fn get_log_ends(mut bytes: Bytes) -> Result<HashMap<ReplicaId, LogEnd>, TryGetEr
         let (replica, term, next) = (bytes.try_get_u64()?, bytes.try_get_u64()?, bytes.try_get_u64()?);
         let (offset, is_corrupt, sets) =
             (bytes.try_get_i64()?, bytes.try_get_u8()? != 0, bytes.try_get_u32()?);
-        let electorates = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
-        let (last, electorates) =
-            (next.checked_sub(1).map(|index| LogId { term, index }), electorates.collect::<Result<_, _>>()?);
-        ends.insert(ReplicaId(replica), LogEnd { last, offset, is_corrupt, electorates });
+        let voter_sets = (0..sets).map(|_| (0..bytes.try_get_u32()?).map(|_| bytes.try_get_u64()).collect());
+        let (last, voter_sets) =
+            (next.checked_sub(1).map(|index| LogId { term, index }), voter_sets.collect::<Result<_, _>>()?);
+        ends.insert(ReplicaId(replica), LogEnd { last, offset, is_corrupt, voter_sets });
     }
     Ok(ends)
 }
 
-/// Chooses among the `replicas` of a partition. `ends` has those that are online; `all_respond` says that all their nodes are up.
+/// Picks the winner among a partition's `replicas`. `ends` holds the log ends of those that are online; `all_respond`
+/// means that every replica's node is up.
 fn choose<'a>(
     replicas: &[ReplicaId],
     ends: &'a HashMap<ReplicaId, LogEnd>,
     all_respond: bool,
 ) -> Result<(ReplicaId, &'a LogEnd, Loss), NotElected> {
     let online = || replicas.iter().filter_map(|it| Some((*it, ends.get(it)?)));
-    // `max_by_key` takes the last of equals, and the preferred leader is the first
+    // Reverse, so that the preferred leader wins a tie: `max_by_key` returns the last maximum.
     let best = online().rev().max_by_key(|(_, end)| (end.last, !end.is_corrupt));
     let Some((winner, end)) = best.filter(|(_, end)| end.last.is_some() || all_respond) else {
         let reason = "no replica with records is online. Start a node that has one; if none is left, start empty nodes under their IDs";
@@ -132,8 +133,8 @@ fn choose<'a>(
     };
     let holds = |test: fn(usize, usize) -> bool| {
         let online = |voters: &BTreeSet<u64>| online().filter(|(it, _)| voters.contains(&it.0)).count();
-        !end.electorates.is_empty()
-            && end.electorates.iter().all(|voters| test(2 * online(voters), voters.len()))
+        !end.voter_sets.is_empty()
+            && end.voter_sets.iter().all(|voters| test(2 * online(voters), voters.len()))
     };
     if holds(|twice, voters| twice > voters) {
         return Err(NotElected::NotNeeded);
@@ -152,12 +153,13 @@ impl Partition {
         self.vote().is_some_and(|vote| vote.term >= EPOCH_STEP)
     }
 
-    /// Makes this replica the only voter of its group, with everything that its log has, and waits until it leads.
+    /// Forces this replica to be its Raft group's only voter, keeping its whole log, and waits until it is leader.
     pub(crate) async fn lead_alone(self: &Arc<Self>) -> Result<(), ReplicationError> {
         let failed =
             |error: String| ReplicationError::Storage(format!("unclean election of {self:?}: {error}"));
-        let core = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.refuse())?;
-        // Raft cannot change the voters without a majority. So the entry comes as from a leader of a later term.
+        let core = self.awake().await.filter(|_| self.is_online()).ok_or_else(|| self.reject())?;
+        // Raft cannot change the voters without a majority, so inject the membership entry as if a leader of a later
+        // term had sent it.
         let last = self.log().last_log_id();
         let term = self.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |it| it.term)) + EPOCH_STEP;
         if i32::try_from(term + EPOCH_STEP).is_err() {
@@ -213,7 +215,7 @@ impl UncleanElections {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Responds to [`Question::LogEnds`]. Replicas that are offline are left out.
+    /// Responds to [`NodeRequest::LogEnds`]. Replicas that are offline are left out.
     pub(crate) fn log_ends(&self, mut replicas: Bytes) -> Bytes {
         let mut out = BytesMut::new();
         while let Ok(replica) = replicas.try_get_u64().map(ReplicaId) {
@@ -222,23 +224,23 @@ impl UncleanElections {
                 continue;
             };
             let (log, is_corrupt) = (partition.log(), partition.health() == Health::Damaged);
-            let mut electorates = partition.electorates();
-            electorates.retain(|voters| !voters.is_empty());
+            let mut voter_sets = partition.voter_sets();
+            voter_sets.retain(|voters| !voters.is_empty());
             put_log_end(
                 &mut out,
                 replica,
-                &LogEnd { last: log.last_log_id(), offset: log.next_offset(), is_corrupt, electorates },
+                &LogEnd { last: log.last_log_id(), offset: log.next_offset(), is_corrupt, voter_sets },
             );
         }
         out.freeze()
     }
 
-    /// Responds to [`Question::LeadAlone`].
+    /// Responds to [`NodeRequest::LeadAlone`].
     pub(crate) async fn lead_alone(&self, mut request: Bytes) -> Result<(), ReplicationError> {
         let offset = request.try_get_i64().map_err(|error| ReplicationError::Storage(error.to_string()))?;
         self.context.metadata_upto(offset).await.ok_or(ReplicationError::NotLeader)?;
-        // whoever has the turn is still applying that image
-        drop(self.context.store.turn().await);
+        // Wait for the holder of the change lock, which may still be applying that image.
+        drop(self.context.store.change_lock().await);
         let image = self.context.metadata();
         let replicas: Vec<_> = std::iter::from_fn(|| request.try_get_u64().ok()).collect();
         let led = replicas.into_iter().map(async |replica| {
@@ -246,7 +248,7 @@ impl UncleanElections {
                 self.context.replicas.by_replica(ReplicaId(replica)).ok_or(ReplicationError::TopicDeleted)?;
             let topic =
                 image.topics_by_id.get(&partition.topic_id()).ok_or(ReplicationError::TopicDeleted)?;
-            // a request that comes late must not drop voters that were added since
+            // A delayed request must not remove voters that were added in the meantime.
             let others = partition.voters().into_iter().filter(|voter| *voter != replica);
             if others.map(ReplicaId).any(|voter| topic.replicas_of(partition.index()).contains(&voter)) {
                 return Ok(());
@@ -256,20 +258,21 @@ impl UncleanElections {
         join_all(led).await.into_iter().collect()
     }
 
-    /// Asks nodes, which may include this one, about some of their replicas. `head` goes before the replicas.
-    async fn ask_about(
+    /// Sends each node, possibly including this one, a request consisting of `head` followed by that node's replica
+    /// IDs.
+    async fn request_for_replicas(
         &self,
-        question: Question,
+        question: NodeRequest,
         head: &[u8],
         replicas: impl Iterator<Item = (i32, ReplicaId)>,
     ) -> BTreeMap<i32, Result<Bytes, Failure>> {
         let mut bodies: BTreeMap<i32, BytesMut> = BTreeMap::new();
         replicas.for_each(|(node, it)| bodies.entry(node).or_insert_with(|| head.into()).put_u64(it.0));
-        let timeout = if question == Question::LeadAlone { LEAD_TIMEOUT } else { PATIENCE };
+        let timeout = if question == NodeRequest::LeadAlone { LEAD_TIMEOUT } else { TIMEOUT };
         let ask = async |node: i32, body: Bytes| {
             let Some(wire) = self.context.wire.as_ref().filter(|_| node != self.context.node_id()) else {
                 return match question {
-                    Question::LeadAlone => {
+                    NodeRequest::LeadAlone => {
                         self.lead_alone(body).await.map(|()| Bytes::new()).map_err(unreachable)
                     }
                     _ => Ok(self.log_ends(body)),
@@ -293,7 +296,7 @@ impl UncleanElections {
         let (unclean, count) = (Arc::clone(self), partitions.len());
         let held = self
             .controller
-            .see_through(async move { unclean.hold_unclean_elections(partitions, preview).await })
+            .run_to_completion(async move { unclean.hold_unclean_elections(partitions, preview).await })
             .await;
         held.unwrap_or_else(|error| vec![Err(error.into()); count])
     }
@@ -303,7 +306,7 @@ impl UncleanElections {
         partitions: Vec<(Uuid, i32)>,
         preview: bool,
     ) -> Result<Vec<Result<UncleanElection, NotElected>>, MetadataError> {
-        let turn = self.controller.turn().await?;
+        let change_lock = self.controller.change_lock().await?;
         let (image, down) = (self.context.metadata(), BTreeSet::clone(&self.membership.down_nodes()));
         let known = |(topic, index): (Uuid, i32)| {
             let topic = image.topics_by_id.get(&topic).filter(|it| it.indexes().contains(&index));
@@ -314,10 +317,12 @@ impl UncleanElections {
         let placed = |topic: &TopicInfo, index: i32| -> Vec<(i32, ReplicaId)> {
             topic.replicas_of(index).iter().filter_map(|it| Some((topic.node_of(index, *it)?, *it))).collect()
         };
-        let asked = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
-        let asked: Vec<_> = asked.filter(|(node, _)| self.membership.is_alive(*node)).collect();
+        let requested = partitions.iter().flatten().flat_map(|(topic, index)| placed(topic, *index));
+        let requested: Vec<_> = requested.filter(|(node, _)| self.membership.is_alive(*node)).collect();
         let (mut ends, mut responding) = (HashMap::new(), BTreeSet::new());
-        for (node, response) in self.ask_about(Question::LogEnds, &[], asked.into_iter()).await {
+        for (node, response) in
+            self.request_for_replicas(NodeRequest::LogEnds, &[], requested.into_iter()).await
+        {
             if let Some(told) = response.ok().and_then(|bytes| get_log_ends(bytes).ok()) {
                 ends.extend(told);
                 responding.insert(node);
@@ -338,7 +343,7 @@ impl UncleanElections {
                 .filter(|_| !matches!(chosen, Err(NotElected::NotNeeded)))
             {
                 let reason = format!(
-                    "node {node} did not report its replica, and is not down for certain: try again in a few seconds"
+                    "node {node} did not report its replica, and is not yet known to be down: try again in a few seconds"
                 );
                 return Err(NotElected::Unavailable(reason));
             }
@@ -354,13 +359,13 @@ impl UncleanElections {
         if preview || winners.is_empty() {
             return Ok(results);
         }
-        self.controller.make_so(&turn, &plan.into_records()).await?;
-        drop(turn);
+        self.controller.commit_and_reconcile(&change_lock, &plan.into_records()).await?;
+        drop(change_lock);
         self.held.fetch_add(names.len() as u64, Ordering::Relaxed);
         self.context.note("unclean leader election: acknowledged records may be lost", names);
         let led = self
-            .ask_about(
-                Question::LeadAlone,
+            .request_for_replicas(
+                NodeRequest::LeadAlone,
                 &self.context.metadata().next_offset.to_be_bytes(),
                 winners.into_iter(),
             )
@@ -382,13 +387,13 @@ mod tests {
 
     use super::*;
 
-    /// Replicas 1 to `count` vote, and replica 9 is new. `online` has replicas with the last index of each.
+    /// Replicas 1 to `count` are voters, and replica 9 is a learner. `online` lists (replica, last index).
     fn chosen(count: u64, online: &[(u64, Option<u64>)], all_respond: bool) -> Result<(u64, Loss), String> {
         let end = |index: Option<u64>| LogEnd {
             last: index.map(|index| LogId { term: 1, index }),
             offset: 0,
             is_corrupt: false,
-            electorates: index.map(|_| (1..=count).collect()).into_iter().collect(),
+            voter_sets: index.map(|_| (1..=count).collect()).into_iter().collect(),
         };
         let ends = online.iter().map(|(replica, index)| (ReplicaId(*replica), end(*index))).collect();
         let replicas: Vec<_> = (1..=count).chain([9]).map(ReplicaId).collect();
@@ -407,13 +412,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn log_ends_survive_the_wire(
+        fn log_ends_round_trip(
             (replica, offset, is_corrupt) in any::<(u64, i64, bool)>(),
             last in option::of((any::<u64>(), 0..u64::MAX)),
-            electorates in collection::vec(collection::btree_set(any::<u64>(), 0..4), 0..3),
+            voter_sets in collection::vec(collection::btree_set(any::<u64>(), 0..4), 0..3),
             noise in collection::vec(any::<u8>(), 0..80),
         ) {
-            let end = LogEnd { last: last.map(|(term, index)| LogId { term, index }), offset, is_corrupt, electorates };
+            let end = LogEnd { last: last.map(|(term, index)| LogId { term, index }), offset, is_corrupt, voter_sets };
             let mut bytes = BytesMut::new();
             put_log_end(&mut bytes, ReplicaId(replica), &end);
             prop_assert_eq!(get_log_ends(bytes.freeze()), Ok(HashMap::from([(ReplicaId(replica), end)])));

@@ -1,5 +1,5 @@
-//! Estimates each partition's size and produce rate from the controller's surveys. Both are smoothed, so that the balancer does not chase
-//! a burst, or the drop in size when retention deletes a segment.
+//! Estimates each partition's size and produce rate from the replica statistics that the controller polls. Both are
+//! smoothed, so that the balancer does not chase a burst, or the drop in size when retention deletes a segment.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -11,21 +11,21 @@ use crate::{
     metadata::{MetadataImage, TopicInfo},
 };
 
-/// The time between two surveys of up to [`PARTITIONS_PER_INTERVAL`] partitions. It grows with their number.
+/// The polling interval for up to `PARTITIONS_PER_INTERVAL` partitions. It scales with the partition count.
 const INTERVAL: Duration = Duration::from_secs(10);
 const PARTITIONS_PER_INTERVAL: usize = 2000;
-/// Time constants in seconds: of the rate's average, and of the decay of a peak in size.
+/// Time constants, in seconds, of the rate's moving average and of the peak size's decay.
 const RATE_MEMORY: f64 = 120.0;
 const SIZE_MEMORY: f64 = 3600.0;
-/// A rate counts once it was measured for so many seconds.
+/// Minimum seconds of samples before a rate is used.
 const SHORTEST_SAMPLE: f64 = 5.0;
 
-/// What a partition costs.
+/// A partition's estimated load.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Weight {
-    /// Of each replica.
+    /// The size of one replica.
     pub(super) bytes: f64,
-    /// Bytes per second that its leader receives.
+    /// The produce rate, in bytes per second.
     pub(super) rate: f64,
 }
 
@@ -34,7 +34,7 @@ struct Reading {
     at: Instant,
     end_offset: i64,
     bytes: f64,
-    /// Decayed sums of the bytes that were appended, and of the seconds in which they were.
+    /// Exponentially decayed sums of (bytes appended, seconds elapsed).
     appended: (f64, f64),
 }
 

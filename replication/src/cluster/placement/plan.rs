@@ -1,4 +1,4 @@
-//! Plans moves from an image of the metadata. Nothing here asks another node or writes a record.
+//! Plans replica moves from a metadata image. Does no I/O.
 
 mod balance;
 
@@ -13,21 +13,22 @@ use uuid::Uuid;
 use super::{Move, NodeState, Pinning, meter::Meter};
 use crate::{
     membership::replica_stats::Survey,
-    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, TopicInfo, USUAL_REPLICAS},
+    metadata::{MetadataError, MetadataImage, MetadataRecord, Moves, STANDARD_REPLICATION_FACTOR, TopicInfo},
     raft::transport::FAR_BEHIND,
 };
 
-/// Most partitions that move at the same time.
-const MOVES_AT_ONCE: usize = 50;
-/// Most large replicas that come to one node at the same time. Small ones are copied in a moment, and do not count.
+/// Maximum number of concurrent reassignments.
+const MAX_CONCURRENT_MOVES: usize = 50;
+/// Maximum number of large replicas being copied to one node at a time. Small replicas copy quickly and are not
+/// counted.
 const INCOMING: usize = 4;
 
-/// Which nodes there are to plan with.
+/// Node liveness, as input to planning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Presence {
-    /// Those that answer.
-    pub(super) there: BTreeSet<i32>,
-    /// Those that were silent for so long that others get copies of their replicas.
+    /// Nodes that send heartbeats.
+    pub(super) alive: BTreeSet<i32>,
+    /// Nodes that have been down for so long that their replicas are reassigned.
     pub(super) lost: BTreeSet<i32>,
 }
 
@@ -36,17 +37,17 @@ pub(crate) struct Plan {
     image: MetadataImage,
     presence: Presence,
     records: BTreeMap<Uuid, TopicInfo>,
-    /// Replicas of each node that takes new ones and is there, as they will be.
+    /// The planned replica count of each live node that accepts new replicas.
     load: BTreeMap<i32, usize>,
-    /// The same for each topic.
+    /// The planned replica count per (topic, node).
     topic_load: HashMap<(Uuid, i32), usize>,
     /// Nodes whose disks are too full for more replicas.
     pub(super) full: BTreeSet<i32>,
     /// Replicas that take a while to copy.
     large: BTreeSet<ReplicaId>,
-    /// How many such replicas are coming to each node.
+    /// The number of large replicas being copied to each node.
     incoming: BTreeMap<i32, usize>,
-    /// The next number for a replica.
+    /// The next replica ID to allocate.
     next: u64,
     /// How many more partitions may begin to move.
     room: usize,
@@ -54,8 +55,8 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(super) fn new(image: &MetadataImage, presence: Presence, survey: &Survey) -> Self {
-        let takers = image.takers().into_iter().filter(|node| presence.there.contains(node));
-        let load: BTreeMap<_, _> = takers.map(|node| (node, 0)).collect();
+        let eligible_nodes = image.eligible_nodes().into_iter().filter(|node| presence.alive.contains(node));
+        let load: BTreeMap<_, _> = eligible_nodes.map(|node| (node, 0)).collect();
         let full = survey.used_percent.iter().filter(|(node, used)| image.is_too_full(**node, **used));
         let large = survey.replicas.iter().filter(|(_, holding)| holding.bytes > FAR_BEHIND);
         let mut plan = Self {
@@ -68,11 +69,11 @@ impl Plan {
             large: large.map(|(replica, _)| *replica).collect(),
             incoming: BTreeMap::new(),
             next: image.next_replica(),
-            room: MOVES_AT_ONCE,
+            room: MAX_CONCURRENT_MOVES,
         };
         for topic in image.topics.values() {
             for partition in 0..i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX) {
-                // a move that cannot end must not keep others from beginning
+                // Stuck moves do not count toward the limit, so that they cannot block others.
                 if topic.is_moving(partition)
                     && !plan.is_stuck(topic, partition)
                     && plan.can_move(topic, partition)
@@ -88,7 +89,7 @@ impl Plan {
         plan
     }
 
-    /// Adds a partition on these nodes to their counts, or takes it off.
+    /// Adjusts the replica counts of `nodes` by `change`.
     fn count(&mut self, topic: Uuid, nodes: &[i32], change: isize) {
         let apply = |count: &mut usize| *count = count.saturating_add_signed(change);
         for node in nodes {
@@ -97,7 +98,7 @@ impl Plan {
         }
     }
 
-    /// Counts a large replica that comes to each of these nodes.
+    /// Counts one incoming large replica for each of `nodes`.
     fn expect(&mut self, nodes: &[i32]) {
         nodes.iter().for_each(|node| *self.incoming.entry(*node).or_default() += 1);
     }
@@ -106,17 +107,17 @@ impl Plan {
         topic.replicas_of(partition).iter().any(|replica| self.large.contains(replica))
     }
 
-    /// A plan in which all nodes count as there.
+    /// A plan that treats all nodes as alive.
     pub(crate) fn of_all(image: &MetadataImage) -> Self {
         Self::among(image, image.brokers.keys().copied().collect())
     }
 
     /// A plan that gives new replicas only to these nodes.
-    pub(crate) fn among(image: &MetadataImage, there: BTreeSet<i32>) -> Self {
-        Self::new(image, Presence { there, lost: BTreeSet::new() }, &Survey::default())
+    pub(crate) fn among(image: &MetadataImage, alive: BTreeSet<i32>) -> Self {
+        Self::new(image, Presence { alive, lost: BTreeSet::new() }, &Survey::default())
     }
 
-    /// Writes down a new replica in place of one that is lost, on the same node.
+    /// Replaces a lost replica with a new one on the same node.
     pub(crate) fn renew(&mut self, topic: &Arc<TopicInfo>, partition: i32, lost: ReplicaId) {
         let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
         let replicas = usize::try_from(partition).ok().and_then(|at| topic.replicas.get_mut(at));
@@ -139,16 +140,18 @@ impl Plan {
             for (partition, lost) in topic.placed_on(node) {
                 self.renew(topic, partition, lost);
                 let (replicas, planned) = (topic.replicas_of(partition), self.planned(topic));
-                // A minority that has not created its replicas yet must not begin an empty partition in place of the lost one.
-                if 2 * planned.founders(partition).len() <= replicas.len() {
+                // If the remaining initial voters are no majority and have not created their replicas yet, they must
+                // not initialize an empty partition in place of the lost one.
+                if 2 * planned.initial_voters(partition).len() <= replicas.len() {
                     planned.moves.added.extend(replicas.iter().filter(|it| **it != lost));
                 }
             }
         }
     }
 
-    /// Keeps only the winner of an unclean election, and assigns new replicas in place of the others: on the same nodes, unless these are down
-    /// and another one is free. Of the others, only the `online` ones are known to have no more records than the winner.
+    /// Keeps only the winner of an unclean election and replaces the other replicas, on the same nodes unless one is
+    /// down and another is available. Replicas that are not `online` are marked abandoned, because they may have more
+    /// records than the winner.
     pub(crate) fn keep_only(
         &mut self,
         topic: &Arc<TopicInfo>,
@@ -162,8 +165,8 @@ impl Plan {
         let before: Vec<i32> = topic.wanted_nodes(partition).collect();
         let mut wanted = before.clone();
         for at in 0..wanted.len() {
-            if !self.presence.there.contains(&wanted[at]) && !topic.is_pinned(partition) {
-                wanted[at] = self.taker(topic.id, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
+            if !self.presence.alive.contains(&wanted[at]) && !topic.is_pinned(partition) {
+                wanted[at] = self.best_node(topic.id, &wanted, Some(wanted[at])).unwrap_or(wanted[at]);
             }
         }
         let planned = self.planned(topic);
@@ -180,12 +183,12 @@ impl Plan {
         self.place(topic, index, &wanted);
     }
 
-    /// The topic as it is going to be written.
+    /// The planned version of a topic.
     fn planned(&mut self, topic: &TopicInfo) -> &mut TopicInfo {
         self.records.entry(topic.id).or_insert_with(|| topic.clone())
     }
 
-    /// Whether a replica is to come to a node that will not get it.
+    /// Whether a replica is being added to a node that is lost or being decommissioned.
     fn is_stuck(&self, topic: &TopicInfo, partition: i32) -> bool {
         let (joining, leaving) = topic.moving(partition);
         let comes = |node: &i32| {
@@ -194,13 +197,13 @@ impl Plan {
         joining.iter().any(|node| !leaving.contains(node) && comes(node))
     }
 
-    /// Whether most of the replicas that count are there: else no change of the group would be agreed on.
+    /// Whether a majority of the original replicas is alive, which a membership change requires.
     fn can_move(&self, topic: &TopicInfo, partition: i32) -> bool {
         let counting: Vec<i32> = topic.counted_nodes(partition).collect();
-        2 * counting.iter().filter(|node| self.presence.there.contains(node)).count() > counting.len()
+        2 * counting.iter().filter(|node| self.presence.alive.contains(node)).count() > counting.len()
     }
 
-    /// Writes down that a partition is to have its replicas on these nodes.
+    /// Sets a partition's target nodes.
     fn place(&mut self, topic: &Arc<TopicInfo>, partition: usize, wanted: &[i32]) -> &mut TopicInfo {
         let topic = self.records.entry(topic.id).or_insert_with(|| (**topic).clone());
         let before: Vec<_> = topic.partitions[partition]
@@ -222,7 +225,8 @@ impl Plan {
                 }
             };
             if moves.leaving.remove(&replica) && moves.joining.insert(replica) {
-                // it counted before, and its group may have let it go already: see `Moves::is_taken_back`
+                // Cancelling a removal: the Raft group may have dropped the replica already, so it must join again. See
+                // `TopicInfo::is_reassignment_cancelled`.
                 moves.added.remove(&replica);
             }
             after.push((*node, replica));
@@ -237,15 +241,15 @@ impl Plan {
         topic
     }
 
-    /// Whether one of the `others` is in the rack of a node.
+    /// Whether any of `others` is in the same rack as `node`.
     fn shares_rack(&self, node: i32, others: &[i32]) -> bool {
         let rack = self.image.rack(node);
         rack.is_some() && others.iter().any(|other| self.image.rack(*other) == rack)
     }
 
-    /// The best node for one more replica beside those on `placed`, of which the one on `leaver` goes: in a rack of its own, and with
-    /// few replicas of the topic and in all.
-    fn taker(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
+    /// Picks a node for a new replica of a partition on `placed`, optionally replacing `leaver`. Prefers an unused
+    /// rack, then the fewest replicas of this topic, then the fewest overall.
+    fn best_node(&self, topic: Uuid, placed: &[i32], leaver: Option<i32>) -> Option<i32> {
         let stay = without(placed, leaver);
         let free = self.load.iter().filter(|(node, _)| !placed.contains(node) && !self.full.contains(node));
         let of_topic = |node: i32| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
@@ -253,27 +257,27 @@ impl Plan {
             .map(|(node, _)| *node)
     }
 
-    /// Plans what is most urgent. Returns why these replicas move; `None` if none does.
-    pub(super) fn think(
+    /// Plans the most urgent kind of moves. Returns the reason for them, or `None` if nothing moves.
+    pub(super) fn plan_moves(
         &mut self,
         grows: impl Fn(&TopicInfo) -> bool,
         meter: &Meter,
     ) -> Option<&'static str> {
         let is_automatic = self.image.plans_moves();
-        // topics grow back after a recovery in any case, because that is a repair
+        // Restoring the replication factor after a recovery is a repair, so it runs even if automatic moves are off.
         self.grow(|topic| is_automatic && grows(topic));
         let have_grown = !self.records.is_empty();
         self.empty(is_automatic);
         if have_grown {
-            return Some("topics get their missing replicas");
+            return Some("adding missing replicas");
         }
         if !self.records.is_empty() {
-            return Some("nodes are being decommissioned, or have been down for long");
+            return Some("nodes are being decommissioned, or have been down for too long");
         }
         if !is_automatic {
             return None;
         }
-        self.part_racks();
+        self.spread_racks();
         if self.records.is_empty() { self.balance(meter) } else { Some("two replicas share a rack") }
     }
 
@@ -284,7 +288,7 @@ impl Plan {
             && self.can_move(topic, index)
     }
 
-    /// Plans an automatic move, which ends an explicit assignment. Returns `false` if too much moves already.
+    /// Plans an automatic move and unpins the partition. Returns `false` if a concurrency limit is reached.
     fn try_move(&mut self, topic: &Arc<TopicInfo>, index: i32, placed: &[i32], wanted: &[i32]) -> bool {
         let (Ok(partition), 1..) = (usize::try_from(index), self.room) else { return false };
         if self.is_large(topic, index) {
@@ -301,7 +305,7 @@ impl Plan {
         true
     }
 
-    /// Changes where the partitions that `better` has something to say about are to have their replicas.
+    /// Plans a move for each movable partition for which `better` returns a new assignment.
     fn improve(&mut self, mut better: impl FnMut(&Self, &TopicInfo, i32, &[i32]) -> Option<Vec<i32>>) {
         for topic in self.image.clone().topics.values() {
             for index in topic.indexes() {
@@ -318,27 +322,30 @@ impl Plan {
         }
     }
 
-    /// Gives partitions with too few replicas more.
+    /// Adds replicas to partitions that have too few.
     fn grow(&mut self, grows: impl Fn(&TopicInfo) -> bool) {
         self.improve(|plan, topic, index, placed| {
-            let usual = (!topic.moves.fixed && grows(topic)).then_some(USUAL_REPLICAS);
+            let usual = (!topic.moves.fixed && grows(topic)).then_some(STANDARD_REPLICATION_FACTOR);
             let factor = topic.moves.former_factor.or(usual)?.min(plan.load.len());
-            if topic.is_pinned(index) || placed.len() >= factor || plan.load.len() < USUAL_REPLICAS {
+            if topic.is_pinned(index)
+                || placed.len() >= factor
+                || plan.load.len() < STANDARD_REPLICATION_FACTOR
+            {
                 return None;
             }
             let mut wanted = placed.to_vec();
             while wanted.len() < factor {
-                wanted.push(plan.taker(topic.id, &wanted, None)?);
+                wanted.push(plan.best_node(topic.id, &wanted, None)?);
             }
-            // the leaders of a topic take turns, and so do those of topics with one partition
-            let turn = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
+            // Rotate the preferred leader across a topic's partitions, and across single-partition topics.
+            let change_lock = topic.replicas_of(0).first()?.0 + u64::from(index.unsigned_abs());
             wanted.sort_unstable();
-            wanted.rotate_left((turn % factor as u64) as usize);
+            wanted.rotate_left((change_lock % factor as u64) as usize);
             Some(wanted)
         });
     }
 
-    /// Moves replicas away from nodes that leave and, with `also_lost`, from those that are lost.
+    /// Moves replicas off decommissioning nodes and, with `also_lost`, off lost nodes.
     fn empty(&mut self, also_lost: bool) {
         let brokers = self.image.brokers.keys().copied();
         let goes = |node: &i32| {
@@ -353,7 +360,7 @@ impl Plan {
             let mut wanted = placed.to_vec();
             for at in 0..wanted.len() {
                 if leaves.contains(&wanted[at]) {
-                    wanted[at] = plan.taker(topic.id, &wanted, Some(wanted[at]))?;
+                    wanted[at] = plan.best_node(topic.id, &wanted, Some(wanted[at]))?;
                 }
             }
             (wanted != placed).then_some(wanted)
@@ -361,12 +368,12 @@ impl Plan {
     }
 
     /// Moves a replica that shares its rack with another one to a rack that has none.
-    fn part_racks(&mut self) {
+    fn spread_racks(&mut self) {
         self.improve(|plan, topic, index, placed| {
             let sharing =
                 placed.iter().filter(|node| plan.shares_rack(**node, &without(placed, Some(**node))));
             let from = *sharing.max_by_key(|node| plan.load.get(node)).filter(|_| !topic.is_pinned(index))?;
-            let to = plan.taker(topic.id, placed, Some(from))?;
+            let to = plan.best_node(topic.id, placed, Some(from))?;
             (plan.image.rack(to).is_some() && !plan.shares_rack(to, placed))
                 .then(|| replaced(placed, from, to))
         });
@@ -376,7 +383,7 @@ impl Plan {
         self.records.into_values().map(MetadataRecord::Topic).collect()
     }
 
-    /// Writes down a move that somebody asks for.
+    /// Validates and plans a requested reassignment.
     pub(super) fn reassign(
         &mut self,
         Move { topic, partition, to, pinning }: Move,
@@ -395,32 +402,32 @@ impl Plan {
         let (sets_factor, is_cancelled) = (!pins && to.is_some(), to.is_none());
         let wanted = match to {
             Some(wanted) => wanted,
-            // the request may come twice: the second one must not bring back what the first one took back
-            None if !planned.is_moving(partition) || planned.is_taken_back(partition) => {
-                return Err(MetadataError::NothingMoves);
+            // A repeated cancellation must not undo the first one.
+            None if !planned.is_moving(partition) || planned.is_reassignment_cancelled(partition) => {
+                return Err(MetadataError::NotReassigning);
             }
             None => planned.counted_nodes(partition).collect(),
         };
-        let refuse = |reason: String| Err(MetadataError::Assignment(reason));
+        let reject = |reason: String| Err(MetadataError::Assignment(reason));
         if wanted.is_empty() {
-            return refuse("a partition needs a replica".to_owned());
+            return reject("a partition needs a replica".to_owned());
         }
         if wanted.iter().collect::<BTreeSet<_>>().len() < wanted.len() {
-            return refuse(format!("a node is named twice: {wanted:?}"));
+            return reject(format!("a node is named twice: {wanted:?}"));
         }
         if let Some(unknown) = wanted.iter().find(|node| !self.image.brokers.contains_key(node)) {
-            return refuse(format!("there is no node {unknown}"));
+            return reject(format!("there is no node {unknown}"));
         }
         if let Some(leaves) = wanted.iter().find(|node| self.image.node_state(**node) == NodeState::Leaves) {
-            return refuse(format!("node {leaves} leaves the cluster"));
+            return reject(format!("node {leaves} is being decommissioned"));
         }
         // Only a change of the topic's replication factor replaces the one from before a recovery. An explicit assignment overrides it for
         // its own partition (`TopicInfo::former_factor`).
         let moves = &mut self.place(&known, index, &wanted).moves;
-        moves.fixed |= wanted.len() < USUAL_REPLICAS;
+        moves.fixed |= wanted.len() < STANDARD_REPLICATION_FACTOR;
         moves.former_factor.take_if(|_| sets_factor);
         moves.pinned.extend(pins.then_some(partition));
-        // nobody asked for the few replicas that a recovery left
+        // Do not pin the reduced assignment that a recovery left: the user did not choose it.
         if is_cancelled && moves.former_factor.is_some_and(|factor| wanted.len() < factor) {
             moves.pinned.remove(&partition);
         }
@@ -439,14 +446,15 @@ fn replaced(nodes: &[i32], old: i32, new: i32) -> Vec<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{membership::replica_stats::Holding, metadata::BrokerInfo};
+    use crate::{membership::replica_stats::ReplicaStats, metadata::BrokerInfo};
 
     /// Five nodes, and a partition with replicas on the first three.
     fn image() -> MetadataImage {
         cluster("     ", vec![vec![1, 2, 3]])
     }
 
-    /// A node for each letter, which is its rack unless it is a space, and a topic with these partitions.
+    /// Creates one node per character of `racks`, which names its rack (a space means none), and a topic with these
+    /// partitions.
     pub(super) fn cluster(racks: &str, partitions: Vec<Vec<i32>>) -> MetadataImage {
         let mut image = MetadataImage::default();
         for (id, rack) in (1..).zip(racks.chars()) {
@@ -465,10 +473,10 @@ mod tests {
         image
     }
 
-    /// Plans once with all nodes there. Returns whether anything is to move.
-    fn think(image: &mut MetadataImage, survey: &Survey) -> bool {
-        let mut plan = Plan::new(image, presence(&image.takers(), &[]), survey);
-        let moves = plan.think(|_| true, &Meter::default()).is_some();
+    /// Runs one planning pass with all nodes alive. Returns whether anything moves.
+    fn plan_moves(image: &mut MetadataImage, survey: &Survey) -> bool {
+        let mut plan = Plan::new(image, presence(&image.eligible_nodes(), &[]), survey);
+        let moves = plan.plan_moves(|_| true, &Meter::default()).is_some();
         plan.into_records().into_iter().for_each(|record| image.apply(record));
         moves
     }
@@ -485,18 +493,18 @@ mod tests {
             (Some(vec![1]), Pinning::Pin, [1, 3]),
             (Some(vec![1]), Pinning::Keep, [0, 0]),
         ] {
-            let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
+            let mut plan = Plan::new(&image, presence(&image.eligible_nodes(), &[]), &Survey::default());
             plan.reassign(Move { topic: image.topics["orders"].id, partition: 0, to, pinning }).unwrap();
             plan.into_records().into_iter().for_each(|record| image.apply(record));
             assert_eq!([0, 1].map(|partition| image.topics["orders"].former_factor(partition)), factors);
         }
     }
 
-    /// Where the partitions are once nothing moves any more.
-    fn at_rest(racks: &str, mut partitions: Vec<Vec<i32>>) -> Vec<Vec<i32>> {
+    /// The assignment after planning has converged.
+    fn converged(racks: &str, mut partitions: Vec<Vec<i32>>) -> Vec<Vec<i32>> {
         for _ in 0..100 {
             let mut image = cluster(racks, partitions.clone());
-            if !think(&mut image, &Survey::default()) {
+            if !plan_moves(&mut image, &Survey::default()) {
                 return partitions;
             }
             let wanted = |at| image.topics["orders"].wanted_nodes(at as i32).collect();
@@ -506,12 +514,12 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// From any placement, moves end with a copy in each rack, and with about as many replicas on the nodes of a rack.
+        /// Any assignment converges to one replica per rack, spread about evenly over each rack's nodes.
         #[test]
         fn replicas_spread_over_racks_and_nodes(
             partitions in proptest::collection::vec(proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 3), 1..80),
         ) {
-            let placed = at_rest("aabbc", partitions);
+            let placed = converged("aabbc", partitions);
             for nodes in &placed {
                 let racks: BTreeSet<i32> = nodes.iter().map(|node| (node - 1) / 2).collect();
                 assert_eq!(racks.len(), 3, "{placed:?}");
@@ -525,11 +533,11 @@ mod tests {
     #[test]
     fn a_node_gets_four_large_replicas_at_a_time_and_none_on_a_full_disk() {
         let coming = |bytes, used| {
-            let holding = Holding { offsets: 0..1, bytes, compacted_upto: 0 };
+            let holding = ReplicaStats { offsets: 0..1, bytes, compacted_upto: 0 };
             let replicas = (100..190).map(|number| (ReplicaId(number), holding.clone())).collect();
             let survey = Survey { used_percent: BTreeMap::from([(4, used)]), replicas };
             let mut image = cluster("    ", vec![vec![1, 2, 3]; 30]);
-            (0..3).for_each(|_| _ = think(&mut image, &survey));
+            (0..3).for_each(|_| _ = plan_moves(&mut image, &survey));
             (0..30).filter(|at| image.topics["orders"].moving(*at).0 == [4]).count()
         };
         assert_eq!([coming(1 << 30, 80), coming(1 << 30, 81), coming(1000, 81)], [INCOMING, 0, 0]);
@@ -540,7 +548,7 @@ mod tests {
     fn an_explicit_assignment_stays_until_it_is_released_or_loses_a_node() {
         let mut image = cluster("aaabc", vec![vec![3, 1, 2]]);
         reassign(&mut image, Some(&[3, 1, 2]));
-        assert!(!think(&mut image, &Survey::default()), "although its replicas share a rack");
+        assert!(!plan_moves(&mut image, &Survey::default()), "although its replicas share a rack");
         let after = |change: &dyn Fn(&mut Plan), presence| {
             let (mut plan, mut image) = (Plan::new(&image, presence, &Survey::default()), image.clone());
             change(&mut plan);
@@ -549,16 +557,16 @@ mod tests {
         };
         let release = Move { topic: Uuid::from_u128(7), partition: 0, to: None, pinning: Pinning::Release };
         let mut released = after(&|plan| plan.reassign(release.clone()).unwrap(), presence(&[], &[]));
-        assert!(think(&mut released, &Survey::default()));
+        assert!(plan_moves(&mut released, &Survey::default()));
         let lost = after(&|plan| plan.empty(true), presence(&[1, 2, 4, 5], &[3]));
         assert!(lost.topics["orders"].is_moving(0) && !lost.topics["orders"].is_pinned(0));
     }
 
-    pub(super) fn presence(there: &[i32], lost: &[i32]) -> Presence {
-        Presence { there: there.iter().copied().collect(), lost: lost.iter().copied().collect() }
+    pub(super) fn presence(alive: &[i32], lost: &[i32]) -> Presence {
+        Presence { alive: alive.iter().copied().collect(), lost: lost.iter().copied().collect() }
     }
 
-    /// Asks for a move, or takes one back; returns the nodes that the partition is to be on, or nothing if nothing moves.
+    /// Requests or cancels a reassignment. Returns the target nodes, or `None` if there is nothing to cancel.
     fn reassign(image: &mut MetadataImage, to: Option<&[i32]>) -> Option<Vec<i32>> {
         let mut plan = Plan::new(image, presence(&[1, 2, 3, 4, 5], &[]), &Survey::default());
         plan.reassign(Move {
@@ -572,9 +580,9 @@ mod tests {
         Some(image.topics["orders"].wanted_nodes(0).collect())
     }
 
-    /// A request may come twice, and the second one must not undo what the first one did.
+    /// A repeated cancellation must not undo the first one.
     #[test]
-    fn a_move_is_taken_back_once() {
+    fn cancellation_is_idempotent() {
         for to in [&[1, 2, 4][..], &[1, 2], &[1, 2, 3, 4], &[4, 5], &[5]] {
             let mut image = image();
             assert_eq!(reassign(&mut image, Some(to)), Some(to.to_vec()));
@@ -584,13 +592,13 @@ mod tests {
                 "{to:?}"
             );
             assert_eq!(reassign(&mut image, None), None, "{to:?}");
-            // another move can begin, and be taken back, too
+            // A new reassignment can then be started and cancelled.
             assert_eq!(reassign(&mut image, Some(&[5, 1, 2])), Some(vec![5, 1, 2]));
             assert!(reassign(&mut image, None).is_some(), "{to:?}");
         }
     }
 
-    /// A node that is gone for long loses its replicas to others, also those that it was to get. One that is gone for a moment does not.
+    /// A long outage moves a node's replicas, including incoming ones, to other nodes. A short outage does not.
     #[test]
     fn replicas_do_not_wait_for_a_lost_node() {
         let mut image = image();
@@ -614,14 +622,14 @@ mod tests {
         assert_eq!(planned(&image, presence(&[1, 2, 3, 5], &[4])), [1, 2, 3]);
     }
 
-    /// Moves that cannot end leave their places to others.
+    /// Stuck moves do not count toward the concurrency limit.
     #[test]
-    fn moves_that_cannot_end_hold_no_place() {
+    fn stuck_moves_do_not_use_a_slot() {
         let mut image = image();
         assert_eq!(reassign(&mut image, Some(&[1, 2, 4])), Some(vec![1, 2, 4]));
         let room = |presence| Plan::new(&image, presence, &Survey::default()).room;
-        assert_eq!(room(presence(&[1, 2, 3, 4, 5], &[])), MOVES_AT_ONCE - 1);
-        assert_eq!(room(presence(&[1, 2, 3, 5], &[4])), MOVES_AT_ONCE);
-        assert_eq!(room(presence(&[1, 4, 5], &[])), MOVES_AT_ONCE);
+        assert_eq!(room(presence(&[1, 2, 3, 4, 5], &[])), MAX_CONCURRENT_MOVES - 1);
+        assert_eq!(room(presence(&[1, 2, 3, 5], &[4])), MAX_CONCURRENT_MOVES);
+        assert_eq!(room(presence(&[1, 4, 5], &[])), MAX_CONCURRENT_MOVES);
     }
 }

@@ -1,4 +1,4 @@
-//! Settings of nodes that can be changed while they run.
+//! Dynamic broker settings.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use crate::metadata::MetadataImage;
 const STATE: &str = "node.state";
 const MOVES: &str = "replica.moves.enable";
 const PAUSE: &str = "replica.moves.paused";
-const FULLEST: &str = "replica.moves.disk.max.percent";
+const MAX_DISK_PERCENT: &str = "replica.moves.disk.max.percent";
 const RATE: &str = "leader.replication.throttled.rate";
 const ABSENCE: &str = "replica.absence.max.ms";
 const CHECKS: &str = "log.check.interval.ms";
 const CLEANER_BACKOFF: &str = "log.cleaner.backoff.ms";
 const CLEANER_MEMORY: &str = "log.cleaner.dedupe.buffer.size";
-const CLEANER_PACE: &str = "log.cleaner.io.max.bytes.per.second";
+const CLEANER_RATE: &str = "log.cleaner.io.max.bytes.per.second";
 
-/// What can be set on nodes while they run, besides the defaults of topics.
+/// The dynamic broker settings, other than topic defaults.
 pub const NODE_SETTINGS: &[TopicSetting] = &[
     TopicSetting::new(
         RATE,
@@ -35,13 +35,13 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         STATE,
         SettingKind::OneOf(&["serves", "maintenance", "leaves"]),
         "serves",
-        "A broker in maintenance leads nothing; one that leaves is being decommissioned",
+        "A broker in state 'maintenance' leads no partitions; one in state 'leaves' is being decommissioned",
     ),
     TopicSetting::new(
         MOVES,
         SettingKind::Boolean,
         "true",
-        "Whether replicas move automatically: to balance the brokers, and away from those that are down for long",
+        "Whether replicas move automatically to balance the brokers and to replace brokers that stay down",
     ),
     TopicSetting::new(
         PAUSE,
@@ -50,7 +50,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         "Whether all reassignments are paused, including requested ones",
     ),
     TopicSetting::new(
-        FULLEST,
+        MAX_DISK_PERCENT,
         SettingKind::Long { min: 0 },
         "80",
         "No replica moves automatically to a broker whose disk is fuller than this, in percent",
@@ -59,7 +59,7 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         ABSENCE,
         SettingKind::Long { min: 1 },
         "900000",
-        "After a broker has been down for so many milliseconds, its replicas and its metadata vote move to others",
+        "Milliseconds that a broker may be down before its replicas and its metadata voter role move to other brokers",
     ),
     TopicSetting::new(
         CHECKS,
@@ -77,24 +77,24 @@ pub const NODE_SETTINGS: &[TopicSetting] = &[
         CLEANER_MEMORY,
         SettingKind::Long { min: 1 << 20 },
         "67108864",
-        "Maximum bytes that a compaction uses for keys, 24 each; a log with more keys takes several passes",
+        "Maximum bytes for a compaction's key map, at 24 bytes per key; a log with more keys takes several passes",
     ),
     TopicSetting::new(
-        CLEANER_PACE,
+        CLEANER_RATE,
         SettingKind::Double { min: 1.0, max: f64::MAX },
         "52428800",
         "Maximum bytes per second that a compaction reads",
     ),
 ];
 
-/// What a node is there for.
+/// The value of the `node.state` setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It leads and follows.
+    /// Normal operation.
     Serves,
-    /// It follows only, for it will be stopped soon.
+    /// The node leads no partitions, in preparation for a shutdown.
     Maintenance,
-    /// Its replicas go to other nodes.
+    /// The node is being decommissioned: its replicas move to other nodes.
     Leaves,
 }
 
@@ -106,7 +106,6 @@ impl MetadataImage {
             .or_else(|| self.static_settings.get(name).map(String::as_str))
     }
 
-    /// What a node is there for.
     pub fn node_state(&self, node: i32) -> NodeState {
         match self.node_setting(Some(node), STATE) {
             Some("maintenance") => NodeState::Maintenance,
@@ -115,59 +114,59 @@ impl MetadataImage {
         }
     }
 
-    /// Most bytes a second that a node sends to replicas that are far behind.
+    /// The replication throttle for replicas that are far behind, in bytes per second.
     pub(crate) fn move_rate(&self, node: i32) -> u64 {
         self.value(node, RATE) as u64
     }
 
-    /// Whether all moves stand still.
+    /// Whether all reassignments are paused.
     pub fn moves_are_paused(&self) -> bool {
         self.node_setting(None, PAUSE) == Some("true")
     }
 
-    /// Whether moves are planned that nobody asked for. A decommission counts as asked for.
+    /// Whether automatic moves are enabled. Decommissioning moves replicas regardless.
     pub(super) fn plans_moves(&self) -> bool {
         self.node_setting(None, MOVES) != Some("false")
     }
 
-    /// Whether a node takes no more replicas if so much of its disk is used.
+    /// Whether a node's disk usage is too high to accept more replicas.
     pub(super) fn is_too_full(&self, node: i32, used_percent: u8) -> bool {
-        f64::from(used_percent) > self.value(node, FULLEST)
+        f64::from(used_percent) > self.value(node, MAX_DISK_PERCENT)
     }
 
-    /// How long a node may be silent before others get copies of its replicas.
-    pub(super) fn longest_absence(&self) -> Duration {
+    /// How long a node may be down before its replicas are reassigned.
+    pub(super) fn max_absence(&self) -> Duration {
         self.duration(None, ABSENCE)
     }
 
-    /// How often all closed segments are read to find damage.
+    /// How often closed segments are scrubbed for corruption.
     pub(crate) fn check_interval(&self, node: i32) -> Duration {
         self.duration(Some(node), CHECKS)
     }
 
-    /// How often logs are looked for that are to be compacted.
+    /// How often the log cleaner checks for work.
     pub(crate) fn cleaner_backoff(&self, node: i32) -> Duration {
         self.duration(Some(node), CLEANER_BACKOFF).max(Duration::from_millis(100))
     }
 
-    /// Most bytes that a compaction takes for keys.
+    /// The maximum size of a compaction's key map, in bytes.
     pub(crate) fn cleaner_memory(&self, node: i32) -> usize {
         self.value(node, CLEANER_MEMORY) as usize
     }
 
-    /// Most bytes a second that a compaction reads.
-    pub(crate) fn cleaner_pace(&self, node: i32) -> u64 {
-        self.value(node, CLEANER_PACE) as u64
+    /// The maximum compaction read rate, in bytes per second.
+    pub(crate) fn cleaner_rate(&self, node: i32) -> u64 {
+        self.value(node, CLEANER_RATE) as u64
     }
 
-    /// A setting of a node.
+    /// The effective value of a numeric broker setting.
     fn value(&self, node: i32, name: &str) -> f64 {
         let default =
             NODE_SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.default);
         self.node_setting(Some(node), name).or(default).and_then(|text| text.parse().ok()).unwrap_or(f64::MAX)
     }
 
-    /// A setting of a node, or of all nodes, in milliseconds.
+    /// The effective value of a millisecond setting for one node, or cluster-wide for `None`.
     fn duration(&self, node: Option<i32>, name: &str) -> Duration {
         let default =
             NODE_SETTINGS.iter().find(|setting| setting.name == name).map(|setting| setting.default);

@@ -1,7 +1,8 @@
 //! Keeps a reassignment from dropping a partition's last intact replica.
 //!
-//! A new replica is intact: it has checked each batch that it got. Where replicas only leave, nobody may have read the remaining ones for
-//! long, and a restart forgets corruption that was found. So the leader reads all its segments first.
+//! A new replica is known to be intact, because it verified each batch that it received. If a reassignment only removes
+//! replicas, the remaining ones may not have been read for a long time, and detected corruption is forgotten on
+//! restart. The leader therefore scrubs all its segments first.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use super::{Reconfiguration, is_majority};
 use crate::{Partition, lock, membership::replica_stats::Survey, partition::Health};
 
-/// How long the result of reading a replica waits for its one use.
+/// How long a successful scrub stays valid. Each result is used only once.
 const VERIFIED_FOR: Duration = Duration::from_secs(30);
 
 impl Reconfiguration {
@@ -22,35 +23,37 @@ impl Reconfiguration {
     ) -> Survey {
         self.membership
             .survey(
-                replicas.filter_map(|it| Some((self.context.place_of(partition, it)?, vec![it]))).collect(),
+                replicas
+                    .filter_map(|it| Some((self.context.node_of_replica(partition, it)?, vec![it])))
+                    .collect(),
             )
             .await
     }
 
-    /// The first of these replicas that may take over from a leader that leaves, with its node.
-    pub(super) async fn intact_heir(
+    /// The first intact replica among the candidates for leadership, as (node, replica).
+    pub(super) async fn intact_successor(
         &self,
         partition: &Partition,
-        heirs: Vec<ReplicaId>,
+        successor_ids: Vec<ReplicaId>,
     ) -> Option<(i32, ReplicaId)> {
-        let survey = self.survey_members(partition, heirs.iter().copied()).await;
-        let heir = heirs.into_iter().find(|it| survey.is_intact(*it))?;
-        Some((self.context.place_of(partition, heir)?, heir))
+        let survey = self.survey_members(partition, successor_ids.iter().copied()).await;
+        let successor = successor_ids.into_iter().find(|it| survey.is_intact(*it))?;
+        Some((self.context.node_of_replica(partition, successor)?, successor))
     }
 
-    /// Whether a group can do with these voters, its leader among them: most confirm that they are online, and one is intact. A replica can be
-    /// offline on a node that responds.
-    pub(super) async fn can_do_with(&self, partition: &Arc<Partition>, voters: &BTreeSet<u64>) -> bool {
+    /// Whether it is safe to switch to these voters, which include the leader: a majority confirms being online, and
+    /// one is intact. Node liveness is not enough, because a replica can be offline on a live node.
+    pub(super) async fn is_safe_voter_set(&self, partition: &Arc<Partition>, voters: &BTreeSet<u64>) -> bool {
         let survey = self.survey_members(partition, voters.iter().copied().map(ReplicaId)).await;
         let own = partition.replica().0;
         let is_intact = |it: &u64| {
-            if *it == own { partition.health() == Health::Well } else { survey.is_intact(ReplicaId(*it)) }
+            if *it == own { partition.health() == Health::Healthy } else { survey.is_intact(ReplicaId(*it)) }
         };
         if !is_majority(voters, |it| *it == own || survey.replicas.contains_key(&ReplicaId(*it))) {
             return false;
         }
         let image = self.context.metadata();
-        // the metadata's records are read at each start
+        // The metadata log needs no scrub, because it is read in full at every start.
         let Some(topic) = image.topics_by_id.get(&partition.topic_id()) else {
             return voters.iter().any(is_intact);
         };
@@ -58,8 +61,8 @@ impl Reconfiguration {
             || is_intact(&own) && self.is_verified(partition).await
     }
 
-    /// Whether a leader was read through a moment ago. If not, reads it, and the caller has to ask again: that may take so long that other
-    /// voters are wanted by then.
+    /// Whether the leader's log was just scrubbed. If not, scrubs it and returns `false`, so that the caller
+    /// re-evaluates: the target voters may change during a long scrub.
     async fn is_verified(&self, partition: &Arc<Partition>) -> bool {
         {
             let mut verified = lock(&self.verified);
@@ -76,14 +79,14 @@ impl Reconfiguration {
     }
 }
 
-/// Reads every segment. Returns whether all are intact, and the replica has led all the time.
+/// Scrubs every segment. Returns whether all are intact and the replica remained leader throughout.
 fn read_as_leader(partition: &Partition) -> bool {
     let epoch = || partition.offsets().ok().map(|offsets| offsets.epoch);
     let (Some(begun_in), Some(log)) = (epoch(), partition.open_log()) else { return false };
     let leads = || epoch() == Some(begun_in);
     log.segments().iter().all(|segment| {
         let read = log.scrub(segment.base_offset, |_| leads());
-        // a follower's log may have been truncated meanwhile
+        // Ignore read errors after losing leadership: the log may have been truncated.
         leads() && read.map_err(|error| partition.read_failed(error)).is_ok()
     })
 }

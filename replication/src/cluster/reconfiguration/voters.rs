@@ -1,16 +1,16 @@
-//! Chooses the voters of the metadata: five from five nodes on, else three, in as many racks as possible.
+//! Chooses the metadata voters: five with five or more nodes, otherwise three, spread over as many racks as possible.
 
 use std::collections::BTreeSet;
 
 use super::Members;
 use crate::{cluster::placement::NodeState, metadata::MetadataImage};
 
-/// The voters that the metadata should have. `lost` nodes lose their votes if enough others can take them.
+/// The target set of metadata voters. Nodes in `lost` are demoted if enough others are available.
 pub(super) fn choose(image: &MetadataImage, members: &Members, lost: &BTreeSet<i32>) -> BTreeSet<u64> {
     let broker = |replica: u64| {
         image.brokers.values().find(|it| it.peer.as_ref().is_some_and(|peer| peer.replica.0 == replica))
     };
-    // an initial voter that has not joined yet is in no list, and keeps its vote
+    // An initial voter that has not registered yet is absent from the image, and remains a voter.
     let stays = |replica: &u64| {
         broker(*replica).is_none_or(|it| image.node_state(it.id) != NodeState::Leaves)
             && image.gone.values().all(|gone| gone.replica.0 != *replica)
@@ -50,7 +50,8 @@ mod tests {
     use super::*;
     use crate::metadata::{BrokerInfo, MetadataRecord, PeerInfo};
 
-    /// A node for each letter, which is its rack unless it is a space. Each node's replica has the node's ID.
+    /// Creates one node per character of `racks`, which names its rack (a space means none). Replica IDs equal node
+    /// IDs.
     fn chosen(racks: &str, voters: &[u64], down: &[u64], lost: &[i32]) -> Vec<u64> {
         let mut image = MetadataImage::default();
         for (id, rack) in (1..).zip(racks.chars()) {

@@ -1,12 +1,12 @@
-//! The controller decides who holds a node ID.
+//! The controller's rules for registering a node ID that is already in use.
 //!
 //! | a node registers with | while the previous holder responds | once that is down |
 //! | --- | --- | --- |
 //! | its directory at a new address | rejected | accepted; the old address is fenced |
 //! | an empty directory | rejected | accepted; the old directory is fenced, and all its replicas are replaced |
 //!
-//! Until then the other nodes let it do nothing else (`peers::registry`). New replicas vote only after they have caught up, so a partition
-//! without a majority on other nodes stays offline until an unclean election.
+//! Until its registration is accepted, peers reject the node's other requests. New replicas vote only after they have
+//! caught up, so a partition without a majority on other nodes stays offline until an unclean election.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,8 +16,8 @@ use log_store::ReplicaId;
 use super::Registration;
 use crate::{
     cluster::placement::Plan,
-    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, store::Turn},
-    peers::{Failure, Question, id_in_use, unreachable},
+    metadata::{BrokerInfo, Gone, MetadataImage, MetadataRecord, NO_REPLICA, PeerInfo, store::ChangeGuard},
+    peers::{Failure, NodeRequest, id_in_use, unreachable},
 };
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,12 +43,14 @@ impl Registration {
         if known.directory != new.directory {
             return self.check_holder_is_down(broker.id, |_| true).await;
         }
-        // other nodes may hear it at the new address, which they accepted while there was no controller
+        // Use only the local view: peers may already reach the node at its new address, which they accepted while there
+        // was no controller.
         self.probe_holder(broker.id, |_| true).await?;
         self.membership.is_silent(broker.id).then_some(()).ok_or_else(|| too_early(broker.id))
     }
 
-    /// Succeeds if no node has heard a node for a while, and it gives no response now that `is_holder` accepts.
+    /// Succeeds if the node has been unreachable from all nodes for a while, and a probe gets no response that
+    /// satisfies `is_holder`.
     pub(super) async fn check_holder_is_down(
         &self,
         node: i32,
@@ -60,16 +62,17 @@ impl Registration {
 
     /// Fails if a node's registered address gives a response that `is_holder` accepts.
     async fn probe_holder(&self, node: i32, is_holder: fn(&Bytes) -> bool) -> Result<(), Failure> {
-        if !self.context.leads_metadata() {
+        if !self.context.is_metadata_leader() {
             return Err(unreachable("the node that was asked is not the controller"));
         }
         if let Some(wire) = &self.context.wire
             && let Some(known) = self.context.metadata().peer(node).filter(|it| !it.address.is_empty())
         {
-            let response =
-                wire.ask(&Arc::from(&*known.address), Question::Pulse, Bytes::new(), PROBE_TIMEOUT).await;
+            let response = wire
+                .ask(&Arc::from(&*known.address), NodeRequest::NodeHeartbeat, Bytes::new(), PROBE_TIMEOUT)
+                .await;
             if node == self.context.node_id() || response.is_ok_and(|it| is_holder(&it)) {
-                return Err(Failure::Refused(id_in_use(node, &known.address)));
+                return Err(Failure::Rejected(id_in_use(node, &known.address)));
             }
         }
         Ok(())
@@ -78,13 +81,13 @@ impl Registration {
     /// Fences a node's data directory, and registers an empty one in its place.
     pub(super) async fn replace_directory(
         &self,
-        turn: &Turn<'_>,
+        change_lock: &ChangeGuard<'_>,
         mut broker: BrokerInfo,
         replaced: &PeerInfo,
     ) -> Result<(i64, ReplicaId), Failure> {
         let (image, node) = (self.context.metadata(), broker.id);
         let Some(peer) = broker.peer.as_mut().filter(|peer| peer.replica == NO_REPLICA) else {
-            return Err(Failure::Refused(format!(
+            return Err(Failure::Rejected(format!(
                 "node {node} of cluster {} has another data directory: start it on that one",
                 image.cluster_id
             )));
@@ -108,7 +111,7 @@ impl Registration {
             },
         ];
         records.extend(plan.into_records());
-        self.controller.make_so(turn, &records).await.map_err(unreachable)?;
+        self.controller.commit_and_reconcile(change_lock, &records).await.map_err(unreachable)?;
         let names = image
             .topics
             .values()
@@ -120,15 +123,15 @@ impl Registration {
         Ok((self.context.metadata().next_offset, replica))
     }
 
-    /// In a cluster that was restored at new addresses: records that drop the addresses of the nodes that have not registered since. They may
-    /// lead to the cluster that the backup came from.
+    /// For a cluster restored from backup at new addresses: returns records that clear the addresses of nodes that have
+    /// not re-registered. The old addresses may still point to the original cluster.
     pub(super) fn forget_former_addresses(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let Some(wire) = &self.context.wire else { return Vec::new() };
         let forget = |broker: &BrokerInfo| {
             let peer = broker
                 .peer
                 .clone()
-                .filter(|it| !it.address.is_empty() && wire.book.is_shunned(&it.address))?;
+                .filter(|it| !it.address.is_empty() && wire.book.is_address_blocked(&it.address))?;
             let peer = Some(PeerInfo { address: String::new(), ..peer });
             Some(MetadataRecord::Broker(BrokerInfo { peer, endpoints: Vec::new(), ..broker.clone() }))
         };

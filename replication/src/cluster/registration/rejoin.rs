@@ -1,17 +1,17 @@
-//! A node that lost what it had promised comes back as a learner. `peers::lost_writes` says how the others notice the loss.
+//! Lets a node that lost acknowledged writes rejoin as a learner. See `Promises` for how peers detect the loss.
 //!
 //! ```text
-//!  the node            opens no group, greets as a suspect, and may ask one thing only: to rejoin
-//!  metadata's leader   writes down new replicas in place of the node's: of the metadata, and of each partition with three or more
-//!  the node            sets the old replicas aside, those of partitions first, and joins; the new ones vote once they have caught up (`reconfiguration`)
+//!  the node     opens no Raft group, marks itself suspect in its handshake, and may only request to rejoin
+//!  controller   assigns it new replicas of the metadata and of each partition that has three or more replicas
+//!  the node     moves the old replicas aside, the metadata last, and joins; the new replicas vote once they have caught up
 //! ```
-//! The new replicas have new numbers, so no vote or confirmation of the old ones is taken for theirs. The node keeps its number and its
-//! directory. It also keeps two kinds of replicas:
-//! - A partition's only one. What it forgot is lost.
-//! - One of two. Each election and each commit needed the other replica, too, so that one knows all that was promised. Its leader
-//!   sends the forgotten entries again (`transport`).
+//! The new replicas have new IDs, so old votes and acknowledgements are never attributed to them. The node keeps its node ID and
+//! its directory. It also keeps two kinds of replicas:
+//! - A partition's only replica. The missing records are lost.
+//! - One of two replicas. Every election and commit also needed the other replica, which therefore has every acknowledged
+//!   write. The leader resends the missing entries.
 //!
-//! Nothing is replaced while a partition cannot do without the node's replica (`cluster::repair`). The node waits then, and says for which.
+//! Nothing is replaced while any partition still depends on the node's replica. The node waits and logs that partition.
 
 use std::collections::BTreeSet;
 
@@ -22,27 +22,27 @@ use super::Registration;
 use crate::{
     ReplicationError,
     cluster::{
-        bootstrap::{Bootstrap, say},
+        bootstrap::{Bootstrap, log_throttled},
         placement::Plan,
     },
     metadata::{BrokerInfo, Gone, METADATA_REPLICAS, MetadataRecord, PeerInfo},
     partition::replicas::{Fate, Replicas},
-    peers::{Failure, PATIENCE, Question, RETRY, lost_writes::former_life, unreachable},
+    peers::{Failure, NodeRequest, RETRY, TIMEOUT, lost_writes::former_incarnation, unreachable},
 };
 
-/// A node's replica of the metadata and some of its other replicas. In the question these are the ones that take themselves for their
-/// group's only voter. In the answer they are the ones to keep.
+/// A rejoin request or response. In a request, `others` lists the replicas that consider themselves the only voter of
+/// their Raft group. In a response, it lists the replicas to keep.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Holding {
+struct RejoinMessage {
     node: i32,
     metadata: ReplicaId,
     others: BTreeSet<ReplicaId>,
-    /// In the answer: whether the replicas were replaced. If not, the question named another replica of the metadata than the cluster
-    /// has. So a question that arrives late changes nothing.
+    /// In a response: whether the replicas were replaced. False if the request's metadata replica ID is not the
+    /// registered one, which makes a delayed request harmless.
     is_new: bool,
 }
 
-impl Holding {
+impl RejoinMessage {
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_i32(self.node);
@@ -61,53 +61,53 @@ impl Holding {
 }
 
 impl Bootstrap<'_> {
-    /// Has this node's replicas replaced, removes the old ones from `groups`, and sets their files aside. Returns the new replica of the
-    /// metadata.
+    /// Asks the controller to replace this node's replicas, removes the old ones from `groups`, and moves their files
+    /// aside. Returns the new metadata replica ID.
     pub(crate) async fn rejoin(
         &self,
         replicas: &Replicas,
         groups: &mut Vec<RecoveredGroup>,
     ) -> Result<ReplicaId, ReplicationError> {
-        self.wire.greet_anew(|own| own.is_suspect = Some(true));
+        self.wire.update_hello_and_reconnect(|own| own.is_suspect = Some(true));
         let held: Vec<_> = groups.iter().map(|group| replicas.unopened(group)).collect();
         let own = self.wire.book.own();
         let alone = held.iter().filter(|it| it.is_alone()).map(|it| it.replica()).collect();
-        let question = Holding { node: own.node, metadata: own.replica, others: alone, is_new: false };
-        let Holding { metadata, others: kept, .. } = self.ask_to_rejoin(question).await?;
+        let question = RejoinMessage { node: own.node, metadata: own.replica, others: alone, is_new: false };
+        let RejoinMessage { metadata, others: kept, .. } = self.request_rejoin(question).await?;
         groups.retain(|group| kept.contains(&group.state.replica));
-        // While the old replica of the metadata is there, the node is a suspect at its next start, too.
+        // Remove the old metadata replica last: while it exists, a restarted node is still suspect and rejoins again.
         let replaced = held.into_iter().filter(|it| !kept.contains(&it.replica()));
         let (last, first): (Vec<_>, Vec<_>) =
             replaced.partition(|it| METADATA_REPLICAS.contains(&it.replica().0));
         for partitions in [first, last] {
             let ends: Vec<_> =
-                partitions.into_iter().map(|it| replicas.give_up(it, Fate::Replaced)).collect();
+                partitions.into_iter().map(|it| replicas.remove_replica(it, Fate::Replaced)).collect();
             futures_util::future::try_join_all(ends).await?;
         }
-        self.wire.greet_anew(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
+        self.wire.update_hello_and_reconnect(|own| (own.replica, own.is_suspect) = (metadata, Some(false)));
         Ok(metadata)
     }
 
-    async fn ask_to_rejoin(&self, mut question: Holding) -> Result<Holding, ReplicationError> {
-        let mut said = None;
+    async fn request_rejoin(&self, mut question: RejoinMessage) -> Result<RejoinMessage, ReplicationError> {
+        let mut last_logged = None;
         loop {
             let (mut reasons, others, mut rejections) = (BTreeSet::new(), self.wire.book.others(), 0);
             for address in &others {
-                let answer = self.wire.ask(address, Question::Rejoin, question.encode(), PATIENCE).await;
-                match answer.and_then(Holding::decode) {
-                    Ok(answer) if answer.is_new => return Ok(answer),
-                    Ok(answer) => question.metadata = answer.metadata,
-                    Err(Failure::Refused(reason)) if 2 * (rejections + 1) > others.len() => {
-                        return Err(ReplicationError::Refused(reason));
+                let response = self.wire.ask(address, NodeRequest::Rejoin, question.encode(), TIMEOUT).await;
+                match response.and_then(RejoinMessage::decode) {
+                    Ok(response) if response.is_new => return Ok(response),
+                    Ok(response) => question.metadata = response.metadata,
+                    Err(Failure::Rejected(reason)) if 2 * (rejections + 1) > others.len() => {
+                        return Err(ReplicationError::Rejected(reason));
                     }
                     Err(failure) => {
-                        rejections += usize::from(matches!(failure, Failure::Refused(_)));
+                        rejections += usize::from(matches!(failure, Failure::Rejected(_)));
                         reasons.insert(format!("{address}: {failure}"));
                     }
                 }
             }
             let reasons = Vec::from_iter(reasons).join("; ");
-            say(&mut said, || {
+            log_throttled(&mut last_logged, || {
                 tracing::warn!("waiting until this node's replicas can be replaced: {reasons}")
             });
             tokio::time::sleep(4 * RETRY).await;
@@ -116,22 +116,26 @@ impl Bootstrap<'_> {
 }
 
 impl Registration {
-    /// Writes down new replicas for a node that lost what it had promised.
-    pub(crate) async fn let_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
-        let Holding { node, metadata, others: alone, .. } = Holding::decode(question)?;
-        // the node that asks is starting, so a heartbeat comes from another process
+    /// On the controller: assigns new replicas to a node that lost acknowledged writes.
+    pub(crate) async fn handle_rejoin(&self, question: Bytes) -> Result<Bytes, Failure> {
+        let RejoinMessage { node, metadata, others: alone, .. } = RejoinMessage::decode(question)?;
+        // The requester is still starting, so a non-empty heartbeat must come from another process.
         self.check_holder_is_down(node, |heartbeat| !heartbeat.is_empty()).await?;
-        let turn = self.controller.turn().await.map_err(unreachable)?;
+        let change_lock = self.controller.change_lock().await.map_err(unreachable)?;
         let image = self.context.metadata();
         let known = image.brokers.get(&node).and_then(|broker| Some((broker, broker.peer.as_ref()?)));
         let (broker, peer) = known.ok_or_else(|| unreachable(format!("the cluster has no node {node}")))?;
         if peer.replica != metadata {
-            return Ok(
-                Holding { node, metadata: peer.replica, others: BTreeSet::new(), is_new: false }.encode()
-            );
+            return Ok(RejoinMessage {
+                node,
+                metadata: peer.replica,
+                others: BTreeSet::new(),
+                is_new: false,
+            }
+            .encode());
         }
         if image.moves_are_paused() {
-            return Err(unreachable("moves are paused: 'alluvium cluster balance on' lets them go on"));
+            return Err(unreachable("reassignments are paused: 'alluvium cluster balance on' resumes them"));
         }
         let (mut plan, mut kept) = (Plan::of_all(&image), BTreeSet::new());
         let mut placed = Vec::new();
@@ -147,7 +151,7 @@ impl Registration {
                 if count == 1 || count == 2 && !topic.is_moving(partition) && !alone.contains(&replica) {
                     kept.insert(replica);
                     only.extend((count == 1).then_some(name));
-                } else if self.repair.can_do_without(&survey, topic, partition, replica) {
+                } else if self.repair.can_replace_replica(&survey, topic, partition, replica) {
                     plan.renew(topic, partition, replica);
                     replaced.push(name);
                 } else {
@@ -161,7 +165,7 @@ impl Registration {
         let replica = self.context.next_metadata_replica(&image, "");
         let mut records = vec![
             MetadataRecord::BrokerGone {
-                directory: former_life(peer.directory, peer.replica),
+                directory: former_incarnation(peer.directory, peer.replica),
                 gone: Gone { node, replica: peer.replica },
             },
             MetadataRecord::Broker(BrokerInfo {
@@ -170,15 +174,15 @@ impl Registration {
             }),
         ];
         records.extend(plan.into_records());
-        self.controller.make_so(&turn, &records).await.map_err(unreachable)?;
+        self.controller.commit_and_reconcile(&change_lock, &records).await.map_err(unreachable)?;
         self.context.note(
-            &format!("replicas move: node {node} lost what it had confirmed, and gets new ones"),
+            &format!("node {node} lost acknowledged writes, so it sets its replicas aside and gets new ones"),
             replaced,
         );
         if !only.is_empty() {
             self.context.note(&format!("records may be lost: node {node} has the only replica"), only);
         }
-        Ok(Holding { node, metadata: replica, others: kept, is_new: true }.encode())
+        Ok(RejoinMessage { node, metadata: replica, others: kept, is_new: true }.encode())
     }
 }
 
@@ -190,15 +194,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn holdings_survive_the_wire(
+        fn rejoin_messages_round_trip(
             (node, metadata, is_new) in any::<(i32, u64, bool)>(),
             others in collection::vec(any::<u64>(), 0..5),
             noise in collection::vec(any::<u8>(), 0..40),
         ) {
             let others = others.into_iter().map(ReplicaId).collect();
-            let holding = Holding { node, metadata: ReplicaId(metadata), others, is_new };
-            prop_assert_eq!(Holding::decode(holding.encode()), Ok(holding));
-            let _ = Holding::decode(noise.into());
+            let holding = RejoinMessage { node, metadata: ReplicaId(metadata), others, is_new };
+            prop_assert_eq!(RejoinMessage::decode(holding.encode()), Ok(holding));
+            let _ = RejoinMessage::decode(noise.into());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! ACLs, with Kafka's numbers, and an index that finds those of a resource among any number of others.
+//! ACL types, numbered as in Kafka, and an index to look up ACLs by resource.
 
 use std::{fmt, sync::Arc};
 
@@ -6,11 +6,10 @@ use imbl::OrdMap;
 
 use super::numbered;
 
-/// Stands for every name of a resource, and for every host.
+/// Matches any resource name or host.
 pub const EVERY: &str = "*";
 
 numbered! {
-    /// A kind of resource.
     ResourceType {
         Topic = 2 "topic",
         Group = 3 "group",
@@ -22,7 +21,7 @@ numbered! {
 }
 
 numbered! {
-    /// How an ACL names its resources.
+    /// Kafka's resource pattern type.
     Pattern {
         Literal = 3 "literal",
         Prefixed = 4 "prefixed",
@@ -30,7 +29,6 @@ numbered! {
 }
 
 numbered! {
-    /// What a client does with a resource.
     Operation {
         All = 2 "all",
         Read = 3 "read",
@@ -50,19 +48,17 @@ numbered! {
 }
 
 numbered! {
-    /// What an ACL does.
     Permission {
         Deny = 2 "deny",
         Allow = 3 "allow",
     }
 }
 
-/// One rule.
+/// An ACL binding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Acl {
-    /// The kind of its resources.
     pub resource_type: ResourceType,
-    /// Whether `name` is a whole name or the beginning of names.
+    /// Whether `name` is a literal name or a prefix.
     pub pattern: Pattern,
     /// The name of the resource.
     pub name: Arc<str>,
@@ -70,14 +66,12 @@ pub struct Acl {
     pub principal: Arc<str>,
     /// The client's address, or [`EVERY`].
     pub host: Arc<str>,
-    /// The operation.
     pub operation: Operation,
-    /// Whether it is allowed or denied.
     pub permission: Permission,
 }
 
 impl Acl {
-    /// Whether this rule is about the resource of this name.
+    /// Whether this ACL's pattern matches the resource name.
     pub fn covers(&self, name: &str) -> bool {
         match self.pattern {
             Pattern::Literal => [name, EVERY].contains(&&*self.name),
@@ -86,7 +80,7 @@ impl Acl {
     }
 }
 
-/// As `alluvium acl` takes it: `allow User:ann read topic:orders-* from 10.0.0.1`.
+/// Uses the syntax of `alluvium acl`: `allow User:ann read topic:orders-* from 10.0.0.1`.
 impl fmt::Display for Acl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { resource_type, pattern, name, principal, host, operation, permission } = self;
@@ -113,7 +107,7 @@ pub struct Acls {
 }
 
 impl Acls {
-    /// Adds an ACL, unless it is there.
+    /// Adds an ACL unless it already exists.
     pub fn add(&mut self, acl: Acl) {
         let names = self.patterns.entry((acl.resource_type, acl.pattern)).or_default();
         let list =
@@ -124,7 +118,7 @@ impl Acls {
         }
     }
 
-    /// Removes an ACL, if it is there.
+    /// Removes an ACL if it exists.
     pub fn remove(&mut self, acl: &Acl) {
         let kind = (acl.resource_type, acl.pattern);
         let Some(names) = self.patterns.get_mut(&kind) else { return };
@@ -153,12 +147,13 @@ impl Acls {
         self.patterns.values().flat_map(OrdMap::values)
     }
 
-    /// All of them, sorted.
+    /// All ACLs, sorted.
     pub fn iter(&self) -> impl Iterator<Item = &Acl> {
         self.patterns().flat_map(OrdMap::values).flatten()
     }
 
-    /// The ACLs of each pattern that covers a resource: its name, [`EVERY`], and its prefixes from the longest on.
+    /// The ACLs of each pattern that matches a resource: its literal name, the wildcard, then its prefixes, longest
+    /// first.
     pub fn covering<'a>(
         &'a self,
         resource_type: ResourceType,
@@ -167,7 +162,8 @@ impl Acls {
         let literal = self.patterns.get(&(resource_type, Pattern::Literal));
         let prefixed = self.patterns.get(&(resource_type, Pattern::Prefixed));
         let mut rest = name;
-        // The greatest key up to `rest` is a prefix of it, or else no prefix is longer than what the two have in common.
+        // Find the greatest key <= `rest`. If it is not a prefix of `rest`, no matching key can be longer than their
+        // common prefix.
         let prefixes = std::iter::from_fn(move || {
             while !rest.is_empty() {
                 let (key, acls) = prefixed?.get_prev(rest)?;

@@ -1,4 +1,4 @@
-//! Changes of the metadata on a running node, and their results after restarts.
+//! Tests metadata changes on a running node and across restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,9 +38,9 @@ async fn create(node: &Arc<Node>, name: &str, partitions: usize) -> Arc<TopicInf
     node.create_topics(vec![new_topic(name, partitions)], false).await.remove(0).unwrap()
 }
 
-/// Proves: A9, A12: settings change from the current ones, act on the partitions at once, and are there after a restart.
+/// Proves: A9, A12: config changes build on the current values, take effect immediately, and survive a restart.
 #[tokio::test]
-async fn settings_of_a_topic_change_from_the_current_ones() {
+async fn topic_configs_change_incrementally() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -68,8 +68,9 @@ async fn settings_of_a_topic_change_from_the_current_ones() {
     node.retention(clock.now(), i64::MAX).await;
     let start = orders.offsets().unwrap().log_start;
     assert!(start > 0 && start < 40, "{start}");
-    let refused = node.alter_topic(topic, |_| Err::<Configs, _>(MetadataError::Limit("no".to_owned()))).await;
-    assert!(matches!(refused, Err(MetadataError::Limit(_))));
+    let rejected =
+        node.alter_topic(topic, |_| Err::<Configs, _>(MetadataError::Limit("no".to_owned()))).await;
+    assert!(matches!(rejected, Err(MetadataError::Limit(_))));
     let before = node.metadata().next_offset;
     node.alter_topic(topic, |now| Ok::<_, MetadataError>(now.clone())).await.unwrap();
     assert_eq!(node.metadata().next_offset, before, "what changes nothing writes nothing");
@@ -81,7 +82,7 @@ async fn settings_of_a_topic_change_from_the_current_ones() {
     node.shutdown().await;
 }
 
-/// Proves: A12: what is set on brokers at run time is the default of topics that set nothing, also after a restart.
+/// Proves: A12: dynamic broker configs are the defaults for topics without overrides, including after a restart.
 #[tokio::test]
 async fn settings_of_brokers_reach_partitions_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -109,8 +110,8 @@ async fn settings_of_brokers_reach_partitions_at_once() {
     node.shutdown().await;
 }
 
-/// Proves: A10: partitions are added beside those that are there, which keep their records, also where other topics were made
-/// between; success means that the new ones serve.
+/// Proves: A10: adding partitions preserves the existing partitions' records, even if other topics were created in
+/// between. On success the new partitions are online.
 #[tokio::test]
 async fn partitions_are_added_and_the_others_keep_their_records() {
     let dir = tempfile::tempdir().unwrap();
@@ -153,7 +154,7 @@ async fn partitions_are_added_and_the_others_keep_their_records() {
     }
 }
 
-/// Partitions that cannot be opened do not exist afterwards, and the topic is as before.
+/// If new partitions cannot be opened, the change is rolled back.
 #[tokio::test]
 async fn partitions_that_cannot_be_opened_are_not_added() {
     let dir = tempfile::tempdir().unwrap();
@@ -161,8 +162,11 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &Clock::new())).await.unwrap();
     let orders = partition(&node, "orders").await;
     disk.fail_dirs(true);
-    let refused = node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await;
-    assert!(matches!(refused, Err(MetadataError::Replication(ReplicationError::Storage(_)))), "{refused:?}");
+    let rejected = node.add_partitions(orders.topic_id(), 3, vec![vec![1]; 2], false).await;
+    assert!(
+        matches!(rejected, Err(MetadataError::Replication(ReplicationError::Storage(_)))),
+        "{rejected:?}"
+    );
     assert_eq!((node.metadata().topics["orders"].partitions.len(), node.partition_count()), (1, 1));
     orders.append_committed(one_record_batch()).await.unwrap();
     disk.fail_dirs(false);
@@ -171,9 +175,10 @@ async fn partitions_that_cannot_be_opened_are_not_added() {
     node.shutdown().await;
 }
 
-/// Proves: O11, fault D04: while the files of a deleted topic cannot go, other topics are made and deleted, and producers get their ids.
+/// Proves: O11, fault D04: blocked removal of a deleted topic's files does not delay topic creation, topic deletion or
+/// producer ID allocation.
 #[tokio::test]
-async fn a_deletion_holds_up_nothing() {
+async fn deletion_does_not_block_other_changes() {
     let dir = tempfile::tempdir().unwrap();
     let disk = TestDisk::default();
     let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &Clock::new())).await.unwrap();
@@ -218,7 +223,7 @@ async fn a_deletion_holds_up_nothing() {
     node.shutdown().await;
 }
 
-/// Proves: fault D04: many topics are deleted together, those that there are.
+/// Proves: fault D04: one request deletes several topics, even if some of those listed do not exist.
 #[tokio::test]
 async fn topics_are_deleted_together() {
     let dir = tempfile::tempdir().unwrap();
@@ -234,15 +239,15 @@ async fn topics_are_deleted_together() {
     node.shutdown().await;
 }
 
-/// Proves: D21 (nothing is removed that no durable record deletes): a partition that the metadata never counted is not served, and its
-/// files are kept.
+/// Proves: D21 (nothing is removed without a durable deletion record): a partition that was never in the metadata is
+/// not served, but its files are kept.
 #[tokio::test]
 async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new();
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
     partition(&node, "orders").await.append_committed(batch(&["a"])).await.unwrap();
-    // created for an image that was never committed
+    // Create a partition from an image that is never committed.
     let mut image = (*node.metadata()).clone();
     image.apply(MetadataRecord::Topic(TopicInfo {
         name: "later".into(),
@@ -268,7 +273,7 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
         let kept: Vec<_> = std::fs::read_dir(dir.path().join("unclaimed")).unwrap().collect();
         assert_eq!(kept.len(), 1, "{kept:?}");
     }
-    // a new topic does not take over files that are already in a directory of its name
+    // A new topic must not adopt existing files in a directory with the same name.
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
     std::fs::create_dir(&path).unwrap();
     std::fs::write(path.join("00000000000000000000.log"), "somebody's").unwrap();
@@ -280,8 +285,8 @@ async fn files_of_a_partition_that_the_metadata_does_not_know_are_kept() {
     assert!(bytes.contains(&b"somebody's".to_vec()), "{bytes:?}");
 }
 
-/// If the node stops between the record of a deletion and the end of its partitions, the next start finishes the deletion.
-/// A new topic of the same name keeps its records.
+/// If the node stops after committing a deletion but before removing the partitions, the next start finishes the
+/// deletion. A new topic of the same name keeps its records.
 #[tokio::test]
 async fn a_deletion_that_a_kill_interrupts_is_finished_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,10 +295,10 @@ async fn a_deletion_that_a_kill_interrupts_is_finished_at_the_next_start() {
     let node = Node::start_with(options(dir.path(), &clock), faults, Arc::new(NoPeers)).await.unwrap();
     let orders = partition(&node, "orders").await;
     orders.append_committed(batch(&["old"])).await.unwrap();
-    let turn = node.controller.turn().await.unwrap();
+    let change_lock = node.controller.change_lock().await.unwrap();
     let deleted = MetadataRecord::TopicDeleted { id: orders.topic_id() };
-    node.context.store.commit(&turn, &[deleted]).await.unwrap();
-    drop(turn);
+    node.context.store.commit(&change_lock, &[deleted]).await.unwrap();
+    drop(change_lock);
     node.abandon();
     drop((orders, node));
     let node = Node::start(options(dir.path(), &clock)).await.unwrap();
@@ -307,7 +312,6 @@ async fn a_deletion_that_a_kill_interrupts_is_finished_at_the_next_start() {
     node.shutdown().await;
 }
 
-/// An action of a user.
 #[derive(Clone, Debug)]
 enum Step {
     Create(usize, usize),
@@ -329,7 +333,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..14)
 }
 
-/// Each partition contains its topic's id and its own number.
+/// Each partition holds one record with its topic ID and partition index.
 fn expected(topic: &TopicInfo, index: usize) -> Vec<(i64, String)> {
     vec![(0, format!("{}-{index}", topic.id))]
 }
@@ -412,10 +416,10 @@ async fn check_steps(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Proves: D17, O11: whatever is made, grown, altered and deleted, over restarts and kills: the node hosts what its metadata says, and
-    /// every partition has its own records.
+    /// Proves: D17, O11: after any sequence of creating, growing, altering and deleting topics, restarts and kills, the
+    /// node hosts exactly the partitions in its metadata, each with the right records.
     #[test]
-    fn any_changes_are_as_they_were_after_a_restart(steps in steps()) {
+    fn random_changes_survive_restarts(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(check_steps(steps));
     }

@@ -1,4 +1,4 @@
-//! The bodies of the records about users, ACLs and quotas; the table is in the parent module.
+//! Encodes and decodes user, ACL and quota records. The parent module documents the format.
 
 use std::{io, sync::Arc};
 
@@ -58,7 +58,7 @@ pub(super) fn put(out: &mut BytesMut, change: &AccessChange) {
     }
 }
 
-/// Reads the body of a record whose kind is one of [`kind`]'s.
+/// Decodes the body of a record of kind 10 to 14.
 pub(super) fn get(bytes: &mut &[u8], kind: u16) -> io::Result<AccessChange> {
     Ok(match kind {
         10 => AccessChange::Credential(
@@ -110,7 +110,7 @@ fn get_part(bytes: &mut &[u8]) -> io::Result<Part> {
         0 => Ok(Part::Absent),
         1 => Ok(Part::Default),
         2 => get_name(bytes).map(Part::Named),
-        other => Err(malformed(format!("a part of a quota's entity of kind {other}"))),
+        other => Err(malformed(format!("unknown quota entity component kind {other}"))),
     }
 }
 
@@ -120,7 +120,7 @@ fn get_name(bytes: &mut &[u8]) -> io::Result<Arc<str>> {
 
 fn get_number<T>(bytes: &mut &[u8], known: fn(i8) -> Option<T>) -> io::Result<T> {
     let number = bytes.try_get_i8()?;
-    known(number).ok_or_else(|| malformed(format!("{number} is no {}", std::any::type_name::<T>())))
+    known(number).ok_or_else(|| malformed(format!("{number} is not a valid {}", std::any::type_name::<T>())))
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
     use crate::metadata::{MetadataImage, MetadataRecord};
 
     #[test]
-    fn records_come_back_and_outlive_a_rewrite() {
+    fn records_round_trip_and_survive_a_rewrite() {
         let secret = |byte| Secret(vec![byte; 5]);
         let credential = Credential {
             user_id: 9,

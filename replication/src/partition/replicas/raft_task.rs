@@ -1,4 +1,4 @@
-//! The core of a group: openraft's task that elects, orders and commits.
+//! Configures, starts and stops a replica's Raft task (openraft's `RaftCore`).
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -18,26 +18,26 @@ use crate::{
     raft::{log::RaftLog, state_machine::StateMachine, transport::Peers},
 };
 
-/// If a group still has no leader after this time, the next of its first voters begins it.
-const NEXT_BEGINS: Duration = Duration::from_secs(2);
+/// If a new Raft group is still uninitialized after this long, the next initial voter initializes it.
+const INITIALIZE_STAGGER: Duration = Duration::from_secs(2);
 
-/// How groups with several voters elect.
+/// Election timer settings for Raft groups with several voters.
 #[derive(Clone, Debug)]
 pub(super) struct Timers {
     config: Arc<Config>,
-    /// Whether openraft's timers run. If not, `elections` has its replicas stand.
+    /// Whether openraft's timers are enabled. If not, elections are driven by node heartbeats.
     run: bool,
 }
 
-/// What a core is started with.
+/// Everything needed to start a Raft task.
 #[derive(Clone, Debug)]
-pub(crate) struct CoreSetup {
+pub(crate) struct RaftSetup {
     pub(super) timers: Timers,
     pub(super) peers: Peers,
 }
 
-impl CoreSetup {
-    /// Starts the core of a group. A voter without peers elects itself at once, because it need not wait for anybody.
+impl RaftSetup {
+    /// Starts a replica's Raft task. A sole voter elects itself immediately.
     pub(crate) async fn open(self, partition: &Arc<Partition>) -> Result<(), ReplicationError> {
         let Self { timers: Timers { config, run }, peers } = self;
         let replica = partition.replica().0;
@@ -45,7 +45,7 @@ impl CoreSetup {
         let (log, machine) = (RaftLog::new(Arc::clone(partition)), StateMachine::new(Arc::clone(partition)));
         let core = Raft::new(replica, config, peers, log, machine)
             .await
-            .map_err(|error| failed("opening the group", error.to_string()))?;
+            .map_err(|error| failed("opening the Raft group", error.to_string()))?;
         partition.attach(core.clone());
         if partition.is_alone() {
             core.trigger().elect(false).await.map_err(|error| failed("electing", error.to_string()))?;
@@ -56,9 +56,9 @@ impl CoreSetup {
     }
 }
 
-/// Begins a group with an empty log: writes the first entry, which names its `voters`. The entry is the same whichever of
-/// them writes it, so it does no harm if two do. The first voter does it at once. Each other one waits for entries of a
-/// leader, and begins the group if none come.
+/// Initializes a Raft group by writing its first entry, the membership. Every voter would write the same entry, so
+/// concurrent initialization is harmless. The first voter does it immediately; the others only if no leader's entries
+/// arrive in time.
 pub(super) async fn begin(
     partition: &Arc<Partition>,
     voters: Vec<ReplicaId>,
@@ -67,7 +67,7 @@ pub(super) async fn begin(
     if timers.run
         && let Some(core) = partition.core()
     {
-        // a single voter hears from nobody, and thousands of timers cost much
+        // A single voter needs no timers, and thousands of them are expensive.
         core.runtime_config().tick(voters.len() > 1);
     }
     let place = voters.iter().position(|voter| *voter == partition.replica());
@@ -76,11 +76,11 @@ pub(super) async fn begin(
         place => {
             let partition = Arc::clone(partition);
             tokio::spawn(async move {
-                tokio::time::sleep(NEXT_BEGINS * place).await;
+                tokio::time::sleep(INITIALIZE_STAGGER * place).await;
                 if partition.is_blank()
                     && let Err(error) = initialize(&partition, &voters).await
                 {
-                    tracing::warn!(%error, ?partition, "the partition's group could not be begun");
+                    tracing::warn!(%error, ?partition, "failed to initialize the partition's Raft group");
                 }
             });
             Ok(())
@@ -93,13 +93,13 @@ async fn initialize(partition: &Partition, voters: &[ReplicaId]) -> Result<(), R
     let members = voters.iter().map(|ReplicaId(voter)| (*voter, EmptyNode {})).collect::<BTreeMap<_, _>>();
     partition.starts_with(voters);
     match core.initialize(members).await {
-        // another voter began the group, and this replica has voted or has its entries
+        // `NotAllowed` means that another voter has already initialized the group.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(error) => Err(ReplicationError::Storage(format!("beginning the group: {error}"))),
+        Err(error) => Err(ReplicationError::Storage(format!("initializing the Raft group: {error}"))),
     }
 }
 
-/// Waits until a partition serves. If its group has other voters, too, does not wait: they may be down.
+/// Waits until a sole voter is serving. Returns immediately if there are other voters, since they may be down.
 pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationError> {
     let Some(core) = partition.core() else { return partition.serving().await };
     if !partition.is_alone() {
@@ -107,38 +107,40 @@ pub(super) async fn settled(partition: &Partition) -> Result<(), ReplicationErro
     }
     match select(pin!(partition.serving()), pin!(ended(&core))).await {
         Either::Left((serving, _)) => serving,
-        // the partition may have reported the reason itself
+        // Prefer the partition's own error, if it has one.
         Either::Right((_, serving)) => serving.now_or_never().unwrap_or_else(|| {
-            Err(ReplicationError::Storage("the group's core ended while it was opened".to_owned()))
+            Err(ReplicationError::Storage("the Raft task exited during startup".to_owned()))
         }),
     }
 }
 
-/// Ends the cores of partitions that no longer serve.
-pub(crate) async fn end_cores(partitions: &[Arc<Partition>]) {
-    join_all(partitions.iter().map(|partition| partition.end_core())).await;
+/// Stops the Raft tasks of stopped partitions.
+pub(crate) async fn stop_raft_tasks(partitions: &[Arc<Partition>]) {
+    join_all(partitions.iter().map(|partition| partition.stop_raft_task())).await;
 }
 
-/// Longer than any group exists. While such a lease runs, a leader takes writes without asking its peers first, however long it
-/// was idle. No vote waits for it: the candidates say that the leader's node is gone.
+/// An effectively infinite election timeout and leader lease, so that a leader accepts writes immediately after any
+/// idle period. The lease never delays an election, because candidates set the flag that bypasses it.
 const FOR_EVER_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
-/// The timers of groups that `elections` watches.
+/// Timers for data partitions in a cluster, whose elections are driven by node heartbeats.
 pub(super) fn watched() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(1000, FOR_EVER_MS, FOR_EVER_MS + 1)?, run: false })
 }
 
-/// The timers of the metadata group, which has to elect a leader before anybody can watch it. A busy disk delays heartbeats.
+/// Timers for the metadata group, which must elect a leader before node heartbeats start. The timeouts allow for a busy
+/// disk delaying Raft heartbeats.
 pub(super) fn of_metadata() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(300, 1000, 1500)?, run: true })
 }
 
-/// The timers of groups that nobody watches.
+/// Timers for a node without cluster options, where openraft drives all elections.
 pub(super) fn unwatched() -> Result<Timers, ReplicationError> {
     Ok(Timers { config: raft_config(300, 400, 500)?, run: true })
 }
 
-/// Settings of a group. Ticks are off: a single voter has no other replicas to hear from, and other groups switch them on.
+/// The openraft config. Ticks start disabled, since a single voter does not need them; groups that do enable them
+/// later.
 fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc<Config>, ReplicationError> {
     let config = Config {
         cluster_name: "alluvium".to_owned(),
@@ -160,5 +162,5 @@ fn raft_config(heartbeat: u64, timeout_min: u64, timeout_max: u64) -> Result<Arc
     config
         .validate()
         .map(Arc::new)
-        .map_err(|error| ReplicationError::Storage(format!("settings of the Raft groups: {error}")))
+        .map_err(|error| ReplicationError::Storage(format!("invalid Raft settings: {error}")))
 }

@@ -1,11 +1,11 @@
-//! Ends replicas of this node, and removes or keeps their files.
+//! Removes local replicas, and deletes or preserves their files.
 //!
 //! ```text
-//!  answers "deleted" -> core ends -> Dropped record durable -> directory renamed -> files removed, one directory after the other
-//!       at once                       the name is free for another partition ^
+//!  reject requests -> stop the Raft task -> Dropped record durable -> rename directory -> delete files, one directory at a time
+//!   (immediately)                                 the name can be reused from here on ^
 //! ```
-//! Only files of replicas that a durable record deleted are removed. All others are kept ([`log_store::unclaimed`]), those of a replaced
-//! replica until its successor is a voter, or needs the space while a majority of intact replicas is elsewhere.
+//! Files are deleted only if a durable record deleted their replica. All others move to `<data>/unclaimed`. A replaced replica's
+//! files stay there until its replacement is a voter, or needs the space while other nodes have a majority of intact replicas.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -27,7 +27,7 @@ use log_store::{
 use tokio::{sync::oneshot, task::JoinHandle};
 use uuid::Uuid;
 
-use super::raft_task::end_cores;
+use super::raft_task::stop_raft_tasks;
 use crate::{
     NodeOptions, Partition, ReplicationError, lock,
     metadata::{METADATA_TOPIC_ID, MetadataImage},
@@ -41,26 +41,27 @@ use crate::{
 /// Longest file name that file systems allow, bytes.
 const NAME_MAX: usize = 255;
 
-/// The end of a replica: ready once its directory was renamed.
-pub(crate) type End = Shared<BoxFuture<'static, Result<(), ReplicationError>>>;
+/// A replica removal, which completes once the directory has been renamed.
+pub(crate) type Removal = Shared<BoxFuture<'static, Result<(), ReplicationError>>>;
 
-/// What happens to the files of a replica.
+/// What happens to a removed replica's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// The replica was deleted: they are removed.
+    /// The replica was deleted, so its files are deleted too.
     Removed,
-    /// A new replica takes its place: they stay in `<data>/unclaimed` until that one is a voter.
+    /// The replica is being replaced. Its files stay in `<data>/unclaimed` until the new replica is a voter.
     Replaced,
-    /// They may hold the only copy of records: they stay in `<data>/unclaimed` until an operator removes them.
+    /// The files may hold the only copy of some records. They stay in `<data>/unclaimed` until an operator removes
+    /// them.
     Kept,
 }
 
 impl Fate {
-    /// The fate of a replica that `image` does not place on this node.
+    /// Decides what to do with the files of a replica that `image` does not assign to this node.
     pub(crate) fn of(image: &MetadataImage, partition: &Partition) -> Self {
         let topic = image.topics_by_id.get(&partition.topic_id());
         let is_abandoned = topic.is_some_and(|it| it.moves.abandoned.contains(&partition.replica()));
-        if is_abandoned || partition.has_diverged() || !image.has_given_out(partition.replica()) {
+        if is_abandoned || partition.has_diverged() || !image.is_replica_id_allocated(partition.replica()) {
             Self::Kept
         } else if is_obsolete(image, partition.topic_id(), partition.index(), partition.replica()) {
             Self::Removed
@@ -70,20 +71,20 @@ impl Fate {
     }
 }
 
-/// Whether a replica's files may be deleted: the image knew it, and has since deleted its topic or completed the partition's moves without
-/// it. A move completes only when the new replicas have caught up and vote.
+/// Whether a replica's files may be deleted: the image allocated its ID, and has since deleted its topic or completed a
+/// reassignment without it. A reassignment completes only once the new replicas are caught-up voters.
 fn is_obsolete(image: &MetadataImage, topic: Uuid, partition: i32, replica: ReplicaId) -> bool {
     let topic = image.topics_by_id.get(&topic);
-    image.has_given_out(replica)
+    image.is_replica_id_allocated(replica)
         && topic.is_none_or(|it| !it.is_moving(partition) && it.node_of(partition, replica).is_none())
 }
 
-/// Replicas that are being ended.
+/// Replica removals in progress.
 pub(super) struct Leaving {
     options: NodeOptions,
     flusher: Arc<Flusher>,
-    /// By directory: replicas whose directory was not renamed yet, or could not be.
-    ends: Mutex<HashMap<String, (End, Fate)>>,
+    /// Pending and failed removals, by directory name.
+    ends: Mutex<HashMap<String, (Removal, Fate)>>,
     trash: Arc<Trash>,
 }
 
@@ -93,21 +94,21 @@ impl Leaving {
         Arc::new(Self { options, flusher, ends: Mutex::default(), trash })
     }
 
-    /// Ends a replica. It answers "deleted" from now on; the rest is done in the background.
-    pub(super) fn give_up(self: &Arc<Self>, partition: Arc<Partition>, fate: Fate) -> End {
+    /// Removes a replica. Requests fail with `TopicDeleted` immediately; cleanup runs in the background.
+    pub(super) fn remove_replica(self: &Arc<Self>, partition: Arc<Partition>, fate: Fate) -> Removal {
         partition.delete();
         let runtime = partition.lane().runtime().clone();
         let name = format!("{}-{}", partition.topic(), partition.index());
         let (leaving, directory) = (Arc::downgrade(self), name.clone());
         let end = async move {
             let Some(leaving) = leaving.upgrade() else { return Err(ReplicationError::Stopping) };
-            // the group may queue nothing after the record that ends its replica
-            end_cores(std::slice::from_ref(&partition)).await;
+            // Stop the Raft task first: nothing may follow the `Dropped` record in the WAL.
+            stop_raft_tasks(std::slice::from_ref(&partition)).await;
             let renamed = leaving.drop_replica(partition, &directory, fate).await;
             match &renamed {
                 Ok(()) => _ = lock(&leaving.ends).remove(&key(&directory)),
                 Err(error) => {
-                    tracing::warn!(%error, "files of a deleted partition stay until the next start")
+                    tracing::warn!(%error, "failed to remove the files of a deleted partition; they stay until the next start")
                 }
             }
             renamed
@@ -118,7 +119,7 @@ impl Leaving {
         end
     }
 
-    /// Makes the end of a replica durable, then renames its directory.
+    /// Makes a replica's removal durable, then renames its directory.
     async fn drop_replica(
         &self,
         partition: Arc<Partition>,
@@ -139,11 +140,11 @@ impl Leaving {
         let rename: DiskWork = Box::new(move |disk: &dyn Disk| {
             partition.leave_directory();
             forget_rescued(disk, &data_dir, replica);
-            // the caller may no longer wait
+            // The receiver may have been dropped.
             let _ = sender.send(clear(disk, &data_dir, &name, &to, fate, replaced));
         });
         if self.flusher.files().forget_damaged(replica) {
-            // the write-ahead log has no records of a replica whose state is unknown
+            // Skip the `Dropped` record: the WAL has no records for a replica whose state is unreadable.
             self.flusher.files().add(Job::Run(rename));
         } else {
             lane.push(Work::record(WalRecord::Dropped { replica }, AfterDurable::Then(rename)));
@@ -154,19 +155,20 @@ impl Leaving {
         Ok(())
     }
 
-    /// Makes a directory survive a crash after its replica's `Dropped` record, with all of its batches.
+    /// Ensures that a directory and all its batches survive a crash that follows the replica's `Dropped` record.
     async fn protect(&self, lane: &Lane, directory: &str) -> Result<(), ReplicationError> {
         let (sender, written) = oneshot::channel();
         lane.push(Work::barrier(sender));
         written.await.map_err(|_| ReplicationError::Stopping)?;
         let dir = self.options.data_dir.join(directory);
         if let Err(error) = self.on_worker(move |disk| protect(disk, &dir)).await? {
-            tracing::warn!(%error, "the files of a replica are set aside without a sync");
+            tracing::warn!(%error, "failed to sync a replica's files; setting them aside anyway");
         }
         Ok(())
     }
 
-    /// Deletes the replaced replicas that are obsolete or `dispensable`. The node must have joined: its new replica of the metadata is complete then.
+    /// Deletes replaced replicas that are obsolete or `dispensable`. Call only after the node has joined, when its new
+    /// metadata replica is complete.
     pub(super) async fn delete_replaced(&self, image: Arc<MetadataImage>, dispensable: HashSet<(Uuid, i32)>) {
         let data_dir = self.options.data_dir.clone();
         let released = self.on_worker(move |disk| {
@@ -181,7 +183,7 @@ impl Leaving {
         }
     }
 
-    /// Whether files that were set aside wait for an operator.
+    /// Whether `unclaimed/` has files that need an operator's attention.
     pub(super) async fn has_unclaimed(&self) -> bool {
         let data_dir = self.options.data_dir.clone();
         self.on_worker(move |disk| !unclaimed::unclaimed(disk, &data_dir).is_empty()).await.unwrap_or(false)
@@ -196,15 +198,15 @@ impl Leaving {
         result.await.map_err(|_| ReplicationError::Stopping)
     }
 
-    /// The ends of the replicas in these directories, as far as the directories were not renamed yet.
-    pub(super) fn of(&self, directories: impl Iterator<Item = String>) -> Vec<End> {
+    /// The unfinished removals for these directories.
+    pub(super) fn of(&self, directories: impl Iterator<Item = String>) -> Vec<Removal> {
         let ends = lock(&self.ends);
         directories.filter_map(|directory| Some(ends.get(&key(&directory))?.0.clone())).collect()
     }
 
     /// Frees a directory name for a new replica, which must not use another replica's files: waits until the previous
     /// replica's directory was renamed, and moves aside whatever is still there.
-    pub(super) async fn make_way(&self, directory: &str) -> Result<(), ReplicationError> {
+    pub(super) async fn free_directory_name(&self, directory: &str) -> Result<(), ReplicationError> {
         let before = lock(&self.ends).get(&key(directory)).cloned();
         let fate = before.as_ref().map_or(Fate::Kept, |(_, fate)| *fate);
         if let Some((end, _)) = before
@@ -231,7 +233,7 @@ impl Leaving {
         self.options.data_dir.join(format!("{topic}{rest}"))
     }
 
-    /// Waits until all replicas have ended and their files are removed.
+    /// Waits for all removals to finish, including file deletion.
     pub(super) async fn finish(&self) {
         let ends: Vec<_> = lock(&self.ends).values().map(|(end, _)| end.clone()).collect();
         join_all(ends).await;
@@ -305,7 +307,7 @@ impl Trash {
                 // the directory did not exist
                 Err(LogStoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => {
-                    tracing::warn!(%error, "files of a deleted partition stay until the next start")
+                    tracing::warn!(%error, "failed to remove the files of a deleted partition; they stay until the next start")
                 }
             }
         }

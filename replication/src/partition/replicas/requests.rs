@@ -1,4 +1,4 @@
-//! Answers the Raft requests of other nodes for the replicas on this node.
+//! Handles incoming Raft requests for local replicas.
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// The answer to a peer. An error tells it that this replica cannot be reached at the moment.
+/// A response to a peer. Any error is reported as the replica being temporarily unreachable.
 type Reply<T> = Result<T, Unreachable<TypeConfig>>;
 
 impl Replicas {
@@ -35,12 +35,12 @@ impl Replicas {
         is_needed: impl FnOnce(&Partition) -> bool,
     ) -> Reply<AppendEntriesResponse<TypeConfig>> {
         self.wait_for(replica).await;
-        let partition = self.asked(replica, &request.vote)?;
+        let partition = self.target_replica(replica, &request.vote)?;
         let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
         self.check_leader(&partition, &request.vote, named.map(from_raft))?;
         partition.takeover().observe(&request);
         if self.progress.has_withdrawn() && !request.entries.is_empty() {
-            return Err(refused("the disk is stalled".to_owned()));
+            return Err(rejected("the disk is stalled".to_owned()));
         }
         if !partition.is_internal()
             && let Err(full) = self.space.admit()
@@ -55,21 +55,22 @@ impl Replicas {
         core.append_entries(request).await.inspect_err(|_| partition.check(&core)).map_err(ended)
     }
 
-    /// Votes for a candidate. With `before`, only says whether it would.
+    /// Handles a vote request, or a pre-vote request if `is_pre_vote` is set.
     pub(crate) async fn vote(
         &self,
         replica: ReplicaId,
         request: VoteRequest<TypeConfig>,
-        before: bool,
+        is_pre_vote: bool,
     ) -> Reply<VoteResponse<TypeConfig>> {
         self.wait_for(replica).await;
-        let partition = self.asked(replica, &request.vote)?;
+        let partition = self.target_replica(replica, &request.vote)?;
         let core = core(&partition).await?;
         if self.is_watched(replica) {
             let last = partition.log().last_log_id().map(to_raft);
             let may_lead = request.last_log_id >= last;
-            if before {
-                // `elections` asks, and knows that nobody leads
+            if is_pre_vote {
+                // Handle the pre-vote without openraft's lease check: the candidate has already found that there is no
+                // leader.
                 let own = partition.vote().map_or(request.vote, vote_to_raft);
                 // a stalled disk could not store the vote
                 let grants = partition.grants_pre_vote(request.last_log_id.as_ref().map(from_raft))
@@ -77,11 +78,12 @@ impl Replicas {
                 return Ok(VoteResponse::new(own, last, grants));
             }
             if !may_lead && let Some(vote) = partition.vote() {
-                // openraft would take over the candidate's term and end the leader that is there, also for a replica that has left
+                // Reject an outdated candidate here. openraft would adopt its term and depose the current leader, even
+                // for a removed replica.
                 return Ok(VoteResponse::new(vote_to_raft(vote), last, false));
             }
         }
-        let vote = if before { core.pre_vote(request).await } else { core.vote(request).await };
+        let vote = if is_pre_vote { core.pre_vote(request).await } else { core.vote(request).await };
         vote.inspect_err(|_| partition.check(&core)).map_err(ended)
     }
 
@@ -92,12 +94,12 @@ impl Replicas {
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, SnapshotContents>,
     ) -> Reply<SnapshotResponse<TypeConfig>> {
-        let partition = self.asked(replica, &vote)?;
+        let partition = self.target_replica(replica, &vote)?;
         self.check_leader(&partition, &vote, snapshot.meta.last_log_id.iter().map(from_raft))?;
         core(&partition).await?.install_full_snapshot(vote, snapshot).await.map_err(ended)
     }
 
-    /// Takes a replica offline if a leader names entries that contradict its committed ones.
+    /// Takes a replica offline if the leader's log IDs conflict with its committed entries.
     fn check_leader(
         &self,
         partition: &Partition,
@@ -109,41 +111,44 @@ impl Replicas {
         checked.inspect_err(|violation| partition.diverge(violation)).map_err(ended)
     }
 
-    /// Hands this replica the leadership, or notes that another one gets it.
+    /// Handles a leadership transfer request, whose target may be this replica or another.
     pub(crate) async fn hand_over(
         &self,
         replica: ReplicaId,
         request: TransferLeaderRequest<TypeConfig>,
     ) -> Reply<()> {
-        let partition = self.asked(replica, request.from_leader())?;
+        let partition = self.target_replica(replica, request.from_leader())?;
         match core(&partition).await?.handle_transfer_leader(request).await.map_err(ended)? {
             Ok(()) => Ok(()),
-            Err(error) => Err(refused(error.to_string())),
+            Err(error) => Err(rejected(error.to_string())),
         }
     }
 
-    /// Waits for a replica whose topic was just created: its first leader may ask for it before this node has made it.
+    /// Waits briefly for a new topic's replica, because the first leader's requests may arrive before it is created
+    /// locally.
     async fn wait_for(&self, replica: ReplicaId) {
         for _ in 0..100 {
-            if self.flusher.partition(replica).is_some() || lock(&self.image).has_given_out(replica) {
+            if self.flusher.partition(replica).is_some() || lock(&self.image).is_replica_id_allocated(replica)
+            {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// The replica that a peer asks. A replica that is offline does not answer: it must neither
-    /// vote nor confirm entries. A term that is no leader epoch would end the core, so the request is refused before it.
-    fn asked(&self, replica: ReplicaId, vote: &VoteOf<TypeConfig>) -> Reply<Arc<Partition>> {
+    /// Looks up a request's target replica. Fails if it is offline, since it must neither vote nor acknowledge entries.
+    /// Also rejects a term that does not fit a leader epoch, which would crash the Raft task.
+    fn target_replica(&self, replica: ReplicaId, vote: &VoteOf<TypeConfig>) -> Reply<Arc<Partition>> {
         let term = vote.leader_id.term;
         if i32::try_from(term).is_err() {
-            return Err(refused(format!("term {term} is no leader epoch")));
+            return Err(rejected(format!("term {term} is not a valid leader epoch")));
         }
         self.by_replica(replica).filter(|partition| partition.is_online()).ok_or_else(|| not_open(replica))
     }
 }
 
-/// The bytes of batches that a request adds to a log. A new leader probes with batches that the log has, or that lie beyond its end.
+/// The batch bytes that a request would add to the log. Excludes a new leader's probes, whose batches are already in
+/// the log or beyond its end.
 fn new_bytes(partition: &Partition, request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     let end = partition.log().last_log_id().map(|last| last.index);
     if request.prev_log_id.map(|previous| previous.index) > end {
@@ -158,13 +163,13 @@ async fn core(partition: &Arc<Partition>) -> Reply<Awake<'_>> {
 }
 
 fn not_open(replica: ReplicaId) -> Unreachable<TypeConfig> {
-    refused(format!("replica {replica} is not open here"))
+    rejected(format!("replica {replica} is not open here"))
 }
 
-fn refused(reason: String) -> Unreachable<TypeConfig> {
+fn rejected(reason: String) -> Unreachable<TypeConfig> {
     Unreachable::new(&AnyError::error(reason))
 }
 
 fn ended(error: impl Display) -> Unreachable<TypeConfig> {
-    refused(error.to_string())
+    rejected(error.to_string())
 }

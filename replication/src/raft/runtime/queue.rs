@@ -1,7 +1,7 @@
-//! The channel with many senders and one receiver for openraft.
+//! A low-memory MPSC channel for openraft.
 //!
-//! A group has four. tokio's channel allocates 32 slots at a time and moves through all of them, which made 36 KB for a group that
-//! rests. This one has as many slots as messages have waited at once.
+//! Each Raft group has four channels. tokio's channel allocates and cycles through blocks of 32 slots, which cost 36 KB
+//! per idle group. This channel grows only to the peak number of queued messages.
 
 use std::{
     collections::VecDeque,
@@ -19,10 +19,10 @@ use tokio::{sync::Semaphore, task::coop::cooperative};
 
 use crate::lock;
 
-/// A receiver that waits keeps at most so many slots.
+/// The queue shrinks to this capacity when the receiver goes idle.
 const KEPT_SLOTS: usize = 16;
 
-/// See the module.
+/// An MPSC channel that allocates slots on demand.
 pub(crate) struct LeanQueue;
 
 struct Shared<T> {
@@ -39,9 +39,8 @@ struct State<T> {
 
 /// Sends messages, and keeps the channel open.
 pub(crate) struct Sender<T>(Arc<Shared<T>>);
-/// Makes a sender as long as there is another one.
+/// Can be upgraded to a `Sender` while any `Sender` exists.
 pub(crate) struct WeakSender<T>(Arc<Shared<T>>);
-/// Takes the messages in their order.
 pub(crate) struct Receiver<T>(Arc<Shared<T>>);
 
 impl Mpsc for LeanQueue {
@@ -113,7 +112,7 @@ impl<T> Clone for WeakSender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next message. If there is none yet, it wakes `waker` when it comes.
+    /// Pops the next message, or registers `waker` if there is none.
     fn next(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
         let mut state = lock(&self.0.state);
         if let Some(message) = state.messages.pop_front() {
@@ -151,7 +150,7 @@ impl<T> Drop for Receiver<T> {
         let mut state = lock(&self.0.state);
         let left = (mem::take(&mut state.messages), state.receiver.take());
         drop(state);
-        // not under the lock: a message that is dropped answers its caller
+        // Drop outside the lock, because dropping a message runs its completion.
         drop(left);
     }
 }
@@ -162,9 +161,9 @@ mod tests {
 
     use super::*;
 
-    /// Appends count on this: a core that ends drops their tickets.
+    /// Appends rely on this: when a Raft task exits, their tickets are dropped and so fail.
     #[tokio::test]
-    async fn the_end_of_the_receiver_drops_messages_and_ends_waits() {
+    async fn dropping_the_receiver_drops_messages_and_wakes_senders() {
         let (sender, receiver) = LeanQueue::channel(1);
         let message = Arc::new(());
         assert!(sender.send(Arc::clone(&message)).await.is_ok());

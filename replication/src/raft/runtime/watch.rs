@@ -1,9 +1,9 @@
 //! The watch channel for openraft.
 //!
-//! In each turn a group's core publishes its state on seven watch channels, three times per batch, although hardly any task
-//! ever waits for one. tokio's channel distributes its waiting receivers over eight lists, each with its own lock, and a
-//! send takes all eight locks. That pays off if hundreds of tasks wait for one value. Here it took a twentieth of the CPU
-//! time of produces to many partitions, so [`WatchSender`] has only one list.
+//! A Raft task publishes its state on seven watch channels in each loop iteration, three times per batch, although they
+//! rarely have waiters. tokio's channel shards its waiters over eight locked lists, and a send takes all eight locks.
+//! That pays off with hundreds of waiters, but here it cost 5% of CPU time when producing to many partitions, so
+//! `WatchSender` uses a single list.
 
 use std::{
     mem,
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiting_receivers_hear_of_the_end_after_the_last_value() {
+    async fn receivers_see_the_last_value_before_close() {
         let (sender, mut receiver) = LeanWatch::channel(0);
         let other = sender.clone();
         let waiting = tokio::spawn(async move {
@@ -234,7 +234,7 @@ mod tests {
         const ROUNDS: u32 = 20_000;
         let (sender, mut receiver) = LeanWatch::channel(0);
         let (echo, mut echoed) = LeanWatch::channel(0);
-        let answering = tokio::spawn(async move {
+        let responding = tokio::spawn(async move {
             loop {
                 receiver.changed().await.unwrap();
                 let value = *receiver.borrow_watched();
@@ -250,6 +250,6 @@ mod tests {
                 echoed.changed().await.unwrap();
             }
         }
-        answering.await.unwrap();
+        responding.await.unwrap();
     }
 }

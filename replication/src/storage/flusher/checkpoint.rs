@@ -5,28 +5,28 @@ use std::{
     sync::{Arc, MutexGuard, atomic::Ordering},
 };
 
-use super::{Durable, Flusher, TRY_AGAIN, round::PART_OF_STORED};
+use super::{Durable, Flusher, RETRY_BACKOFF, round::STORED_TO_WAL_RATIO};
 use crate::{lock, storage::background::Job, wait};
 
-/// On a node that is not busy, a checkpoint is written once recovery would have to read so many bytes, even if the ring
-/// could take more.
+/// Unless the node is busy, a checkpoint starts once recovery would have to replay this many bytes, even if the WAL has
+/// space left.
 const CHECKPOINT_AFTER: u64 = 256 << 20;
 
-/// Number of files that the write-ahead log keeps on an idle node: the current one, and one in reserve.
-pub(super) const RESTING_FILES: usize = 2;
+/// Minimum number of WAL files that an idle node shrinks to: the current one and a spare.
+pub(super) const IDLE_WAL_FILES: usize = 2;
 
-/// The next file of the ring is made once the current one is used to this percentage. So an idle node needs no second file.
+/// The next WAL file is created once the current one is this percent full, so an idle node needs only one.
 const RESERVE_AT: u64 = 12;
 
-/// The same while a checkpoint is being written that will free a file.
+/// Replaces `RESERVE_AT` while a running checkpoint is about to free a file.
 const RESERVE_BESIDE_CHECKPOINT_AT: u64 = 50;
 
 impl Flusher {
-    /// Starts making the next file of the ring, and a checkpoint, if they are due.
+    /// Starts creating the next WAL file and starts a checkpoint, if either is due.
     pub(super) fn make_room(self: &Arc<Self>, durable: &mut Durable) {
         let may_grow = durable.grow_after.is_none_or(|after| (self.monotonic)() >= after);
-        // After a load that was larger than the ring, prepare the ring for another one like it.
-        let load = self.files.last_load().filter(|bytes| *bytes > durable.wal.fewest_bytes());
+        // After a write burst larger than the WAL, grow the WAL to fit a similar burst.
+        let load = self.files.last_burst_bytes().filter(|bytes| *bytes > durable.wal.baseline_bytes());
         if let Some(bytes) = load {
             durable.wal.expect_load(bytes);
         }
@@ -34,7 +34,7 @@ impl Flusher {
             load.is_some() && !durable.wal.is_whole() && !durable.wal.is_growing() && self.space.is_ample();
         let is_light = (self.monotonic)().saturating_sub(durable.checkpoint_begun) >= self.tuning.idle_after;
         if is_light && durable.wal.has_full_file() && self.may_checkpoint(durable) && !self.files.is_busy() {
-            // even with little load, regular checkpoints let the ring use the same files again and again
+            // Checkpoint regularly even under light load, so that WAL files are reused.
             self.begin_checkpoint(durable, false);
         }
         let reserve_at = match durable.checkpointing && durable.wal.has_full_file() {
@@ -57,12 +57,12 @@ impl Flusher {
                             this.make_room(&mut durable);
                         }
                     }
-                    Err(error) => this.not_grown(&mut durable, &error),
+                    Err(error) => this.growth_failed(&mut durable, &error),
                 }
                 this.room.notify_all();
             });
             if let Err(error) = making {
-                self.not_grown(durable, &error);
+                self.growth_failed(durable, &error);
             }
         }
         let much = durable.wal.uncovered_bytes() >= CHECKPOINT_AFTER && !self.files.is_busy();
@@ -72,15 +72,16 @@ impl Flusher {
         }
     }
 
-    /// Checks whether the node wrote little since the last check. If so, the ring gives up files, after a checkpoint if
-    /// that frees some. If not, checks again later.
-    pub(super) fn look_whether_it_rests(self: &Arc<Self>, durable: &mut Durable) {
+    /// Shrinks the WAL if the node has written little since the last check, checkpointing first if that frees files.
+    /// Otherwise schedules another check.
+    pub(super) fn shrink_if_idle(self: &Arc<Self>, durable: &mut Durable) {
         let written = self.round_total_bytes.load(Ordering::Relaxed);
-        let since = written - std::mem::replace(&mut durable.bytes_at_look, written);
+        let since = written - std::mem::replace(&mut durable.bytes_at_idle_check, written);
         let file_bytes = durable.wal.file_bytes();
-        durable.rests = since < file_bytes && !self.files.is_busy() && self.files.last_load().is_none();
-        if !durable.rests {
-            self.files.look_after(self.tuning.idle_after / 3);
+        durable.is_idle =
+            since < file_bytes && !self.files.is_busy() && self.files.last_burst_bytes().is_none();
+        if !durable.is_idle {
+            self.files.schedule_idle_check(self.tuning.idle_after / 3);
         } else if durable.wal.has_full_file() && self.may_checkpoint(durable) {
             self.begin_checkpoint(durable, false);
         } else {
@@ -88,15 +89,15 @@ impl Flusher {
         }
     }
 
-    /// Removes files of the ring on an idle node, except for a number that depends on how much is stored.
+    /// Removes WAL files on an idle node, keeping a number proportional to the stored data.
     fn shrink(&self, durable: &mut Durable) {
         let stored: u64 = lock(&self.partitions).values().map(|partition| partition.size()).sum();
-        let kept = stored / PART_OF_STORED / durable.wal.file_bytes();
-        let kept = usize::try_from(kept).unwrap_or(usize::MAX).max(RESTING_FILES);
-        let needless = durable.wal.shrink_to(kept);
-        if !needless.is_empty() {
-            tracing::debug!(files = needless.len(), "the node rests: the write-ahead log gives up files");
-            self.files.add(Job::Unlink(needless));
+        let kept = stored / STORED_TO_WAL_RATIO / durable.wal.file_bytes();
+        let kept = usize::try_from(kept).unwrap_or(usize::MAX).max(IDLE_WAL_FILES);
+        let obsolete = durable.wal.shrink_to(kept);
+        if !obsolete.is_empty() {
+            tracing::debug!(files = obsolete.len(), "node is idle; shrinking the write-ahead log");
+            self.files.add(Job::Unlink(obsolete));
         }
     }
 
@@ -104,16 +105,17 @@ impl Flusher {
         !durable.checkpointing && durable.checkpoint_after.is_none_or(|after| (self.monotonic)() >= after)
     }
 
-    /// Notes that no file could be added to the ring. Logged only once, because a full disk stays full for a while.
-    fn not_grown(&self, durable: &mut Durable, error: &dyn fmt::Display) {
+    /// Records a failure to create a WAL file. Logs only the first of consecutive failures, since a full disk tends to
+    /// stay full.
+    fn growth_failed(&self, durable: &mut Durable, error: &dyn fmt::Display) {
         durable.wal.add(None);
         if durable.grow_after.is_none() {
-            tracing::warn!(%error, "no further file of the write-ahead log could be made, the ring stays smaller until one can");
+            tracing::warn!(%error, "failed to create another write-ahead log file; will retry");
         }
-        durable.grow_after = Some((self.monotonic)() + TRY_AGAIN);
+        durable.grow_after = Some((self.monotonic)() + RETRY_BACKOFF);
     }
 
-    /// Begins a checkpoint, unless the node is busy: then there is one soon.
+    /// Starts a checkpoint, unless the node is busy and will reach one soon anyway.
     pub(crate) fn cover(self: &Arc<Self>) {
         let mut durable = lock(&self.durable);
         if self.may_checkpoint(&durable) && !self.files.is_busy() && !self.is_ending() {
@@ -121,17 +123,16 @@ impl Flusher {
         }
     }
 
-    /// Called when the partitions are open. Starts a checkpoint of the rounds that recovery left, without the usual pace:
-    /// until it is written, each start has to do the same work again.
-    pub(crate) fn cover_recovered(self: &Arc<Self>) {
+    /// Starts an expedited checkpoint of the recovered WAL records, once the partitions are open. Until it completes,
+    /// every restart has to replay them again.
+    pub(crate) fn checkpoint_recovered(self: &Arc<Self>) {
         let mut durable = lock(&self.durable);
         if self.may_checkpoint(&durable) {
             self.begin_checkpoint(&mut durable, true);
         }
     }
 
-    /// Takes the state as of the last complete round and has it written as a checkpoint: as fast as possible with `soon`,
-    /// else at the usual pace.
+    /// Starts a background checkpoint of the state as of the last complete WAL round. `soon` reduces throttling.
     pub(super) fn begin_checkpoint(self: &Arc<Self>, durable: &mut Durable, soon: bool) {
         durable.checkpointing = true;
         durable.checkpoint_begun = (self.monotonic)();
@@ -143,7 +144,7 @@ impl Flusher {
             let partitions = lock(&self.partitions);
             for state in states.iter_mut() {
                 if let Some(partition) = partitions.get(&state.replica) {
-                    // first this, so that the checkpoint has at least as much committed
+                    // Capture the producer state first, so that it is not ahead of the checkpoint's commit index.
                     saves.extend(partition.save_producers(state.end.last, &self.tuning));
                     let (committed, log_start) = partition.checkpoint_marks();
                     test_hook! {
@@ -178,23 +179,23 @@ impl Flusher {
             }
             let mut durable = lock(&this.durable);
             durable.checkpointing = false;
-            durable.checkpoint_after = (!written).then(|| (this.monotonic)() + TRY_AGAIN);
+            durable.checkpoint_after = (!written).then(|| (this.monotonic)() + RETRY_BACKOFF);
             match written {
                 true => {
                     durable.wal.release_to(position);
                     if !this.is_ending() {
-                        // much may have been written meanwhile, or the node may be idle by now
+                        // Re-evaluate the WAL size: the load may have changed during the checkpoint.
                         this.make_room(&mut durable);
-                        if std::mem::take(&mut durable.rests) && !this.files.is_busy() {
+                        if std::mem::take(&mut durable.is_idle) && !this.files.is_busy() {
                             this.shrink(&mut durable);
                         }
                     }
                 }
                 false => {
-                    // set it even if the system reports free space: a quota may be exhausted
-                    this.space.met_full_disk();
-                    // remove a free file of the ring to make room for the checkpoint: without a checkpoint the ring would
-                    // fill up, and then no topic could be deleted to make room
+                    // Mark the disk full even if the OS reports free space: a quota may be exhausted.
+                    this.space.mark_full();
+                    // Delete a free WAL file to make room for the checkpoint. Without a checkpoint the WAL would fill
+                    // up, and topics could no longer be deleted to free space.
                     let files = durable.wal.files();
                     this.files.remove(&durable.wal.shrink_to(files - 1));
                 }

@@ -10,13 +10,13 @@ use log_store::{LogId, LogStoreError, ReplicaId};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
-use super::{Durable, Flusher, TRY_AGAIN, checkpoint::RESTING_FILES, queue::AfterDurable, round::Round};
+use super::{Durable, Flusher, RETRY_BACKOFF, checkpoint::IDLE_WAL_FILES, queue::AfterDurable, round::Round};
 use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::Job, wait_for};
 
-/// What a lane has to do once a round is durable.
+/// A completion that a flush lane runs once a WAL round is durable.
 pub(crate) enum Finished {
-    /// Answers all appends of a group in the round. openraft's callback reports the last durable entry, so the last
-    /// callback is enough.
+    /// Completes all of a Raft group's appends in the round. Only the last openraft callback is needed, because it
+    /// covers all earlier entries.
     Appended {
         partition: Arc<Partition>,
         last: LogId,
@@ -24,21 +24,21 @@ pub(crate) enum Finished {
         callback: Option<IOFlushed<TypeConfig>>,
     },
     /// Notifies a caller that waits for the round.
-    Tell(oneshot::Sender<()>),
+    Signal(oneshot::Sender<()>),
 }
 
 impl fmt::Debug for Finished {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Appended { partition, last, .. } => write!(f, "{partition:?} up to {last:?}"),
-            Self::Tell(_) => f.write_str("a record"),
+            Self::Signal(_) => f.write_str("a record"),
         }
     }
 }
 
 impl Finished {
-    /// Takes the place of an earlier answer for the same group. If this one has no callback, because it is only a part of
-    /// an append, it takes over the earlier one's.
+    /// Supersedes an earlier completion for the same Raft group. Keeps the earlier callback if this completion has
+    /// none, which happens for part of a split append.
     pub(super) fn inherit(&mut self, before: Self) {
         if let (Self::Appended { callback: callback @ None, .. }, Self::Appended { callback: earlier, .. }) =
             (self, before)
@@ -50,34 +50,34 @@ impl Finished {
     pub(crate) fn complete(self) {
         match self {
             Self::Appended { partition, last, next_offset, callback } => {
-                let told = partition.durable(last, next_offset).map_err(|violation| {
+                let completion_results = partition.durable(last, next_offset).map_err(|violation| {
                     partition.fail(&violation.to_string());
                     io::Error::other(violation)
                 });
                 if let Some(callback) = callback {
-                    callback.io_completed(told);
+                    callback.io_completed(completion_results);
                 }
             }
-            // the caller may no longer wait
-            Self::Tell(sender) => _ = sender.send(()),
+            // The receiver may have been dropped.
+            Self::Signal(sender) => _ = sender.send(()),
         }
     }
 }
 
 impl Flusher {
-    /// Writes and syncs the round, then runs its callbacks in order. `false`: the node is stopping, and the ring has no
-    /// room for the round.
+    /// Writes and fsyncs the round, then runs its callbacks in order. Returns `false` if the WAL is full and the node
+    /// is stopping.
     pub(super) fn sync(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
         self.place(round)?;
         test_hook! {
-            if self.faults.mutation == super::Mutation::AnswerBeforeSync {
-                self.answer(round);
+            if self.faults.mutation == super::Mutation::AckBeforeSync {
+                self.respond(round);
             }
         }
         test_hook! {
             if self.faults.mutation == super::Mutation::FailedSyncIgnored {
                 let _ = self.write(round);
-                self.answer(round);
+                self.respond(round);
                 return Ok(true);
             }
         }
@@ -88,55 +88,55 @@ impl Flusher {
         }
         let written = self.write(round)?;
         if written {
-            self.answer(round);
+            self.respond(round);
         }
         Ok(written)
     }
 
-    /// Folds the records of a round into the shadow, just before the round is written: if that fails, the process ends, and
-    /// nobody reads the shadow. A record that does not fit its group's state would keep the group offline after each start,
-    /// so it is left out, and everything after it of the same group. Only this group goes offline.
+    /// Applies a round's records to the shadow state. Doing so before the write is safe, because a failed write aborts
+    /// the process. A record that is inconsistent with its Raft group's state would fail every recovery, so it is
+    /// dropped along with the group's later records, and only that group goes offline.
     pub(super) fn fold(&self, durable: &mut Durable, round: &mut Round) {
-        let mut refused: HashMap<ReplicaId, String> = HashMap::new();
+        let mut rejected: HashMap<ReplicaId, String> = HashMap::new();
         round.records.retain(|record| {
             let replica = record.replica();
             durable.touched.insert(replica);
-            if !refused.is_empty() && refused.contains_key(&replica) {
+            if !rejected.is_empty() && rejected.contains_key(&replica) {
                 return false;
             }
             match durable.shadow.fold(record) {
                 Ok(()) => true,
                 Err(error) => {
-                    refused.insert(replica, error.to_string());
+                    rejected.insert(replica, error.to_string());
                     false
                 }
             }
         });
-        if refused.is_empty() {
+        if rejected.is_empty() {
             return;
         }
         round.builder.reset();
         for record in &round.records {
             round.builder.push(record);
         }
-        // dropping an answer tells its caller that the group ended
+        // Dropping a completion tells its waiter that the Raft group has stopped.
         round.finished.retain(|(_, finished)| match finished {
-            Finished::Appended { partition, .. } => !refused.contains_key(&partition.replica()),
-            Finished::Tell(_) => true,
+            Finished::Appended { partition, .. } => !rejected.contains_key(&partition.replica()),
+            Finished::Signal(_) => true,
         });
-        round.after.retain(|(_, replica, _)| replica.is_none_or(|replica| !refused.contains_key(&replica)));
-        for (replica, reason) in refused {
+        round.after.retain(|(_, replica, _)| replica.is_none_or(|replica| !rejected.contains_key(&replica)));
+        for (replica, reason) in rejected {
             match self.partition(replica) {
                 Some(partition) => partition.damaged(&reason),
                 None => {
-                    tracing::error!(%replica, reason, "a record of a replica that is not open was left out")
+                    tracing::error!(%replica, reason, "dropped an invalid WAL record of a replica that is not open")
                 }
             }
         }
     }
 
-    /// Makes the round durable and folds its records into the shadow. `false`: the node is stopping, and the ring has no
-    /// room for the round.
+    /// Makes the round durable and applies its records to the shadow state. Returns `false` if the WAL is full and the
+    /// node is stopping.
     fn write(self: &Arc<Self>, round: &mut Round) -> Result<bool, LogStoreError> {
         if round.builder.is_empty() {
             return Ok(true);
@@ -149,7 +149,7 @@ impl Flusher {
             self.make_room(&mut durable);
             let wal = &durable.wal;
             if !wal.is_growing() && wal.has_full_file() && self.may_checkpoint(&durable) {
-                // the ring cannot grow, so only a checkpoint can free a file, even if none is due
+                // The WAL cannot grow, so force a checkpoint to free a file.
                 self.begin_checkpoint(&mut durable, false);
             }
             if durable.checkpoint_after.is_some() && self.queue.is_stopping() {
@@ -158,9 +158,8 @@ impl Flusher {
             }
             self.files.hurry(true);
             waited = true;
-            // a new file or a finished checkpoint ends the wait; without either, another attempt to grow is made after a
-            // while
-            durable = wait_for(&self.room, durable, TRY_AGAIN);
+            // Wait for a new file or a finished checkpoint. On timeout, try again to grow the WAL.
+            durable = wait_for(&self.room, durable, RETRY_BACKOFF);
         }
         if waited {
             durable.waits_for_room = false;
@@ -184,48 +183,48 @@ impl Flusher {
         self.round_total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         round.records.clear();
         self.make_room(&mut durable);
-        if durable.wal.files() > RESTING_FILES {
-            self.files.look_after(self.tuning.idle_after);
+        if durable.wal.files() > IDLE_WAL_FILES {
+            self.files.schedule_idle_check(self.tuning.idle_after);
         }
         Ok(true)
     }
 
-    /// Runs everything that had to wait for the round to be durable, and hands the results to the lanes.
-    pub(super) fn answer(&self, round: &mut Round) {
+    /// Runs the actions of a durable WAL round and passes the completions to the flush lanes.
+    pub(super) fn respond(&self, round: &mut Round) {
         let lanes = lock(&self.lanes).clone();
-        let mut told: Vec<Vec<Finished>> = lanes.iter().map(|_| Vec::new()).collect();
+        let mut completion_results: Vec<Vec<Finished>> = lanes.iter().map(|_| Vec::new()).collect();
         for (lane, finished) in round.finished.drain(..) {
             if let Finished::Appended { partition, last, .. } = &finished {
                 partition.log().durable(*last);
             }
             test_hook! {
-                let Some(finished) = self.plant_late(lane, finished, &mut told) else { continue };
+                let Some(finished) = self.plant_late(lane, finished, &mut completion_results) else { continue };
             }
-            told[lane].push(finished);
+            completion_results[lane].push(finished);
         }
-        round.answers.clear();
+        round.completion_index.clear();
         for (lane, _, after) in round.after.drain(..) {
             match after {
                 AfterDurable::Nothing => {}
-                AfterDurable::Tell(sender) => told[lane].push(Finished::Tell(sender)),
+                AfterDurable::Signal(sender) => completion_results[lane].push(Finished::Signal(sender)),
                 AfterDurable::CutFiles(partition, sender) => {
                     let mut dirty = Vec::new();
-                    match partition.log().cut_files(&mut dirty) {
-                        Ok(()) => told[lane].push(Finished::Tell(sender)),
-                        // dropping the sender makes openraft's core end
-                        Err(error) => partition.break_off(&error.to_string()),
+                    match partition.log().truncate_files(&mut dirty) {
+                        Ok(()) => completion_results[lane].push(Finished::Signal(sender)),
+                        // Dropping the sender stops the Raft task.
+                        Err(error) => partition.stop_after_write_error(&error.to_string()),
                     }
                     self.files.wrote(dirty, 0);
                 }
                 AfterDurable::Remove(files, sender) => {
                     self.files.remove(&files);
-                    told[lane].push(Finished::Tell(sender));
+                    completion_results[lane].push(Finished::Signal(sender));
                 }
                 AfterDurable::Unlink(files) => self.files.add(Job::Unlink(files)),
                 AfterDurable::Then(action) => self.files.add(Job::Run(action)),
             }
         }
-        for (lane, mut finished) in lanes.iter().zip(told) {
+        for (lane, mut finished) in lanes.iter().zip(completion_results) {
             if !finished.is_empty() {
                 lane.finish(&mut finished);
             }

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use log_store::LogStoreError;
 
-/// Called with an error after which nothing may be acknowledged. In a server it never returns.
+/// Handles a fatal error, after which nothing may be acknowledged. Never returns in production.
 pub(crate) type Fatal = Arc<dyn Fn(&LogStoreError) + Send + Sync>;
 
-/// Guards a thread without which the node could not answer any more: if the thread panics, that is treated as a final
-/// error, too.
-pub(crate) struct Indispensable(pub(crate) Fatal);
+/// A drop guard for essential threads that turns a panic into a fatal error.
+pub(crate) struct FatalOnPanic(pub(crate) Fatal);
 
-impl Drop for Indispensable {
+impl Drop for FatalOnPanic {
     fn drop(&mut self) {
         let thread = std::thread::current();
         if std::thread::panicking() {
@@ -21,19 +20,19 @@ impl Drop for Indispensable {
     }
 }
 
-/// What to do about final errors, and the bug that a test planted.
+/// The fatal error handler and test hooks.
 #[derive(Clone)]
 pub(crate) struct Faults {
     pub(crate) fatal: Fatal,
     #[cfg(test)]
     pub(crate) mutation: super::Mutation,
-    /// Runs the flusher as a task of the current runtime, whose syncs take this time.
+    /// If set, the flusher runs as a task on the current runtime, and this function gives the duration of each fsync.
     #[cfg(test)]
     pub(crate) simulated: Option<Arc<dyn Fn() -> std::time::Duration + Send + Sync>>,
 }
 
 impl Faults {
-    /// `fatal` is called with the first final error.
+    /// `fatal` is called with the first fatal error.
     pub(crate) fn new(fatal: Fatal) -> Self {
         Self {
             fatal,

@@ -1,4 +1,5 @@
-//! Bugs that tests plant in the flusher, one for each durability rule that it enforces, to check that they are found.
+//! Planted bugs for mutation testing: one per durability rule that the flusher enforces, to check that the tests detect
+//! them.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use crate::{lock, storage::background::Job, wait};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
     None,
-    AnswerBeforeSync,
-    AnswersOutOfOrder,
+    AckBeforeSync,
+    AcksOutOfOrder,
     RoundBeforeRound,
     RoundBeforeItsSegments,
     VotePastTheQueue,
@@ -31,7 +32,7 @@ pub(crate) enum Mutation {
 }
 
 impl Flusher {
-    /// The bug: writes the round, and while more work is queued leaves its sync to the next round.
+    /// Planted bug: writes a WAL round but defers its fsync while more work is queued.
     pub(super) fn sync_late(self: &Arc<Self>, round: &mut Round) -> Result<(), LogStoreError> {
         let mut durable = lock(&self.durable);
         while !durable.wal.has_room(round.builder.padded_len()) {
@@ -50,26 +51,26 @@ impl Flusher {
                 durable.touched.insert(record.replica());
                 durable.shadow.fold(&record)?;
             }
-            self.answer(&mut written);
+            self.respond(&mut written);
         }
         self.make_room(&mut durable);
         Ok(())
     }
 
-    /// Delays an answer until after the next one.
+    /// Planted bug: swaps the order of two completions.
     pub(super) fn plant_late(
         &self,
         lane: usize,
         finished: Finished,
-        told: &mut [Vec<Finished>],
+        completion_results: &mut [Vec<Finished>],
     ) -> Option<Finished> {
         let is_ours = match &finished {
             Finished::Appended { partition, .. } => {
                 &**partition.topic() == "orders" && partition.offsets().is_ok()
             }
-            Finished::Tell(_) => false,
+            Finished::Signal(_) => false,
         };
-        if self.faults.mutation != Mutation::AnswersOutOfOrder || !is_ours {
+        if self.faults.mutation != Mutation::AcksOutOfOrder || !is_ours {
             return Some(finished);
         }
         let mut late = lock(&self.late);
@@ -77,20 +78,20 @@ impl Flusher {
             *late = Some(finished);
             return None;
         };
-        told[lane].push(finished);
+        completion_results[lane].push(finished);
         Some(earlier)
     }
 
-    /// Does at once what should wait until the round is durable.
+    /// Planted bug: runs an action before its WAL round is durable.
     pub(super) fn plant(&self, lane: usize, after: AfterDurable) -> AfterDurable {
         match (self.faults.mutation, after) {
-            (Mutation::VotePastTheQueue, AfterDurable::Tell(sender)) => {
-                lock(&self.lanes)[lane].finish(&mut vec![Finished::Tell(sender)]);
+            (Mutation::VotePastTheQueue, AfterDurable::Signal(sender)) => {
+                lock(&self.lanes)[lane].finish(&mut vec![Finished::Signal(sender)]);
                 AfterDurable::Nothing
             }
             (Mutation::FileCutBeforeItsRecord, AfterDurable::CutFiles(partition, sender)) => {
-                partition.log().cut_files(&mut Vec::new()).unwrap();
-                AfterDurable::Tell(sender)
+                partition.log().truncate_files(&mut Vec::new()).unwrap();
+                AfterDurable::Signal(sender)
             }
             (Mutation::UnlinkedBeforePurge, AfterDurable::Unlink(files)) => {
                 self.files.remove(&files);
@@ -101,10 +102,10 @@ impl Flusher {
                 AfterDurable::Nothing
             }
             (Mutation::InstalledBeforeFilesAreGone, AfterDurable::Remove(_, sender)) => {
-                AfterDurable::Tell(sender)
+                AfterDurable::Signal(sender)
             }
             (Mutation::InstalledBeforeItsRound, AfterDurable::Remove(files, sender)) => {
-                lock(&self.lanes)[lane].finish(&mut vec![Finished::Tell(sender)]);
+                lock(&self.lanes)[lane].finish(&mut vec![Finished::Signal(sender)]);
                 AfterDurable::Remove(files, oneshot::channel().0)
             }
             (_, after) => after,

@@ -1,7 +1,7 @@
-//! The flusher's queue: the work that groups hand over, and the decision when a round has enough of it.
+//! The flusher's work queue, and the policy for when to close a WAL round (group commit).
 //!
-//! One thread at a time is the gatherer. It takes work off the queue until the previous round is durable and its own round
-//! has enough, see `Pace`. The other thread syncs a round, or waits until there is no gatherer.
+//! One flusher thread at a time is the gatherer. It dequeues work until the previous round is durable and its own round
+//! is large enough (see `LingerEstimate`). The other thread is syncing a round or waiting to become the gatherer.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::{Partition, lock, raft::entry::TypeConfig, storage::background::DiskWork, wait, wait_for};
 
-/// A piece of work from a group.
+/// A work item from a Raft group.
 pub(crate) struct Work {
     pub(super) lane: usize,
     bytes: usize,
@@ -47,17 +47,17 @@ pub(super) enum Kind {
 
 /// What to do once a record is durable.
 pub(crate) enum AfterDurable {
-    /// Nothing.
     Nothing,
-    /// Notify the caller that waits for it.
-    Tell(oneshot::Sender<()>),
-    /// Cut the files to the log's end, then notify the caller (durability rule 3). The cut need not be synced.
+    /// Notify the waiting caller.
+    Signal(oneshot::Sender<()>),
+    /// Truncate the files to the log end, then notify the caller (durability rule 3). The truncation need not be
+    /// synced.
     CutFiles(Arc<Partition>, oneshot::Sender<()>),
     /// Remove files, then notify the caller, because the next append may use their names again (durability rule 5).
     Remove(Vec<PathBuf>, oneshot::Sender<()>),
-    /// Have a worker unlink the files. The list was made when the record was queued (durability rule 5).
+    /// Unlink the files in the background. The list was fixed when the record was queued (durability rule 5).
     Unlink(Vec<PathBuf>),
-    /// Have a worker run this.
+    /// Run a closure on the background worker.
     Then(DiskWork),
 }
 
@@ -85,8 +85,8 @@ impl Work {
         Self { lane: 0, bytes, kind: Kind::Append { partition, writes, last, next_offset, callback } }
     }
 
-    /// Takes entries off the front, at least one, if they are too many for one round together: openraft merges many appends
-    /// into one.
+    /// If this append is too large for one WAL round, splits off a prefix of at least one entry. Needed because
+    /// openraft merges many appends into one.
     fn split_off_front(&mut self, round_bytes: usize) -> Option<Self> {
         let Kind::Append { partition, writes, .. } = &mut self.kind else { return None };
         if self.bytes <= round_bytes || writes.len() < 2 {
@@ -109,7 +109,7 @@ impl Work {
         Some(Self { lane: self.lane, bytes, kind })
     }
 
-    /// Writes any other record.
+    /// Writes a WAL record other than an append.
     pub(crate) fn record(record: WalRecord, after: AfterDurable) -> Self {
         Self { lane: 0, bytes: record.encoded_len(), kind: Kind::Record { record, after } }
     }
@@ -119,12 +119,12 @@ impl Work {
         Self { lane: 0, bytes: 1, kind: Kind::Barrier(sender) }
     }
 
-    /// Approximate number of bytes in a round.
+    /// Approximate size in the WAL.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Number of entries that it appends.
+    /// The number of Raft entries in this work item.
     fn entries(&self) -> usize {
         match &self.kind {
             Kind::Append { writes, .. } => writes.len(),
@@ -132,34 +132,32 @@ impl Work {
         }
     }
 
-    /// Sets the lane that gets the answer.
+    /// Sets the flush lane that receives the completion.
     pub(crate) fn of_lane(mut self, lane: usize) -> Self {
         self.lane = lane;
         self
     }
 }
 
-/// Work of at least so many bytes is encoded while the previous round is still being synced.
+/// Work of at least this many bytes is encoded while the previous round is still being synced.
 const EARLY_BYTES: usize = 64 << 10;
 
-/// A round of so many bytes is synced at once if no other round is being synced. What arrives meanwhile is gathered for the
-/// next round. Otherwise producers would move in lockstep: each round would take all batches that they have in flight, and
-/// all of them would wait for it. With half of this value, 16 producers of batches of 16 KiB needed almost as many syncs as
-/// four.
+/// A WAL round of this size is synced immediately if no other round is syncing; later work goes into the next round.
+/// Otherwise producers would move in lockstep, with each round taking all their in-flight batches while they wait. With
+/// half this value, 16 producers of 16 KiB batches needed almost as many fsyncs as four.
 const PROMPT_BYTES: usize = 128 << 10;
 
-/// Longest time that a round waits for expected producers: about what an answer needs to reach a producer on this machine,
-/// and the next batch to come back.
-const PATIENCE: Duration = Duration::from_micros(150);
+/// Maximum time that a WAL round lingers for expected producers: about one round trip to a producer on the same
+/// machine.
+const MAX_LINGER: Duration = Duration::from_micros(150);
 
-/// If more entries than this are usually in flight together, rounds do not wait for producers, because each round finds
-/// enough entries.
+/// Rounds do not linger if more than this many entries are usually in flight, because they are large enough already.
 const FEW_ENTRIES: usize = 8;
 
-/// Largest number of bytes that an entry takes in a round in addition to its contents.
+/// Maximum WAL overhead per entry, in bytes.
 pub(super) const RECORD_BYTES: usize = 48;
 
-/// Approximate number of bytes that an entry takes in a round.
+/// An entry's approximate size in the WAL.
 pub(super) fn write_bytes(write: &QueuedWrite) -> usize {
     RECORD_BYTES
         + match write {
@@ -168,17 +166,17 @@ pub(super) fn write_bytes(write: &QueuedWrite) -> usize {
         }
 }
 
-/// The queue between the lanes and the flusher's threads.
+/// The queue between the flush lanes and the flusher's threads.
 #[derive(Default)]
 pub(crate) struct Queue {
     state: Mutex<QueueState>,
-    /// Notifies the gatherer: there is more work, or the previous round is durable.
+    /// Wakes the gathering thread when there is more work or the previous round is durable.
     gathering: Condvar,
-    /// Notifies the other thread: there is no gatherer.
-    resting: Condvar,
+    /// Wakes the standby thread when no thread is gathering.
+    standby: Condvar,
     queued_bytes: AtomicU64,
     completed_rounds: AtomicU64,
-    /// Notifies a flusher that runs as a task.
+    /// Wakes the simulated flusher task.
     #[cfg(test)]
     pub(super) arrived: tokio::sync::Notify,
 }
@@ -190,12 +188,12 @@ struct QueueState {
     bytes: usize,
     /// Total entries of `work`.
     entries: usize,
-    pace: Pace,
+    estimate: LingerEstimate,
     /// Number of entries that the gatherer waits for before it syncs its round; 0 if it does not wait.
     wanted: usize,
-    /// Whether a thread is the gatherer.
+    /// Whether a thread is gathering work for the next round.
     gatherer: bool,
-    /// Whether it waits for work or for the previous round.
+    /// Whether the gathering thread is waiting for work or for the previous round.
     gatherer_waits: bool,
     /// A round is being written and synced.
     syncing: bool,
@@ -205,13 +203,13 @@ struct QueueState {
 }
 
 impl QueueState {
-    /// Takes work until the round has enough, but no more than fits into one round. A single record that is larger gets a
-    /// round of its own.
-    fn take(&mut self, gathered: &mut Gathered, round_bytes: usize, is_enough: usize) -> Vec<Work> {
+    /// Dequeues work until the round reaches `target_bytes` bytes, without exceeding `round_bytes`. An oversized record
+    /// gets a round of its own.
+    fn take(&mut self, gathered: &mut Gathered, round_bytes: usize, target_bytes: usize) -> Vec<Work> {
         let mut taken = Vec::new();
         while let Some(work) = self.work.front_mut() {
             let is_over = gathered.bytes > 0 && gathered.bytes + work.bytes > round_bytes;
-            if is_over || gathered.bytes >= is_enough {
+            if is_over || gathered.bytes >= target_bytes {
                 break;
             }
             let Some(work) = work.split_off_front(round_bytes).or_else(|| self.work.pop_front()) else {
@@ -228,24 +226,24 @@ impl QueueState {
     }
 }
 
-/// Estimates how many entries are usually in flight together, and how long a round waits for them.
+/// Estimates how many entries are usually in flight, and how long a WAL round should linger for them.
 ///
-/// Producers that wait for each answer send their next batch just after it. If a sync is about as fast as that, a round
-/// that only takes the batches already queued finds half of the producers, and the next round the other half, so there are
-/// twice as many syncs. Therefore a small round waits until it has as many entries as there were before, but no longer than
-/// the last sync took. If they do not come, the round takes at most twice as long, and the next one expects fewer.
+/// Synchronous producers send their next batch right after each acknowledgement. If an fsync is about as fast as that
+/// round trip, WAL rounds alternate between two halves of the producers, which doubles the number of fsyncs. A small
+/// round therefore lingers until it has the usual number of entries, but no longer than the last fsync took. At worst
+/// this doubles the round's latency, and the next round expects fewer entries.
 #[derive(Debug, Default)]
-struct Pace {
+struct LingerEstimate {
     expected: usize,
-    patience: Duration,
+    linger: Duration,
 }
 
-impl Pace {
-    /// Notes that a round with `entries` was answered, and that `queued` entries arrived during its sync.
+impl LingerEstimate {
+    /// Records that a round of `entries` completed and that `queued` more arrived during its fsync.
     fn synced(&mut self, entries: usize, queued: usize, took: Duration) {
         let together = entries + queued;
         self.expected = together.max(usize::midpoint(self.expected, together));
-        self.patience = took.min(PATIENCE);
+        self.linger = took.min(MAX_LINGER);
     }
 
     /// How many more entries the round should wait for.
@@ -282,16 +280,16 @@ impl Queue {
         test_hook! {
             self.arrived.notify_one();
         }
-        // The thread that syncs will look for work next, and a gatherer that waits for entries needs to wake only when all
-        // are there. So wake a thread early only for much work: for little, the wake costs more than it saves, and the
-        // round would not be shorter.
+        // A syncing thread checks for work when it finishes, and a lingering thread needs to wake only once all
+        // expected entries have arrived. Wake a thread earlier only for a lot of work; otherwise the wakeup costs more
+        // than it saves.
         if (state.syncing || state.entries < state.wanted) && state.bytes < EARLY_BYTES {
             return;
         }
         if state.gatherer_waits {
             self.gathering.notify_one();
         } else if !state.gatherer {
-            self.resting.notify_one();
+            self.standby.notify_one();
         }
     }
 
@@ -300,29 +298,29 @@ impl Queue {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// Rounds that are durable, including those without a record.
+    /// The number of completed WAL rounds, including empty ones.
     pub(crate) fn completed_rounds(&self) -> u64 {
         self.completed_rounds.load(Ordering::Relaxed)
     }
 
-    /// Takes work off the queue and passes it to `encode`, until there is enough for a round (`round_bytes` at most) and
-    /// the previous round is durable. From then on this round counts as being synced. `None` when the queue has ended.
+    /// Passes queued work to `encode` until the round is large enough (at most `round_bytes`) and the previous round is
+    /// durable, then marks this round as syncing. Returns `None` once the queue is closed.
     pub(super) fn gather(&self, round_bytes: usize, mut encode: impl FnMut(Vec<Work>)) -> Option<Gathered> {
         let mut gathered = Gathered::default();
         let mut deadline = None;
         let mut state = lock(&self.state);
         while state.gatherer {
-            state = wait(&self.resting, state);
+            state = wait(&self.standby, state);
         }
         state.gatherer = true;
         loop {
             if state.dead {
                 state.gatherer = false;
-                self.resting.notify_all();
+                self.standby.notify_all();
                 return None;
             }
-            let is_enough = if state.syncing { round_bytes } else { PROMPT_BYTES.min(round_bytes) };
-            let taken = state.take(&mut gathered, round_bytes, is_enough);
+            let target_bytes = if state.syncing { round_bytes } else { PROMPT_BYTES.min(round_bytes) };
+            let taken = state.take(&mut gathered, round_bytes, target_bytes);
             if !taken.is_empty() {
                 drop(state);
                 encode(taken);
@@ -330,9 +328,9 @@ impl Queue {
                 continue;
             }
             if gathered.bytes > 0 && !state.syncing {
-                let missing = state.pace.missing(&gathered);
+                let missing = state.estimate.missing(&gathered);
                 if missing > 0 && !state.stopping {
-                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + state.pace.patience);
+                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + state.estimate.linger);
                     let left = deadline.saturating_duration_since(Instant::now());
                     if !left.is_zero() {
                         state.wanted = missing;
@@ -345,15 +343,15 @@ impl Queue {
                 }
                 state.syncing = true;
                 state.gatherer = false;
-                // if there is no work, the next work wakes the other thread
+                // If the queue is empty, the next `submit` wakes the other thread.
                 if !state.work.is_empty() {
-                    self.resting.notify_one();
+                    self.standby.notify_one();
                 }
                 return Some(gathered);
             }
             if state.stopping && gathered.bytes == 0 {
                 state.gatherer = false;
-                self.resting.notify_all();
+                self.standby.notify_all();
                 return None;
             }
             state.gatherer_waits = true;
@@ -362,12 +360,12 @@ impl Queue {
         }
     }
 
-    /// Notes that a round is durable and answered, and how long its sync took.
+    /// Records a completed WAL round and the duration of its fsync.
     pub(super) fn synced(&self, gathered: &Gathered, took: Duration) {
         let mut state = lock(&self.state);
         state.syncing = false;
         let queued = state.entries;
-        state.pace.synced(gathered.entries, queued, took);
+        state.estimate.synced(gathered.entries, queued, took);
         self.queued_bytes.fetch_sub(gathered.bytes as u64, Ordering::Relaxed);
         self.completed_rounds.fetch_add(1, Ordering::Relaxed);
         if state.gatherer_waits {
@@ -375,11 +373,11 @@ impl Queue {
         }
     }
 
-    /// Ends the queue after all queued work is durable.
+    /// Closes the queue once all queued work is durable.
     pub(super) fn stop(&self) {
         lock(&self.state).stopping = true;
         self.gathering.notify_all();
-        self.resting.notify_all();
+        self.standby.notify_all();
     }
 
     /// Whether [`Queue::stop`] was called.
@@ -387,7 +385,7 @@ impl Queue {
         lock(&self.state).stopping
     }
 
-    /// Ends the queue at once: queued work is dropped, and so is all later work.
+    /// Aborts the queue, dropping all queued and future work.
     pub(super) fn end(&self) {
         let mut state = lock(&self.state);
         state.dead = true;
@@ -396,15 +394,15 @@ impl Queue {
             self.arrived.notify_one();
         }
         self.gathering.notify_all();
-        self.resting.notify_all();
+        self.standby.notify_all();
     }
 
-    /// Whether the queue ended before it was empty.
+    /// Whether the queue was aborted.
     pub(super) fn is_ended(&self) -> bool {
         lock(&self.state).dead
     }
 
-    /// [`Queue::gather`] without waiting: what is queued now. `None` if that is nothing.
+    /// A non-blocking `Queue::gather`. Returns `None` if the queue is empty.
     #[cfg(test)]
     pub(super) fn gather_now(&self, round_bytes: usize, encode: impl FnOnce(Vec<Work>)) -> Option<Gathered> {
         let mut gathered = Gathered::default();
@@ -421,7 +419,7 @@ impl Queue {
     }
 }
 
-/// How much of the queue's work is in a round.
+/// The amount of work gathered into a WAL round.
 #[derive(Default)]
 pub(super) struct Gathered {
     bytes: usize,
@@ -434,36 +432,36 @@ mod tests {
 
     const BATCH: usize = 16 << 10;
 
-    fn missing(pace: &Pace, entries: usize) -> usize {
-        pace.missing(&Gathered { bytes: entries * BATCH, entries })
+    fn missing(estimate: &LingerEstimate, entries: usize) -> usize {
+        estimate.missing(&Gathered { bytes: entries * BATCH, entries })
     }
 
     #[test]
-    fn a_round_waits_for_those_that_the_one_before_answered() {
-        let mut pace = Pace::default();
+    fn round_lingers_for_recently_acknowledged_producers() {
+        let mut estimate = LingerEstimate::default();
         let took = Duration::from_micros(90);
-        pace.synced(1, 0, took);
-        assert_eq!(missing(&pace, 1), 0, "a producer alone never waits");
-        // two producers answered by one round and two by the next, in turn
-        pace.synced(2, 2, took);
-        assert_eq!((missing(&pace, 2), missing(&pace, 4)), (2, 0));
-        assert_eq!(pace.patience, took);
-        pace.synced(3, 0, 20 * PATIENCE);
-        assert_eq!(missing(&pace, 3), 0, "who did not come in time is not waited for again");
-        assert_eq!(pace.patience, PATIENCE);
+        estimate.synced(1, 0, took);
+        assert_eq!(missing(&estimate, 1), 0, "a producer alone never waits");
+        // Two pairs of producers are acknowledged in alternating rounds.
+        estimate.synced(2, 2, took);
+        assert_eq!((missing(&estimate, 2), missing(&estimate, 4)), (2, 0));
+        assert_eq!(estimate.linger, took);
+        estimate.synced(3, 0, 20 * MAX_LINGER);
+        assert_eq!(missing(&estimate, 3), 0, "who did not come in time is not waited for again");
+        assert_eq!(estimate.linger, MAX_LINGER);
         // all producers but one stop
-        pace.synced(1, 0, took);
-        pace.synced(1, 0, took);
-        assert_eq!(missing(&pace, 1), 0);
+        estimate.synced(1, 0, took);
+        estimate.synced(1, 0, took);
+        assert_eq!(missing(&estimate, 1), 0);
     }
 
     #[test]
-    fn a_round_with_enough_waits_for_nobody() {
-        let mut pace = Pace::default();
-        pace.synced(FEW_ENTRIES, 0, PATIENCE);
-        assert_eq!(pace.missing(&Gathered { bytes: 100, entries: 1 }), FEW_ENTRIES - 1);
-        assert_eq!(pace.missing(&Gathered { bytes: EARLY_BYTES, entries: 1 }), 0, "the sync is worth it");
-        pace.synced(FEW_ENTRIES, 1, PATIENCE);
-        assert_eq!(missing(&pace, 1), 0, "the next round finds enough");
+    fn large_round_does_not_linger() {
+        let mut estimate = LingerEstimate::default();
+        estimate.synced(FEW_ENTRIES, 0, MAX_LINGER);
+        assert_eq!(estimate.missing(&Gathered { bytes: 100, entries: 1 }), FEW_ENTRIES - 1);
+        assert_eq!(estimate.missing(&Gathered { bytes: EARLY_BYTES, entries: 1 }), 0, "the sync is worth it");
+        estimate.synced(FEW_ENTRIES, 1, MAX_LINGER);
+        assert_eq!(missing(&estimate, 1), 0, "the next round finds enough");
     }
 }

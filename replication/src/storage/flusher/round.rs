@@ -20,24 +20,24 @@ use super::{
 };
 use crate::{Partition, storage::background::Job};
 
-/// On an idle node the write-ahead log may keep one byte for so many bytes in segments. Where much is stored, the next load
-/// then need not wait for new files.
-pub(super) const PART_OF_STORED: u64 = 8;
+/// An idle node may keep one byte of WAL per this many bytes of segments, so that a node with a lot of data need not
+/// create WAL files at the next burst.
+pub(super) const STORED_TO_WAL_RATIO: u64 = 8;
 
-/// Disk space that is reserved for the next records of each of the broker's own partitions, at least.
-const KEPT_SPACE: u64 = 64 << 10;
+/// Minimum disk space preallocated past the log end of each internal partition.
+const PREALLOCATED_BYTES: u64 = 64 << 10;
 
-/// A round under construction.
+/// A WAL round (group commit) under construction.
 pub(super) struct Round {
     pub(super) builder: RoundBuilder,
     pub(super) records: Vec<WalRecord>,
-    /// The records from the first large batch on, each with the segment of its batch. They are encoded when the round is
-    /// written, because a batch may then be replaced by its position.
+    /// The first large batch and all later records, each with its batch's segment. Encoding is deferred until the round
+    /// is written, when a batch may be replaced by a reference to its segment position.
     deferred: Vec<(WalRecord, Option<Arc<Segment>>)>,
     pub(super) finished: Vec<(usize, Finished)>,
-    /// For each group, the index in `finished` of the answer to its appends.
-    pub(super) answers: HashMap<ReplicaId, usize>,
-    /// What else waits for the round, with the replica whose record it belongs to.
+    /// The index in `finished` of each Raft group's append completion.
+    pub(super) completion_index: HashMap<ReplicaId, usize>,
+    /// Other actions to run once the round is durable, as (lane, replica, action).
     pub(super) after: Vec<(usize, Option<ReplicaId>, AfterDurable)>,
     /// How long it took to sync the segments that the round refers to.
     pub(super) placing: Duration,
@@ -50,7 +50,7 @@ impl Round {
             records: Vec::new(),
             deferred: Vec::new(),
             finished: Vec::new(),
-            answers: HashMap::new(),
+            completion_index: HashMap::new(),
             after: Vec::new(),
             placing: Duration::ZERO,
         }
@@ -99,13 +99,13 @@ impl Flusher {
                     ranges.push((0, 0..0));
                     kinds.push((lane, Step::Record(record, after)));
                 }
-                Kind::Barrier(sender) => round.after.push((lane, None, AfterDurable::Tell(sender))),
+                Kind::Barrier(sender) => round.after.push((lane, None, AfterDurable::Signal(sender))),
             }
         }
         let failed = self.write_segments(&groups);
         for ((lane, step), (group, range)) in kinds.into_iter().zip(ranges) {
             match step {
-                // this group was stopped: its queued work is dropped, and with it every answer
+                // The Raft group has been stopped, so drop its queued work and completions.
                 Step::Append(_) if failed.contains(&group) => {}
                 Step::Append(finished) => {
                     let (partition, writes) = &groups[group];
@@ -116,14 +116,14 @@ impl Flusher {
                         };
                         round.add(wal_record(partition.replica(), write), segment);
                     }
-                    match round.answers.get(&partition.replica()) {
-                        Some(answer) => {
+                    match round.completion_index.get(&partition.replica()) {
+                        Some(response) => {
                             let (_, before) =
-                                std::mem::replace(&mut round.finished[*answer], (lane, finished));
-                            round.finished[*answer].1.inherit(before);
+                                std::mem::replace(&mut round.finished[*response], (lane, finished));
+                            round.finished[*response].1.inherit(before);
                         }
                         None => {
-                            round.answers.insert(partition.replica(), round.finished.len());
+                            round.completion_index.insert(partition.replica(), round.finished.len());
                             round.finished.push((lane, finished));
                         }
                     }
@@ -179,14 +179,14 @@ impl Flusher {
         failed
     }
 
-    /// Stops a group after a write into one of its segments failed. The other groups go on.
+    /// Stops one Raft group after a segment write failed. Other groups are unaffected.
     fn stop_group(&self, partition: &Arc<Partition>, error: &LogStoreError) {
         if error.is_out_of_space() {
-            self.space.met_full_disk();
+            self.space.mark_full();
         }
         match error {
             LogStoreError::Corrupt { .. } => partition.damaged(&error.to_string()),
-            _ => partition.break_off(&error.to_string()),
+            _ => partition.stop_after_write_error(&error.to_string()),
         }
     }
 
@@ -207,7 +207,7 @@ impl Flusher {
         Ok(())
     }
 
-    /// Syncs segments whose batches the round is going to refer to. Returns those for which it may do so.
+    /// Fsyncs segments so that the WAL can reference their batches. Returns the segments that may be referenced.
     pub(super) fn sync_placed(
         &self,
         segments: &[Arc<Segment>],
@@ -231,16 +231,16 @@ impl Flusher {
     }
 }
 
-/// Reserves disk space for the next records of one of the broker's own topics. So topics can be deleted and offsets
-/// committed even when other programs have filled the disk.
+/// Preallocates disk space for an internal topic, so that topic deletion and offset commits still work when other
+/// programs have filled the disk.
 fn reserve_space(writes: &[QueuedWrite]) {
     for write in writes {
         let QueuedWrite::Batch { segment, position, batch, .. } = write else { continue };
         let end = position + batch.size() as u64;
-        if (*position == 0 || position / KEPT_SPACE != end / KEPT_SPACE)
-            && let Err(error) = segment.reserve(end..end + 2 * KEPT_SPACE)
+        if (*position == 0 || position / PREALLOCATED_BYTES != end / PREALLOCATED_BYTES)
+            && let Err(error) = segment.reserve(end..end + 2 * PREALLOCATED_BYTES)
         {
-            tracing::debug!(%error, "no space is kept for the broker's own records");
+            tracing::debug!(%error, "failed to preallocate space for an internal topic");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The flusher as a task of a simulation: it does the same in the same order, on virtual time.
+//! Runs the flusher as an async task on virtual time, with the same steps in the same order.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -9,14 +9,15 @@ use super::{Flusher, Mutation, round::Round};
 use crate::lock;
 
 impl Flusher {
-    /// Writes a checkpoint of all rounds so far. It blocks, because the thread that writes it does not run on virtual time.
+    /// Writes a checkpoint that covers the whole WAL. It blocks, because the thread that writes it does not run on
+    /// virtual time.
     pub(crate) fn checkpoint_now(self: &Arc<Self>) {
         let mut durable = self.checkpointed(lock(&self.durable));
         self.begin_checkpoint(&mut durable, true);
         drop(self.checkpointed(durable));
     }
 
-    /// Runs as a task of the current runtime until the queue ends.
+    /// Spawns the flusher on the current runtime. It runs until the queue is aborted.
     pub(super) fn simulate(self: &Arc<Self>, sync_takes: Arc<dyn Fn() -> Duration + Send + Sync>) {
         self.files.at_once.store(true, Ordering::Relaxed);
         let this = Arc::clone(self);
@@ -29,8 +30,8 @@ impl Flusher {
                     this.queue.arrived.notified().await;
                     continue;
                 };
-                if this.faults.mutation == Mutation::AnswerBeforeSync {
-                    this.answer(&mut round);
+                if this.faults.mutation == Mutation::AckBeforeSync {
+                    this.respond(&mut round);
                 }
                 tokio::time::sleep(sync_takes()).await;
                 if this.queue.is_ended() {

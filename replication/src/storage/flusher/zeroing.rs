@@ -1,4 +1,4 @@
-//! Takes old records out of the write-ahead log, where they would outlive their deletion.
+//! Overwrites old WAL records, so that deleted data does not linger in the WAL.
 
 use std::{
     sync::{Arc, MutexGuard},
@@ -9,16 +9,16 @@ use std::{
 use super::{Durable, Flusher};
 use crate::lock;
 
-/// The pause after each piece, in which rounds are written.
-const REST: Duration = Duration::from_millis(5);
+/// Pause after each wiped chunk, to let WAL writes proceed.
+const WIPE_PAUSE: Duration = Duration::from_millis(5);
 
 impl Flusher {
-    /// Has a checkpoint cover all rounds so far, and wipes them. Blocks for seconds.
+    /// Writes a checkpoint and wipes the WAL records that it covers. Blocks for seconds.
     pub(crate) fn wipe(self: &Arc<Self>) {
         if !lock(&self.durable).wal.needs_wiping() {
             return;
         }
-        // a checkpoint that is being written may be older than the last rounds
+        // A running checkpoint may not cover the latest records, so wait and start a new one.
         let Some(mut durable) = self.between_checkpoints().filter(|durable| self.may_checkpoint(durable))
         else {
             return;
@@ -28,15 +28,15 @@ impl Flusher {
         let pieces = self.between_checkpoints().map_or(0, |durable| durable.wal.pieces());
         for _ in 0..pieces {
             let mut durable = lock(&self.durable);
-            if self.is_ending() || !wipe_piece(&mut durable) {
+            if self.is_ending() || !wipe_chunk(&mut durable) {
                 return;
             }
             drop(durable);
-            thread::sleep(REST);
+            thread::sleep(WIPE_PAUSE);
         }
     }
 
-    /// Waits until no checkpoint is being written, without hurrying it. `None` if the node stops.
+    /// Waits for a running checkpoint without lifting its throttle. Returns `None` if the node is stopping.
     fn between_checkpoints(&self) -> Option<MutexGuard<'_, Durable>> {
         loop {
             let durable = lock(&self.durable);
@@ -44,15 +44,15 @@ impl Flusher {
                 return Some(durable).filter(|_| !self.is_ending());
             }
             drop(durable);
-            thread::sleep(REST);
+            thread::sleep(WIPE_PAUSE);
         }
     }
 }
 
 /// Returns whether there may be more to wipe.
-pub(super) fn wipe_piece(durable: &mut Durable) -> bool {
-    durable.wal.wipe_piece().unwrap_or_else(|error| {
-        tracing::warn!(%error, "old records stay in the write-ahead log until the next attempt");
+pub(super) fn wipe_chunk(durable: &mut Durable) -> bool {
+    durable.wal.wipe_chunk().unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to wipe old records from the write-ahead log; will retry");
         false
     })
 }

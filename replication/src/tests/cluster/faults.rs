@@ -1,4 +1,4 @@
-//! Faults of one node that last until they are healed, and a client that measures how long writes stop.
+//! Persistent single-node faults, and a client that measures how long writes are unavailable.
 
 use std::{
     fs,
@@ -14,38 +14,39 @@ use log_store::unclaimed::UNCLAIMED;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::{Cluster, Fall, Member, pass};
+use super::{Cluster, CrashKind, Member, sleep_ms};
 use crate::{Node, lock, partition::Health, tests::batch};
 
-/// With a healthy, connected majority, writes resume within this time although the fault lasts.
+/// With a healthy, connected majority, writes resume within this time even while the fault persists.
 pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5);
-/// Longer than two rounds of leader balancing, which must not give leadership back to the faulty node.
-const WATCHED: Duration = Duration::from_secs(14);
-/// The client's records are larger than what [`Fault::LargeFramesDropped`] lets through.
+/// How long each fault is observed. Spans two leader balancing passes, which must not return leadership to the faulty
+/// node.
+const OBSERVATION_TIME: Duration = Duration::from_secs(14);
+/// Size threshold of `Fault::LargeFramesDropped`. The test client's records exceed it.
 pub(super) const LARGE_FRAME: usize = 700;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Killed,
     Isolated,
-    /// Connections that the node opens carry nothing, and those that it accepts work.
+    /// The node's outbound connections drop all traffic; inbound ones work.
     NoOutbound,
     NoInbound,
     /// The link between the node and the next one is cut.
     Bridge,
-    /// Heartbeats from the node arrive, and records do not.
+    /// The node's large frames are dropped, so its heartbeats arrive but its records do not.
     LargeFramesDropped,
-    /// For three seconds after a restart its name leads to the next node.
+    /// For three seconds after a restart, the node's host name resolves to the next node.
     StaleName,
-    /// Its name resolves only eight seconds after a restart.
+    /// The node's host name does not resolve until eight seconds after a restart.
     LateName,
-    /// It gets no new metadata, and everything else.
+    /// The node receives no metadata updates; all other traffic arrives.
     StaleMetadata,
     HungDisk,
     SlowDisk,
     FullDisk,
     CorruptByte,
-    /// It restarts from a backup of its directory.
+    /// The node restarts from an old backup of its data directory.
     OldDirectory,
     EmptyDirectory,
     RaftTasksCrash,
@@ -109,12 +110,12 @@ impl Cluster {
         }
     }
 
-    /// Leaves less than the reserve, and more than its last eighth.
+    /// Sets a node's free disk space below the reserve, but above one eighth of it.
     pub(super) fn fill_disk(&self, at: usize) {
         self.set_free_bytes(at, 600 << 10);
     }
 
-    /// Has a node read its closed segments, as it does once a week.
+    /// Verifies a node's closed segments, as the weekly scrub does.
     pub(super) fn scrub(&self, at: usize) {
         for partition in self.node(at).context.replicas.partitions() {
             partition
@@ -124,8 +125,9 @@ impl Cluster {
         }
     }
 
-    /// Copies what a power cut would leave of a running node's directory. Its checkpoints run on real time, and a copy that overlaps one may
-    /// have the new checkpoint with old segments. So it is repeated until it equals the directory.
+    /// Copies a running node's data directory as a power cut would leave it. Checkpoints run in real time, so a copy
+    /// that overlaps one could mix the new checkpoint with old segments. The copy is therefore retried until it matches
+    /// the source.
     pub(super) fn snapshot(&self, at: usize) -> tempfile::TempDir {
         let (dir, kept) = (self.members[at].dir.path(), tempfile::tempdir().unwrap());
         let is_copied = |_| {
@@ -139,44 +141,49 @@ impl Cluster {
         kept
     }
 
-    /// Starts a fault on one node, and checks for a while that the others keep serving. `meanwhile` runs beside that.
-    pub(super) async fn endure(&mut self, fault: Fault, at: usize, meanwhile: impl AsyncFnOnce(&Self)) {
+    /// Injects a fault on one node and checks for a while that the others keep serving. `meanwhile` runs concurrently.
+    pub(super) async fn run_with_fault(
+        &mut self,
+        fault: Fault,
+        at: usize,
+        meanwhile: impl AsyncFnOnce(&Self),
+    ) {
         let (id, next) = (self.members[at].id, self.members[(at + 1) % self.members.len()].id);
         let others: Vec<i32> = self.members.iter().map(|it| it.id).filter(|it| *it != id).collect();
         tracing::info!(now = ?self.begun.elapsed(), ?fault, node = id, "fault");
         self.network.corrupt_no_frames();
         match fault {
-            Fault::Killed => self.end_node(at, Fall::PowerCut).await,
+            Fault::Killed => self.crash_node(at, CrashKind::PowerCut).await,
             Fault::Isolated => others.iter().for_each(|other| self.network.sever(id, *other)),
             Fault::NoOutbound => others.iter().for_each(|other| self.network.block_calls(id, *other)),
             Fault::NoInbound => others.iter().for_each(|other| self.network.block_calls(*other, id)),
             Fault::Bridge => self.network.sever(id, next),
             Fault::LargeFramesDropped => self.network.drop_large_frames(id),
             Fault::StaleName => {
-                self.end_node(at, Fall::Killed).await;
+                self.crash_node(at, CrashKind::Killed).await;
                 self.network.misdirect(id, next);
             }
             Fault::LateName => {
-                self.end_node(at, Fall::Killed).await;
+                self.crash_node(at, CrashKind::Killed).await;
                 self.network.delay_lookups(Some(id));
             }
             Fault::StaleMetadata => self.drop_metadata(at, true),
-            Fault::HungDisk => self.slow_down(&[id], WATCHED + Duration::from_secs(5)),
+            Fault::HungDisk => self.slow_down(&[id], OBSERVATION_TIME + Duration::from_secs(5)),
             Fault::SlowDisk => self.slow_down(&[id], Duration::from_millis(900)),
             Fault::FullDisk => self.fill_disk(at),
             Fault::CorruptByte => {
                 let files = segments(&self.members[at].dir.path().join("orders-0"));
                 let closed = files.iter().rev().skip(1).rfind(|it| it.metadata().unwrap().len() > 0);
                 closed.inspect(|segment| corrupt(segment));
-                self.end_node(at, Fall::PowerCut).await;
+                self.crash_node(at, CrashKind::PowerCut).await;
             }
             Fault::OldDirectory => {
                 let kept = self.snapshot(at);
                 self.longest_gap(at, Duration::from_secs(2)).await;
-                self.put_back(at, &kept).await;
+                self.restore_backup(at, &kept).await;
             }
             Fault::EmptyDirectory => {
-                self.end_node(at, Fall::PowerCut).await;
+                self.crash_node(at, CrashKind::PowerCut).await;
                 self.members[at] = Member::new(id);
             }
             Fault::RaftTasksCrash => {
@@ -198,14 +205,14 @@ impl Cluster {
             match fault {
                 Fault::StaleName => {
                     let expires = async {
-                        pass(3000).await;
+                        sleep_ms(3000).await;
                         cluster.network.misdirect(id, id);
                     };
                     Some(tokio::join!(cluster.boot(at), expires).0)
                 }
                 Fault::LateName => {
                     let resolves = async {
-                        pass(8000).await;
+                        sleep_ms(8000).await;
                         cluster.network.delay_lookups(None);
                     };
                     Some(tokio::join!(cluster.boot(at), resolves).0)
@@ -217,12 +224,12 @@ impl Cluster {
             }
         };
         let (restarted, gap, ()) =
-            tokio::join!(restart, cluster.longest_gap(at, WATCHED), meanwhile(cluster));
+            tokio::join!(restart, cluster.longest_gap(at, OBSERVATION_TIME), meanwhile(cluster));
         let seed = self.seed;
         assert!(gap <= RESUME_WITHIN, "seed {seed}: no write for {gap:?} with {fault:?} on node {id}");
         let serving = (1..self.members.len()).map(|step| (at + step) % self.members.len());
         let healthy = serving.filter(|at| self.stays(*at)).map(|at| self.node(at)).next().unwrap();
-        let committed = healthy.controller_client.ask_for_producer_ids().await;
+        let committed = healthy.controller_client.request_producer_ids().await;
         assert!(committed.is_ok(), "seed {seed}: no controller with {fault:?} on node {id}");
         drop(healthy);
         if restarted.is_some() {
@@ -233,12 +240,12 @@ impl Cluster {
     /// Whether a node runs and is not being decommissioned.
     fn stays(&self, at: usize) -> bool {
         let Member { id, node, .. } = &self.members[at];
-        node.as_ref().is_some_and(|node| node.metadata().takers().contains(id))
+        node.as_ref().is_some_and(|node| node.metadata().eligible_nodes().contains(id))
     }
 
-    /// Ends the faults of disks and links.
+    /// Clears all disk and network faults.
     pub(super) fn end_faults(&self) {
-        self.network.mend();
+        self.network.heal_all();
         self.slow_down(&[], Duration::ZERO);
         for at in 0..self.members.len() {
             self.set_free_bytes(at, 1 << 40);
@@ -246,7 +253,7 @@ impl Cluster {
         }
     }
 
-    /// Makes each sync on these nodes take so long, and on no other.
+    /// Makes every sync on these nodes take `sync_takes`, and restores normal speed on all others.
     pub(super) fn slow_down(&self, nodes: &[i32], sync_takes: Duration) {
         *lock(&self.slow_disks) = nodes.iter().map(|node| (*node, sync_takes)).collect();
     }
@@ -266,12 +273,14 @@ impl Cluster {
                 )| {
                     let in_sync = node.leader(topic, *index).map_or(0, |leader| leader.in_sync.len());
                     topic.is_settled()
-                        && partition.health() == Health::Well
+                        && partition.health() == Health::Healthy
                         && in_sync == topic.partitions[0].len()
                 };
                 let voters = node.context.metadata.voters();
                 let is_current = |voter: &u64| {
-                    node.context.place_of(&node.context.metadata, log_store::ReplicaId(*voter)).is_some()
+                    node.context
+                        .node_of_replica(&node.context.metadata, log_store::ReplicaId(*voter))
+                        .is_some()
                 };
                 node.disk_stall().is_none()
                     && voters.iter().all(is_current)
@@ -280,12 +289,12 @@ impl Cluster {
             if nodes().all(is_well) {
                 return;
             }
-            pass(100).await;
+            sleep_ms(100).await;
         }
         panic!("seed {}: the cluster has not recovered a minute after all faults", self.seed);
     }
 
-    /// The names in a node's folder of replicas that were set aside.
+    /// Lists the replica directories that a node has moved to its `UNCLAIMED` directory.
     pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
         use log_store::disk::Disk;
         let Member { disk, dir, .. } = &self.members[at];
@@ -293,27 +302,28 @@ impl Cluster {
         entries.iter().map(|entry| entry.name.to_string_lossy().into_owned()).collect()
     }
 
-    /// Writes to every topic for a while, as a client of all nodes but one. Returns the longest time without an acknowledgement.
+    /// Writes to every topic for `time`, getting metadata from all nodes except `faulty`. Returns the longest gap
+    /// between acknowledgements.
     pub(super) async fn longest_gap(&self, faulty: usize, time: Duration) -> Duration {
         let watch = async |topic: Uuid| {
             let (begun, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
-            let mut asked = (0..self.members.len()).filter(|at| *at != faulty).cycle();
+            let mut requested = (0..self.members.len()).filter(|at| *at != faulty).cycle();
             while begun.elapsed() < time {
-                if self.write(asked.next().unwrap(), topic).await.is_some() {
+                if self.write(requested.next().unwrap(), topic).await.is_some() {
                     longest = longest.max(last.elapsed());
                     last = Instant::now();
                 }
-                pass(150).await;
+                sleep_ms(150).await;
             }
             longest.max(last.elapsed())
         };
         join_all(self.topics.iter().map(|topic| watch(topic.id))).await.into_iter().max().unwrap()
     }
 
-    /// Writes one record at the leader that a node names, with the checks of a broker's produce.
-    pub(super) async fn write(&self, asked: usize, topic: Uuid) -> Option<i64> {
+    /// Writes one record to the leader reported by node `requested`, with the same checks as a produce request.
+    pub(super) async fn write(&self, requested: usize, topic: Uuid) -> Option<i64> {
         let partition = {
-            let node = self.members[asked].node.as_ref()?;
+            let node = self.members[requested].node.as_ref()?;
             let leader = node.leader(node.metadata().topics_by_id.get(&topic)?, 0)?;
             let node = lock(&self.running).get(&leader.node)?.upgrade()?;
             let is_rejected =
@@ -328,7 +338,7 @@ impl Cluster {
         Some(offset)
     }
 
-    /// Checks that all replicas are equal, and have what [`Cluster::write`] wrote.
+    /// Checks that all replicas are identical and contain every record acknowledged to `write`.
     pub(super) async fn assert_nothing_lost(&self) {
         self.agree().await;
         for topic in &self.topics {

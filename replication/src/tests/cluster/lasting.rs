@@ -1,4 +1,5 @@
-//! Faults that last, each with what must come of it: the majority keeps serving, and no last copy is deleted.
+//! Scenarios with persistent faults. The majority must keep serving, and the last copy of a record must never be
+//! deleted.
 
 use std::{
     collections::BTreeSet,
@@ -13,9 +14,9 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Cluster, Fall, Member, Mutation, contents,
+    Cluster, CrashKind, Member, Mutation, contents,
     faults::{Fault, RESUME_WITHIN, corrupt, segments},
-    on_virtual_time, pass,
+    on_virtual_time, sleep_ms,
 };
 use crate::{
     Acks, Completion,
@@ -28,7 +29,8 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Three nodes, of which the controller is the preferred leader of every topic. Returns its position, and those of the others.
+    /// Starts three nodes, with the controller as preferred leader of every topic. Also returns the node indexes,
+    /// controller first.
     async fn led_by_controller(seed: u64) -> (Self, [usize; 3]) {
         let mut cluster = Self::unstarted(seed, 3, Mutation::None);
         cluster.heal().await;
@@ -36,14 +38,14 @@ impl Cluster {
         let order = [first, (first + 1) % 3, (first + 2) % 3];
         cluster.create_topics(order.map(|at| at as i32 + 1).into()).await;
         cluster.longest_gap(usize::MAX, 3 * SECOND).await;
-        assert_eq!(cluster.node_of(&*cluster.led(0).await), first);
+        assert_eq!(cluster.node_of(&*cluster.wait_for_leader(0).await), first);
         (cluster, order)
     }
 
     async fn move_controller(&self, from: usize, to: usize) {
         let successor = (self.members[to].id, self.node(to).context.metadata.replica());
         self.node(from).elections.hand_over(Arc::clone(&self.node(from).context.metadata), successor).await;
-        pass(500).await;
+        sleep_ms(500).await;
     }
 
     async fn assert_serves(&self, faulty: usize) {
@@ -51,21 +53,22 @@ impl Cluster {
         assert!(gap <= RESUME_WITHIN, "no write for {gap:?}");
     }
 
-    /// The bytes of the segments of `orders` that a node has set aside.
+    /// The contents of the `orders` segments in a node's `UNCLAIMED` directory.
     fn orders_set_aside(&self, at: usize) -> Vec<u8> {
         let mut files = segments(&self.members[at].dir.path().join(UNCLAIMED));
         files.retain(|file| file.to_string_lossy().contains("orders-0"));
         files.iter().flat_map(|file| fs::read(file).unwrap()).collect()
     }
 
-    /// One node restores a backup. What it forgot was acknowledged while a follower was down. All nodes are down afterwards.
-    async fn leader_forgets(&mut self, [leader, witness, lagging]: [usize; 3]) {
+    /// Restores the leader from a backup, losing a record that was acknowledged while one follower was down. Leaves all
+    /// nodes stopped.
+    async fn lose_leader_writes(&mut self, [leader, witness, lagging]: [usize; 3]) {
         let kept = self.snapshot(leader);
-        self.end_node(lagging, Fall::Killed).await;
-        self.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
-        pass(2500).await;
-        self.put_back(leader, &kept).await;
-        self.end_node(witness, Fall::Killed).await;
+        self.crash_node(lagging, CrashKind::Killed).await;
+        self.wait_for_leader(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+        sleep_ms(2500).await;
+        self.restore_backup(leader, &kept).await;
+        self.crash_node(witness, CrashKind::Killed).await;
     }
 }
 
@@ -73,12 +76,12 @@ fn contains(bytes: &[u8], text: &str) -> bool {
     bytes.windows(text.len()).any(|window| window == text.as_bytes())
 }
 
-/// The faulty node is the controller, and leads every partition.
-fn leader_suffers(faults: &[Fault]) {
+/// Tests each fault on a node that is the controller and leads every partition.
+fn test_leader_faults(faults: &[Fault]) {
     for (seed, fault) in (60..).zip(faults) {
         on_virtual_time(async {
             let (mut cluster, [leader, ..]) = Cluster::led_by_controller(seed).await;
-            cluster.endure(*fault, leader, async |_| {}).await;
+            cluster.run_with_fault(*fault, leader, async |_| {}).await;
             cluster.recover().await;
             cluster.assert_nothing_lost().await;
             cluster.end().await;
@@ -88,7 +91,7 @@ fn leader_suffers(faults: &[Fault]) {
 
 #[test]
 fn a_leader_with_a_broken_network_is_replaced() {
-    leader_suffers(&[
+    test_leader_faults(&[
         Fault::NoOutbound,
         Fault::NoInbound,
         Fault::LargeFramesDropped,
@@ -97,12 +100,13 @@ fn a_leader_with_a_broken_network_is_replaced() {
     ]);
 }
 
-/// The leader's own connections work, and its clients keep its log growing, so a candidate's log is shorter than the voter's.
+/// The leader is unreachable, but its outbound connections work and clients keep appending, so a candidate's log is
+/// always behind the voter's.
 #[test]
 fn a_busy_leader_that_no_node_reaches_hands_over() {
     on_virtual_time(async {
         let (cluster, [leader, second, third]) = Cluster::led_by_controller(94).await;
-        let (partition, id) = (cluster.led(0).await, cluster.members[leader].id);
+        let (partition, id) = (cluster.wait_for_leader(0).await, cluster.members[leader].id);
         cluster.network.corrupt_no_frames();
         for other in [second, third] {
             cluster.network.block_calls(cluster.members[other].id, id);
@@ -110,15 +114,19 @@ fn a_busy_leader_that_no_node_reaches_hands_over() {
         }
         let busy = async {
             loop {
-                partition.append(batch(&["busy"]), Acks::All, Completion::Nowhere);
-                pass(5).await;
+                partition.append(batch(&["busy"]), Acks::All, Completion::Discard);
+                sleep_ms(5).await;
             }
         };
         let watch = async {
-            pass(1600).await;
-            assert_eq!(cluster.node_of(&*cluster.led(0).await), leader, "the followers cannot replace it");
-            pass(2400).await;
-            assert_ne!(cluster.node_of(&*cluster.led(0).await), leader);
+            sleep_ms(1600).await;
+            assert_eq!(
+                cluster.node_of(&*cluster.wait_for_leader(0).await),
+                leader,
+                "the followers cannot replace it"
+            );
+            sleep_ms(2400).await;
+            assert_ne!(cluster.node_of(&*cluster.wait_for_leader(0).await), leader);
         };
         tokio::select! {
             () = watch => {}
@@ -130,18 +138,20 @@ fn a_busy_leader_that_no_node_reaches_hands_over() {
     });
 }
 
-/// Their disks are slow, so their election is still under way when its own turn would come.
+/// An unreachable node must not start an election, even though the other nodes' slow disks keep their election running
+/// past its own timeout.
 #[test]
 fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     on_virtual_time(async {
         let (cluster, [leader, second, third]) = Cluster::led_by_controller(95).await;
-        let (partition, others) = (cluster.led(0).await, [second, third].map(|at| cluster.members[at].id));
+        let (partition, others) =
+            (cluster.wait_for_leader(0).await, [second, third].map(|at| cluster.members[at].id));
         let before = partition.vote();
         cluster.network.corrupt_no_frames();
         cluster.slow_down(&others, SECOND * 9 / 10);
         others.iter().for_each(|other| cluster.network.block_calls(*other, cluster.members[leader].id));
         for _ in 0..120 {
-            pass(50).await;
+            sleep_ms(50).await;
             assert!(
                 partition.vote() == before || partition.vote().unwrap().node != partition.replica().0,
                 "it has stood"
@@ -154,7 +164,8 @@ fn a_node_that_no_node_reaches_leaves_elections_to_the_others() {
     });
 }
 
-/// A transaction writes to one partition after the other, and would wait for the failover of each.
+/// When a node fails to commit on one partition, its idle partitions fail over too. Otherwise a transaction that writes
+/// to them in sequence would wait for each failover.
 #[test]
 fn idle_leaders_follow_one_that_could_not_commit() {
     on_virtual_time(async {
@@ -164,9 +175,9 @@ fn idle_leaders_follow_one_that_could_not_commit() {
         let begun = Instant::now();
         while cluster.write(other, cluster.topics[0].id).await.is_none() {
             assert!(begun.elapsed() < RESUME_WITHIN);
-            pass(50).await;
+            sleep_ms(50).await;
         }
-        pass(2000).await;
+        sleep_ms(2000).await;
         assert!(cluster.write(other, cluster.topics[1].id).await.is_some());
         cluster.end_faults();
         cluster.end().await;
@@ -175,10 +186,11 @@ fn idle_leaders_follow_one_that_could_not_commit() {
 
 #[test]
 fn a_leader_with_a_broken_disk_is_replaced() {
-    leader_suffers(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
+    test_leader_faults(&[Fault::HungDisk, Fault::SlowDisk, Fault::FullDisk, Fault::CorruptByte]);
 }
 
-/// One healthy replica has the longest log, and the other one the highest term. The third would vote for either, if its disk let it.
+/// One healthy replica has the longest log, and the other one the highest term. The third would vote for either, but
+/// its disk is too slow.
 #[test]
 fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     for round_time in [40 * SECOND, SECOND * 3 / 2] {
@@ -186,7 +198,7 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
             let (cluster, [behind, slow, ahead]) = Cluster::led_by_controller(90).await;
             let topic = &cluster.topics[0];
             cluster.node(behind).move_leader(topic, 0, cluster.members[ahead].id).await.unwrap();
-            pass(200).await;
+            sleep_ms(200).await;
             let replica = |at| cluster.node(at).partition(topic.id, 0).unwrap();
             let reject_entries = |is_on: bool| {
                 for at in [behind, slow] {
@@ -206,7 +218,7 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
             cluster.slow_down(&[cluster.members[slow].id], round_time);
             for _ in 0..3 {
                 cluster.node(behind).elections.take_over(replica(behind).replica()).await;
-                pass(20).await;
+                sleep_ms(20).await;
             }
             reject_entries(false);
             cluster.assert_serves(slow).await;
@@ -216,15 +228,16 @@ fn a_replica_that_cannot_win_does_not_use_up_every_term() {
     }
 }
 
-/// A vote, the winner's own record of it and its first entry each take most of the time that the others give an election.
+/// An election completes even if each of its syncs (the voter's vote, the winner's vote, the first entry) takes most of
+/// the election timeout.
 #[test]
 fn an_election_ends_although_all_disks_are_slow() {
     for round_ms in [200, 300, 450] {
         on_virtual_time(async {
             let (mut cluster, [leader, other, _]) = Cluster::led_by_controller(91).await;
-            let epoch = cluster.led(0).await.offsets().unwrap().epoch;
+            let epoch = cluster.wait_for_leader(0).await.offsets().unwrap().epoch;
             cluster.slow_down(&[1, 2, 3], Duration::from_millis(round_ms));
-            cluster.end_node(leader, Fall::Killed).await;
+            cluster.crash_node(leader, CrashKind::Killed).await;
             let gap = cluster.longest_gap(leader, 20 * SECOND).await;
             let replica = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
             let terms = replica.vote().unwrap().term - u64::from(epoch.unsigned_abs());
@@ -239,13 +252,13 @@ fn an_election_ends_although_all_disks_are_slow() {
     }
 }
 
-/// Its probes for the ends of the followers' logs take longer than the election timeout.
+/// A new leader stays leader even if probing for the followers' log ends takes longer than the election timeout.
 #[test]
 fn a_new_leader_with_a_long_log_is_not_deposed() {
     on_virtual_time(async {
         let (cluster, [leader, other, _]) = Cluster::led_by_controller(97).await;
         cluster.network.corrupt_no_frames();
-        let (old, record) = (cluster.led(0).await, batch(&["x"]));
+        let (old, record) = (cluster.wait_for_leader(0).await, batch(&["x"]));
         for _ in 0..25 {
             let appends = (0..200).map(|_| old.append_committed(record.clone()));
             futures_util::future::try_join_all(appends).await.unwrap();
@@ -254,7 +267,7 @@ fn a_new_leader_with_a_long_log_is_not_deposed() {
         let new = cluster.node(other).partition(cluster.topics[0].id, 0).unwrap();
         let (epoch, begun) = (old.offsets().unwrap().epoch, Instant::now());
         cluster.node(leader).elections.hand_over(old, (cluster.members[other].id, new.replica())).await;
-        assert_eq!(cluster.led(0).await.offsets().unwrap().epoch, epoch + 1);
+        assert_eq!(cluster.wait_for_leader(0).await.offsets().unwrap().epoch, epoch + 1);
         assert!(begun.elapsed() > SECOND, "the probes took only {:?}", begun.elapsed());
         drop(new);
         cluster.network.delay_transfers(Duration::ZERO);
@@ -262,16 +275,16 @@ fn a_new_leader_with_a_long_log_is_not_deposed() {
     });
 }
 
-/// No write arrives that would show the crash to a follower.
+/// A crashed Raft task is restarted, even on a follower where no write arrives to reveal the crash.
 #[test]
 fn crashed_raft_tasks_are_restarted() {
-    leader_suffers(&[Fault::RaftTasksCrash]);
+    test_leader_faults(&[Fault::RaftTasksCrash]);
     on_virtual_time(async {
         let (cluster, [_, follower, _]) = Cluster::led_by_controller(70).await;
         let replica = cluster.node(follower).partition(cluster.topics[0].id, 0).unwrap();
         let core = replica.awake().await.unwrap();
         core.shutdown().await.unwrap();
-        pass(8000).await;
+        sleep_ms(8000).await;
         drop(core);
         assert!(replica.awake().await.unwrap().is_initialized().await.unwrap());
         cluster.end().await;
@@ -282,7 +295,7 @@ fn crashed_raft_tasks_are_restarted() {
 fn disks_that_stall_together_cause_no_election() {
     on_virtual_time(async {
         let (cluster, _) = Cluster::led_by_controller(71).await;
-        let leader = cluster.led(0).await;
+        let leader = cluster.wait_for_leader(0).await;
         let epoch = leader.offsets().unwrap().epoch;
         cluster.slow_down(&[1, 2, 3], 4 * SECOND);
         cluster.longest_gap(usize::MAX, 20 * SECOND).await;
@@ -293,12 +306,12 @@ fn disks_that_stall_together_cause_no_election() {
     });
 }
 
-/// With one node down, no relay can take the place of a silent connection.
+/// A connection that silently drops traffic must be reopened: with one node down, no third node can relay.
 #[test]
 fn a_silent_connection_is_replaced() {
     on_virtual_time(async {
         let (mut cluster, [.., down]) = Cluster::led_by_controller(89).await;
-        cluster.end_node(down, Fall::Killed).await;
+        cluster.crash_node(down, CrashKind::Killed).await;
         cluster.network.silence_connections(Duration::ZERO);
         let gap = cluster.longest_gap(down, 10 * SECOND).await;
         assert!(SECOND < gap && gap < 3 * SECOND, "no write for {gap:?}");
@@ -306,23 +319,25 @@ fn a_silent_connection_is_replaced() {
     });
 }
 
-/// Heartbeats go on, and the other connection carries only forwarded requests, whose responses may take any time.
+/// A dead connection for forwarded requests is detected, although heartbeats use another connection and forwarded
+/// requests may take arbitrarily long.
 #[test]
 fn a_silent_connection_for_forwarded_requests_is_replaced() {
     on_virtual_time(async {
         let (cluster, [controller, other, _]) = Cluster::led_by_controller(92).await;
         cluster.network.corrupt_no_frames();
         let id = cluster.members[controller].id;
-        cluster.node(controller).answer_clients(Arc::new(|request| async { Some(request) }.boxed()));
-        let forward = async || cluster.node(other).ask_node(id, "request".into(), SECOND / 5).await.is_ok();
+        cluster.node(controller).set_client_handler(Arc::new(|request| async { Some(request) }.boxed()));
+        let forward =
+            async || cluster.node(other).forward_to_node(id, "request".into(), SECOND / 5).await.is_ok();
         assert!(forward().await);
-        pass(300).await;
+        sleep_ms(300).await;
         cluster.network.silence_connections(SECOND / 4);
         assert!(!forward().await);
         let begun = Instant::now();
         while !forward().await {
             assert!(begun.elapsed() < 3 * SECOND);
-            pass(50).await;
+            sleep_ms(50).await;
         }
         cluster.end().await;
     });
@@ -334,14 +349,14 @@ fn nodes_that_hear_the_metadata_quorum_are_not_cut_off() {
         let (mut cluster, _) = Cluster::led_by_controller(93).await;
         cluster.members.push(Member::new(4));
         cluster.heal().await;
-        pass(2000).await;
+        sleep_ms(2000).await;
         for at in [3, 2] {
-            cluster.end_node(at, Fall::Killed).await;
+            cluster.crash_node(at, CrashKind::Killed).await;
         }
-        pass(5000).await;
+        sleep_ms(5000).await;
         assert!(!cluster.node(0).is_out_of_touch());
-        cluster.end_node(1, Fall::Killed).await;
-        pass(3000).await;
+        cluster.crash_node(1, CrashKind::Killed).await;
+        sleep_ms(3000).await;
         assert!(cluster.node(0).is_out_of_touch());
         cluster.end().await;
     });
@@ -362,42 +377,42 @@ fn a_cut_link_is_bridged() {
             is_pinned: true,
         };
         let topic = controller.create_topics(vec![new], false).await.remove(0).unwrap();
-        pass(4000).await;
+        sleep_ms(4000).await;
         assert!(far.confirmed_metadata().await.unwrap().topics.contains_key("new"));
         assert_eq!(far.leader(&topic, 0).map(|leader| leader.node), Some(ids[0]));
-        assert!(controller.is_alive(ids[1]) && controller.leads_metadata());
+        assert!(controller.is_alive(ids[1]) && controller.is_metadata_leader());
         let relay = || far.context.wire.as_ref().unwrap().relay_of(&super::address(ids[0]));
         assert!(relay().is_some());
-        cluster.network.mend();
-        pass(8000).await;
+        cluster.network.heal_all();
+        sleep_ms(8000).await;
         assert_eq!(relay(), None);
         drop((controller, far));
         cluster.end().await;
     });
 }
 
-/// Two nodes restart with each other's addresses, and the names follow three seconds later.
+/// Two nodes restart with swapped addresses, and DNS catches up three seconds later.
 #[test]
 fn stale_names_split_no_cluster() {
     on_virtual_time(async {
         let (mut cluster, [_, a, b]) = Cluster::led_by_controller(73).await;
         let ids = [a, b].map(|at| cluster.members[at].id);
-        cluster.end_node(a, Fall::Killed).await;
-        cluster.end_node(b, Fall::Killed).await;
+        cluster.crash_node(a, CrashKind::Killed).await;
+        cluster.crash_node(b, CrashKind::Killed).await;
         cluster.network.misdirect(ids[0], ids[1]);
         cluster.network.misdirect(ids[1], ids[0]);
         let names = async {
-            pass(3000).await;
-            cluster.network.mend();
+            sleep_ms(3000).await;
+            cluster.network.heal_all();
         };
         let started = timeout(20 * SECOND, async { tokio::join!(cluster.boot(a), cluster.boot(b), names) });
         let (first, second, ()) = started.await.expect("both nodes join");
         (cluster.members[a].node, cluster.members[b].node) = (Some(first), Some(second));
         cluster.recover().await;
-        pass(8000).await;
+        sleep_ms(8000).await;
         for at in 0..3 {
             let node = cluster.node(at);
-            assert_eq!(node.membership.life_signs().len(), 2);
+            assert_eq!(node.membership.live_peers().len(), 2);
             assert!(
                 (1..=3).all(|id| node.context.wire.as_ref().unwrap().relay_of(&super::address(id)).is_none())
             );
@@ -413,7 +428,7 @@ fn only_a_quorum_confirms_the_metadata() {
         let (cluster, [old, a, b]) = Cluster::led_by_controller(74).await;
         let (old, others) = (cluster.node(old), [a, b].map(|at| cluster.members[at].id));
         others.iter().for_each(|other| cluster.network.sever(old.context.options.broker.id, *other));
-        pass(5000).await;
+        sleep_ms(5000).await;
         let new = NewTopic {
             name: "new".to_owned(),
             partitions: vec![others.into()],
@@ -421,19 +436,19 @@ fn only_a_quorum_confirms_the_metadata() {
             is_pinned: true,
         };
         let controller =
-            [a, b].map(|at| cluster.node(at)).into_iter().find(|it| it.leads_metadata()).unwrap();
+            [a, b].map(|at| cluster.node(at)).into_iter().find(|it| it.is_metadata_leader()).unwrap();
         controller.create_topics(vec![new], false).await.remove(0).unwrap();
-        assert!(old.leads_metadata() && old.complete_metadata().is_none());
+        assert!(old.is_metadata_leader() && old.complete_metadata().is_none());
         assert!(old.confirmed_metadata().await.is_err());
-        cluster.network.mend();
-        pass(8000).await;
+        cluster.network.heal_all();
+        sleep_ms(8000).await;
         assert!(old.confirmed_metadata().await.unwrap().topics.contains_key("new"));
         drop((old, controller));
         cluster.end().await;
     });
 }
 
-/// Its heartbeats arrive, and a large metadata record does not.
+/// The controller's heartbeats arrive, but a large metadata record does not.
 #[test]
 fn a_controller_that_commits_nothing_is_replaced() {
     on_virtual_time(async {
@@ -448,16 +463,17 @@ fn a_controller_that_commits_nothing_is_replaced() {
             is_pinned: true,
         };
         assert!(timeout(SECOND, old.create_topics(vec![large], false)).await.is_err());
-        while cluster.node(other).controller_client.ask_for_producer_ids().await.is_err() {
+        while cluster.node(other).controller_client.request_producer_ids().await.is_err() {
             assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
         }
-        assert!(!old.leads_metadata());
+        assert!(!old.is_metadata_leader());
         drop(old);
         cluster.end().await;
     });
 }
 
-/// The first entry of its epoch travels with a large one, so it is elected and never serves. Its links fail and reconnect in turn.
+/// The new controller's first entry is sent together with a large entry that is dropped, so it is elected but never
+/// becomes active. Its connections keep failing and reconnecting.
 #[test]
 fn a_controller_that_cannot_begin_is_replaced() {
     on_virtual_time(async {
@@ -472,9 +488,9 @@ fn a_controller_that_cannot_begin_is_replaced() {
         cluster.node(at).create_topics(vec![large], false).await.remove(0).unwrap();
         cluster.network.drop_large_frames(cluster.members[next].id);
         cluster.move_controller(at, next).await;
-        assert!(cluster.node(next).context.metadata.is_elected() && !cluster.node(next).leads_metadata());
+        assert!(cluster.node(next).context.metadata.is_elected() && !cluster.node(next).is_metadata_leader());
         let begun = Instant::now();
-        while cluster.node(other).controller_client.ask_for_producer_ids().await.is_err() {
+        while cluster.node(other).controller_client.request_producer_ids().await.is_err() {
             assert!(begun.elapsed() < 2 * RESUME_WITHIN, "no controller");
         }
         cluster.end().await;
@@ -494,28 +510,29 @@ fn a_demoted_controller_is_replaced() {
             .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
             .await
             .unwrap();
-        assert!(cluster.node(other).controller_client.ask_for_producer_ids().await.is_ok());
+        assert!(cluster.node(other).controller_client.request_producer_ids().await.is_ok());
         cluster.end().await;
     });
 }
 
-/// First the followers' disks are full, then all, and the leader restarts. Records stay readable, and retention frees space.
+/// The followers' disks fill up, then the leader's, and the leader restarts. Records stay readable, and retention frees
+/// space.
 #[test]
 fn full_disks_can_be_trimmed() {
     on_virtual_time(async {
         let (mut cluster, [first, a, b]) = Cluster::led_by_controller(76).await;
-        let leader = cluster.led(0).await;
+        let leader = cluster.wait_for_leader(0).await;
         cluster.fill_disk(a);
         cluster.fill_disk(b);
         let accepted = timeout(SECOND, leader.append_committed(batch(&["accepted"]))).await;
         accepted.expect("what the leader has accepted commits").unwrap();
-        pass(500).await;
+        sleep_ms(500).await;
         assert!(cluster.node(first).followers_are_full(&leader));
         assert_eq!(timeout(SECOND, leader.trim(3)).await.expect("a trim commits").unwrap(), 3);
         drop(leader);
-        cluster.end_node(first, Fall::Killed).await;
-        pass(3000).await;
-        let leader = cluster.led(0).await;
+        cluster.crash_node(first, CrashKind::Killed).await;
+        sleep_ms(3000).await;
+        let leader = cluster.wait_for_leader(0).await;
         assert_eq!(contents(&leader).last().unwrap().1, "accepted");
         timeout(SECOND, leader.trim(-1)).await.expect("a trim commits").unwrap();
         drop(leader);
@@ -543,12 +560,12 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
         }
         let expire = Configs::from([("log.retention.ms".to_owned(), "1".to_owned())]);
         node.alter_broker(None, |_| Ok::<_, MetadataError>(expire)).await.unwrap();
-        cluster.end_node(dead, Fall::Killed).await;
+        cluster.crash_node(dead, CrashKind::Killed).await;
         for _ in 0..2 {
             cluster.longest_gap(dead, SECOND).await;
             let run = timeout(2 * SECOND, node.retention((node.context.options.now)() + 1000, i64::MAX));
             run.await.expect("a run ends");
-            let offsets = cluster.led(0).await.offsets().unwrap();
+            let offsets = cluster.wait_for_leader(0).await.offsets().unwrap();
             assert_eq!(offsets.log_start, offsets.high_watermark);
         }
         drop(node);
@@ -556,16 +573,16 @@ fn a_partition_without_a_quorum_delays_no_other_retention() {
     });
 }
 
-/// Retention runs three times a second, and has deleted what the follower lacks when it takes entries again. By then the leader
-/// waits a second before each attempt.
+/// Retention runs three times a second, so the entries that the follower needs are deleted by the time it accepts
+/// appends again. By then the leader's retry backoff is one second.
 #[test]
 fn a_follower_catches_up_although_retention_runs_often() {
     on_virtual_time(async {
         let (cluster, [_, away, _]) = Cluster::led_by_controller(87).await;
-        let leader = cluster.led(0).await;
+        let leader = cluster.wait_for_leader(0).await;
         let traffic = async {
             for round in 0.. {
-                pass(100).await;
+                sleep_ms(100).await;
                 let appended = leader.append_committed(batch(&[&"x".repeat(2000)])).await.unwrap();
                 if round % 3 == 0 {
                     leader.trim((appended.base_offset - 40).max(0)).await.unwrap();
@@ -584,9 +601,9 @@ fn a_follower_catches_up_although_retention_runs_often() {
                     .store(it, Ordering::Relaxed)
             };
             rejects(cluster.topics[0].replicas[0][1].0);
-            pass(8000).await;
+            sleep_ms(8000).await;
             rejects(0);
-            pass(8000).await;
+            sleep_ms(8000).await;
             leader.in_sync()
         };
         tokio::select! { in_sync = returns => assert_eq!(in_sync, 0b111), () = traffic => {} }
@@ -595,44 +612,46 @@ fn a_follower_catches_up_although_retention_runs_often() {
     });
 }
 
-/// Moves that would leave no majority wait: one keeps a dead node, the other an offline replica on a node that responds.
+/// A reassignment waits if the target replicas would have no live majority. The target includes either a dead node, or
+/// an offline replica on a live node.
 #[test]
 fn a_reassignment_does_not_count_on_a_dead_replica() {
     for is_node_down in [true, false] {
         on_virtual_time(async {
             let (mut cluster, [first, _, dead]) = Cluster::led_by_controller(78).await;
             let (topic, nodes) = (cluster.topics[0].id, [first, dead].map(|at| cluster.members[at].id));
-            pass(2000).await;
+            sleep_ms(2000).await;
             match is_node_down {
-                true => cluster.end_node(dead, Fall::Killed).await,
+                true => cluster.crash_node(dead, CrashKind::Killed).await,
                 false => cluster.node(dead).partition(topic, 0).unwrap().fail("planted"),
             }
             let to = Move { topic, partition: 0, to: Some(nodes.into()), pinning: Pinning::Pin };
             cluster.node(first).reassign(vec![to]).await.remove(0).unwrap();
-            pass(4000).await;
+            sleep_ms(4000).await;
             cluster.assert_serves(dead).await;
             cluster.end().await;
         });
     }
 }
 
-/// The throttle is far below the load. Then the follower that has kept up dies, and commits need the throttled one.
+/// The replication throttle is far below the write rate. Then the in-sync follower dies, so commits depend on the
+/// throttled one.
 #[test]
 fn the_throttle_delays_no_commit() {
     on_virtual_time(async {
         let (mut cluster, [first, a, b]) = Cluster::led_by_controller(79).await;
-        let leader = cluster.led(0).await;
+        let leader = cluster.wait_for_leader(0).await;
         let slow = Configs::from([("leader.replication.throttled.rate".to_owned(), "10000".to_owned())]);
         cluster.node(first).alter_broker(None, |_| Ok::<_, MetadataError>(slow)).await.unwrap();
-        cluster.end_node(b, Fall::Killed).await;
+        cluster.crash_node(b, CrashKind::Killed).await;
         let large = batch(&[&"x".repeat(60_000)]);
         let appends =
             futures_util::future::try_join_all((0..150).map(|_| leader.append_committed(large.clone())));
         timeout(10 * SECOND, appends).await.expect("uncommitted records are not throttled").unwrap();
         cluster.heal().await;
-        pass(3000).await;
+        sleep_ms(3000).await;
         assert!(cluster.node(b).partition(leader.topic_id(), 0).unwrap().size() < 4 << 20, "it is throttled");
-        cluster.end_node(a, Fall::Killed).await;
+        cluster.crash_node(a, CrashKind::Killed).await;
         let begun = Instant::now();
         leader.append_committed(batch(&["next"])).await.unwrap();
         assert!(begun.elapsed() <= RESUME_WITHIN, "{:?}", begun.elapsed());
@@ -640,12 +659,13 @@ fn the_throttle_delays_no_commit() {
     });
 }
 
-/// The second corrupt replica leads, and meets its byte while it copies for the successor of the first.
+/// The second corrupt replica becomes leader, and hits its corrupt byte while replicating to the first one's
+/// replacement.
 #[test]
 fn two_corrupt_replicas_are_replaced_in_turn() {
     on_virtual_time(async {
         let (mut cluster, [first, second, _]) = Cluster::led_by_controller(80).await;
-        // a checkpoint writes the segments to the disk, and keeps recovery from restoring them
+        // Checkpoint first, so that the segments are on disk and recovery cannot repair them from the WAL.
         for (at, segment) in [(first, 0), (second, 2)] {
             cluster.node(at).context.flusher.checkpoint_now();
             corrupt(&segments(&cluster.members[at].dir.path().join("orders-0"))[segment]);
@@ -654,7 +674,7 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
         cluster.scrub(first);
         let is_set_aside = async {
             while cluster.set_aside(first).is_empty() {
-                pass(10).await;
+                sleep_ms(10).await;
             }
         };
         let (gap, kept) =
@@ -664,13 +684,14 @@ fn two_corrupt_replicas_are_replaced_in_turn() {
         let now = cluster.elected().await.metadata().topics["orders"].replicas[0].clone();
         assert_eq!([0, 1, 2].map(|at| now[at] == replicas[at]), [false, false, true]);
         cluster.assert_nothing_lost().await;
-        pass(6000).await;
+        sleep_ms(6000).await;
         assert_eq!([first, second].map(|at| cluster.set_aside(at).len()), [0, 0], "their successors vote");
         cluster.end().await;
     });
 }
 
-/// Nobody knows of the corruption when the reassignment begins, and the corrupt replica's node restarts while it waits.
+/// The corruption is still undetected when the reassignment starts, and the corrupt replica's node restarts while the
+/// reassignment is pending.
 #[test]
 fn a_reassignment_keeps_an_intact_replica() {
     on_virtual_time(async {
@@ -679,30 +700,31 @@ fn a_reassignment_keeps_an_intact_replica() {
         let reassign = async |cluster: &Cluster, to: &[i32]| {
             let to = Move { topic, partition: 0, to: Some(to.into()), pinning: Pinning::Pin };
             cluster.elected().await.reassign(vec![to]).await.remove(0).unwrap();
-            pass(10_000).await;
+            sleep_ms(10_000).await;
         };
         reassign(&cluster, &ids).await;
         cluster.node(first).context.flusher.checkpoint_now();
         corrupt(&segments(&cluster.members[first].dir.path().join("orders-0"))[0]);
         reassign(&cluster, &ids[..1]).await;
-        cluster.end_node(first, Fall::Killed).await;
+        cluster.crash_node(first, CrashKind::Killed).await;
         cluster.heal().await;
-        pass(15_000).await;
+        sleep_ms(15_000).await;
         let intact = cluster.node(second).partition(topic, 0).expect("the intact replica is kept");
         let epoch = intact.offsets().expect("it leads").epoch;
-        pass(10_000).await;
+        sleep_ms(10_000).await;
         assert_eq!(intact.offsets().unwrap().epoch, epoch, "it goes on leading");
         drop(intact);
-        // the remedy of the manual
+        // The documented fix: reassign the partition away from the node, then back.
         reassign(&cluster, &ids[1..]).await;
         reassign(&cluster, &ids).await;
-        assert_eq!(cluster.node(first).partition(topic, 0).unwrap().health(), Health::Well);
+        assert_eq!(cluster.node(first).partition(topic, 0).unwrap().health(), Health::Healthy);
         cluster.assert_nothing_lost().await;
         cluster.end().await;
     });
 }
 
-/// Both followers are on probation, and the leader has many partitions.
+/// A leader of many partitions hands them over when its disk fills, even though both followers are on probation
+/// (normally avoided as leaders).
 #[test]
 fn a_full_leader_hands_over_to_nodes_on_probation() {
     on_virtual_time(async {
@@ -719,7 +741,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
             assert!(cluster.node(at).context.replicas.progress().is_on_probation());
         }
         cluster.fill_disk(leader);
-        pass(2000).await;
+        sleep_ms(2000).await;
         assert!(cluster.node(leader).context.replicas.partitions().iter().all(|it| it.offsets().is_err()));
         cluster.assert_serves(leader).await;
         let partitions = vec![order.map(|at| cluster.members[at].id).into()];
@@ -731,7 +753,7 @@ fn a_full_leader_hands_over_to_nodes_on_probation() {
                 is_pinned: true,
             };
             let topic = cluster.elected().await.create_topics(vec![new], false).await.remove(0).unwrap();
-            pass(1500).await;
+            sleep_ms(1500).await;
             assert!(cluster.write(a, topic.id).await.is_some(), "a new partition leaves the full disk too");
         }
         cluster.end().await;
@@ -747,7 +769,7 @@ fn a_replaced_replica_makes_room_for_its_successor() {
         let old = cluster.topics[0].replicas[0][1];
         cluster.fill_disk(second);
         cluster.scrub(second);
-        pass(20_000).await;
+        sleep_ms(20_000).await;
         let image = cluster.elected().await.metadata();
         let orders = &image.topics["orders"];
         assert!(orders.is_moving(0) && orders.replica(0, cluster.members[second].id) != Some(old));
@@ -758,74 +780,78 @@ fn a_replaced_replica_makes_room_for_its_successor() {
     });
 }
 
-/// The partitions share a link, and each waits more than three seconds for its turn.
+/// The partitions share a congested link, on which each waits more than three seconds to send.
 #[test]
 fn congestion_causes_no_election() {
     on_virtual_time(async {
         let (cluster, _) = Cluster::led_by_controller(85).await;
         cluster.network.corrupt_no_frames();
         cluster.network.limit_bandwidth(600_000);
-        let (leaders, large) = ([cluster.led(0).await, cluster.led(1).await], batch(&[&"x".repeat(60_000)]));
+        let (leaders, large) = (
+            [cluster.wait_for_leader(0).await, cluster.wait_for_leader(1).await],
+            batch(&[&"x".repeat(60_000)]),
+        );
         let epochs = || leaders.each_ref().map(|leader| leader.offsets().map(|it| it.epoch).ok());
         let before = epochs();
         let appends = (0..140).map(|at| leaders[at % 2].append_committed(large.clone()));
         futures_util::future::try_join_all(appends).await.unwrap();
         assert_eq!(epochs(), before);
         assert!(cluster.members.iter().flat_map(|it| &it.node).all(|node| {
-            !node.events().iter().any(|event| format!("{event:?}").contains("leaders commit nothing"))
+            !node.events().iter().any(|event| format!("{event:?}").contains("leaders cannot commit"))
         }));
         drop(leaders);
         cluster.end().await;
     });
 }
 
-/// The node has led everything, so it has responded to no Raft request.
+/// Lost writes are detected even on a node that led every partition, and so never responded to a Raft request.
 #[test]
-fn a_leader_that_forgot_is_noticed() {
+fn lost_writes_on_a_leader_are_detected() {
     on_virtual_time(async {
         let (mut cluster, order) = Cluster::led_by_controller(81).await;
-        cluster.leader_forgets(order).await;
+        cluster.lose_leader_writes(order).await;
         cluster.recover().await;
-        assert_eq!(contents(&*cluster.led(0).await).last().unwrap().1, "forgotten");
+        assert_eq!(contents(&*cluster.wait_for_leader(0).await).last().unwrap().1, "forgotten");
         cluster.assert_nothing_lost().await;
         cluster.end().await;
     });
 }
 
-/// The only node that could notice the loss does not, and returns after the others have gone on without its records.
+/// The only node that could detect the lost writes misses them, and returns after the others have moved on without
+/// those records. Its diverged replica must keep its files.
 #[test]
 fn a_replica_that_diverged_keeps_its_files() {
     on_virtual_time(async {
         let (mut cluster, order @ [leader, witness, lagging]) = Cluster::led_by_controller(82).await;
         cluster.node(witness).context.flusher.checkpoint_now();
         let kept = cluster.snapshot(leader);
-        cluster.end_node(lagging, Fall::Killed).await;
-        cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
-        pass(500).await;
-        // the checkpoint has the commit index
+        cluster.crash_node(lagging, CrashKind::Killed).await;
+        cluster.wait_for_leader(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+        sleep_ms(500).await;
+        // The checkpoint persists the commit index.
         cluster.node(witness).context.flusher.checkpoint_now();
         for at in order {
-            cluster.end_node(at, Fall::PowerCut).await;
+            cluster.crash_node(at, CrashKind::PowerCut).await;
             _ = fs::remove_file(cluster.members[at].dir.path().join(PROMISES));
         }
-        cluster.put_back(leader, &kept).await;
+        cluster.restore_backup(leader, &kept).await;
         cluster.start_nodes(vec![leader, lagging]).await;
         cluster.assert_serves(witness).await;
         cluster.heal().await;
-        pass(2000).await;
+        sleep_ms(2000).await;
         assert_eq!(
             cluster.node(witness).partition(cluster.topics[0].id, 0).unwrap().health(),
             Health::Damaged
         );
         cluster.recover().await;
-        pass(20_000).await;
+        sleep_ms(20_000).await;
         assert!(contains(&cluster.orders_set_aside(witness), "forgotten"));
         cluster.end().await;
     });
 }
 
-/// No checkpoint of the witness covers the record. The new leader has a later entry at its index, or an older one, or was elected in the
-/// epoch in which the record was written.
+/// Only the `witness` node still has a committed record, and none of its checkpoints covers it. Three cases: the new
+/// leader has a newer entry at that index, has an older one, or was elected in the record's own epoch.
 #[test]
 fn a_killed_replica_remembers_what_was_committed() {
     for (stale_entries, has_new_epoch) in [(0, true), (5, true), (5, false)] {
@@ -835,25 +861,25 @@ fn a_killed_replica_remembers_what_was_committed() {
             let kept = cluster.snapshot(restored);
             let id = |at: usize| at as i32 + 1;
             [restored, witness].into_iter().for_each(|at| cluster.network.sever(id(lagging), id(at)));
-            let deposed = cluster.led(0).await;
+            let deposed = cluster.wait_for_leader(0).await;
             for _ in 0..stale_entries {
                 timeout(SECOND / 100, deposed.append_committed(batch(&["stale"]))).await.unwrap_err();
             }
             drop(deposed);
-            cluster.end_node(lagging, Fall::Killed).await;
-            cluster.network.mend();
-            cluster.led(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
-            pass(2500).await;
-            cluster.put_back(restored, &kept).await;
-            cluster.end_node(witness, Fall::Killed).await;
+            cluster.crash_node(lagging, CrashKind::Killed).await;
+            cluster.network.heal_all();
+            cluster.wait_for_leader(0).await.append_committed(batch(&["forgotten"])).await.unwrap();
+            sleep_ms(2500).await;
+            cluster.restore_backup(restored, &kept).await;
+            cluster.crash_node(witness, CrashKind::Killed).await;
             cluster.start_nodes(vec![lagging, restored]).await;
             if has_new_epoch {
-                cluster.led(0).await.lead_anew().await;
+                cluster.wait_for_leader(0).await.step_down_and_campaign().await;
             }
             cluster.assert_serves(witness).await;
-            cluster.end_node(restored, Fall::Killed).await;
+            cluster.crash_node(restored, CrashKind::Killed).await;
             cluster.start_nodes(vec![witness]).await;
-            pass(10_000).await;
+            sleep_ms(10_000).await;
             let replica = cluster.node(witness).partition(cluster.topics[0].id, 0).unwrap();
             assert!(replica.has_diverged(), "{stale_entries} stale entries, new epoch: {has_new_epoch}");
             assert!(contents(&replica).iter().any(|(_, value)| value == "forgotten"));
@@ -863,17 +889,18 @@ fn a_killed_replica_remembers_what_was_committed() {
     }
 }
 
-/// The node that forgot has the last intact copy of some records: one other replica is offline, and the third lags.
+/// The node that lost acknowledged writes holds the last intact copy of some records: the second replica is offline,
+/// and the third lags.
 #[test]
 fn rejoining_keeps_the_last_copy() {
     on_virtual_time(async {
         let (mut cluster, [leader, forgetful, lagging]) = Cluster::led_by_controller(83).await;
-        cluster.end_node(lagging, Fall::Killed).await;
-        cluster.led(0).await.append_committed(batch(&["precious"])).await.unwrap();
+        cluster.crash_node(lagging, CrashKind::Killed).await;
+        cluster.wait_for_leader(0).await.append_committed(batch(&["precious"])).await.unwrap();
         cluster.node(forgetful).context.flusher.checkpoint_now();
         let kept = cluster.snapshot(forgetful);
         cluster.longest_gap(lagging, 2 * SECOND).await;
-        cluster.put_back(forgetful, &kept).await;
+        cluster.restore_backup(forgetful, &kept).await;
         cluster.node(leader).partition(cluster.topics[0].id, 0).unwrap().fail("planted");
         cluster.start_nodes(vec![lagging]).await;
         assert!(timeout(30 * SECOND, cluster.try_boot(forgetful)).await.is_err(), "it waits");

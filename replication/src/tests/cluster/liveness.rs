@@ -1,5 +1,5 @@
-//! Histories in which a fault of one node stays as it is, and the others have to keep serving. An operator reassigns partitions and
-//! decommissions nodes meanwhile. `ALLUVIUM_SEEDS` selects seeds as in the parent module.
+//! Simulations in which one node has a persistent fault, and the others have to keep serving. An operator reassigns
+//! partitions and decommissions nodes meanwhile. `ALLUVIUM_SEEDS` selects seeds as in the parent module.
 
 use std::{
     sync::{
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Chance, Cluster, Fall, Mutation, faults::Fault, pass, produce, seeds, simulate_all};
+use super::{Cluster, CrashKind, Mutation, SeededRng, faults::Fault, produce, seeds, simulate_all, sleep_ms};
 use crate::{
     cluster::placement::{Move, Pinning},
     lock,
@@ -18,7 +18,7 @@ use crate::{
 
 const FAULTS_PER_HISTORY: usize = 2;
 
-/// What an operator asks for during a fault.
+/// An administrative operation requested during a fault.
 #[derive(Clone, Debug)]
 enum Operation {
     Reassign(Move),
@@ -32,7 +32,8 @@ impl Cluster {
         if is_last && nodes.len() > 3 && self.chance.one_in(3) {
             return Some(Operation::Decommission(nodes[0]));
         }
-        // Two replicas survive no fault, so only the last fault may meet them, and only if the node is plainly down.
+        // A two-replica partition tolerates no failure, so shrink to two only during the last fault, and only if that
+        // fault is a plain kill.
         let has_two = is_last && fault == Fault::Killed && self.chance.one_in(2);
         nodes.truncate(if has_two { 2 } else { 3 });
         let topic = self.topics[self.chance.below(self.topics.len() as u64) as usize].id;
@@ -44,12 +45,12 @@ impl Cluster {
         }))
     }
 
-    /// Asks the controller, if there is one. The request may fail.
+    /// Sends the operation to the controller, if there is one. Failures are ignored.
     async fn operate(&self, operation: Operation) {
         tracing::info!(now = ?self.begun.elapsed(), ?operation, "operator");
         let Some(node) = self.controller() else { return };
         let state = Configs::from([("node.state".to_owned(), "leaves".to_owned())]);
-        let asked = async {
+        let requested = async {
             match operation {
                 Operation::Reassign(to) => drop(node.reassign(vec![to]).await),
                 Operation::Decommission(id) => {
@@ -57,27 +58,27 @@ impl Cluster {
                 }
             }
         };
-        drop(tokio::time::timeout(Duration::from_secs(2), asked).await);
+        drop(tokio::time::timeout(Duration::from_secs(2), requested).await);
     }
 
-    /// Waits until a node that is being decommissioned has left, and ends it.
+    /// Waits until a node that is being decommissioned has left, and stops it.
     async fn finish_decommission(&mut self, id: i32) {
         self.heal().await;
-        pass(5000).await;
+        sleep_ms(5000).await;
         let image = self.elected().await.metadata();
-        if image.takers().contains(&id) {
+        if image.eligible_nodes().contains(&id) {
             return;
         }
         let at = self.members.iter().position(|member| member.id == id).unwrap();
         while self.elected().await.metadata().brokers.contains_key(&id) {
-            pass(100).await;
+            sleep_ms(100).await;
         }
-        self.end_node(at, Fall::Killed).await;
+        self.crash_node(at, CrashKind::Killed).await;
         self.members.remove(at);
     }
 }
 
-fn shuffle(nodes: &mut [i32], chance: &mut Chance) {
+fn shuffle(nodes: &mut [i32], chance: &mut SeededRng) {
     (0..nodes.len()).for_each(|at| nodes.swap(at, chance.below(nodes.len() as u64) as usize));
 }
 
@@ -117,14 +118,14 @@ async fn history(seed: u64) -> String {
             !(is_down && matches!(it, Operation::Decommission(id) if *id == cluster.members[at].id))
         });
         trace += &format!(" {fault:?} on node {}, {operation:?};", cluster.members[at].id);
-        let (delay, asked) = (cluster.chance.below(8000), operation.clone());
+        let (delay, requested) = (cluster.chance.below(8000), operation.clone());
         let operator = async |cluster: &Cluster| {
-            pass(delay).await;
-            if let Some(operation) = asked {
+            sleep_ms(delay).await;
+            if let Some(operation) = requested {
                 cluster.operate(operation).await;
             }
         };
-        cluster.endure(fault, at, operator).await;
+        cluster.run_with_fault(fault, at, operator).await;
         if let Some(Operation::Decommission(id)) = operation {
             cluster.end_faults();
             cluster.finish_decommission(id).await;
@@ -151,8 +152,9 @@ fn a_healthy_majority_keeps_serving() {
 #[test]
 #[ignore = ".ci/run cluster"]
 fn more_seeds_keep_serving() {
-    // 202: a node did not start, because it had asked one that was decommissioned and still ran
-    // 911: two replicas with the same log split the vote
-    // 3110: a new controller could not commit its first entry, and stayed
+    // Regression seeds:
+    // - 202: a node failed to start after contacting a decommissioned node that was still running
+    // - 911: two replicas with identical logs split the vote
+    // - 3110: a new controller could not commit its first entry and did not step down
     simulate_all((5..60).chain([202, 911, 3110]), "a_healthy_majority_keeps_serving", history);
 }

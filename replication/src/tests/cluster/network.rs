@@ -1,4 +1,4 @@
-//! The simulated network: messages take time, come twice, and get lost where a link is bad or cut, or a node is dead.
+//! The simulated network. Messages are delayed, duplicated, and dropped if a link is lossy or cut or a node is down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use openraft::{
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{Chance, wires::Arriving};
+use super::{SeededRng, wires::Arriving};
 use crate::{
     Partition, lock,
     partition::replicas::Replicas,
@@ -29,56 +29,56 @@ use crate::{
     },
 };
 
-/// How long a sender waits for an answer that does not come.
-const GIVES_UP: Duration = Duration::from_millis(300);
+/// How long a sender waits before a lost request times out.
+const RPC_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// One in so many requests arrives twice, the second time up to so much later.
-const REPEATED: u64 = 40;
+/// One in `DUPLICATE_ONE_IN` requests is delivered a second time, up to `LATE_MS` later.
+const DUPLICATE_ONE_IN: u64 = 40;
 const LATE_MS: u64 = 20_000;
 
 /// All links between the nodes.
 pub(super) struct Network {
-    chance: Mutex<Chance>,
+    chance: Mutex<SeededRng>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The replicas of each living node, by node.
+    /// The replicas of each running node, by node ID.
     nodes: BTreeMap<i32, Arc<Replicas>>,
-    /// The node of each replica.
+    /// The node that hosts each replica.
     places: BTreeMap<ReplicaId, i32>,
     /// Links that are cut: from, to.
     cut: BTreeSet<(i32, i32)>,
-    /// Caller and called node of connections that carry nothing.
+    /// (client, server) node pairs whose connections drop all traffic.
     blocked: BTreeSet<(i32, i32)>,
-    /// Connections that were last used before this time carry nothing.
+    /// Connections last used before this time silently drop all traffic.
     silenced: Option<Instant>,
     /// A node whose large frames never arrive.
     small_frames_only: Option<i32>,
-    /// The node to which the name of another one leads.
+    /// Stale DNS entries: the key node's host name resolves to the value node.
     names: BTreeMap<i32, i32>,
     /// A node whose name does not resolve yet.
     unresolved: Option<i32>,
-    /// A node whose answers take so long.
+    /// A slow node, and the delay added to its responses.
     slow: Option<(i32, Duration)>,
-    /// How many of a hundred messages get lost.
+    /// Percentage of messages dropped.
     lost: u64,
     /// Bytes per second of each connection.
     bandwidth: Option<u32>,
-    /// Added to each transfer.
+    /// Extra latency added to each transfer.
     delay: Duration,
-    /// Whether no frame gets corrupt.
+    /// Whether frame corruption is disabled.
     is_clean: bool,
     /// How many requests arrived.
     requests: u64,
-    /// Where living nodes take connections.
+    /// The listener of each running node.
     ports: BTreeMap<i32, Arriving>,
 }
 
 impl Network {
     pub(super) fn new(seed: u64) -> Arc<Self> {
-        Arc::new(Self { chance: Mutex::new(Chance::new(seed)), state: Mutex::default() })
+        Arc::new(Self { chance: Mutex::new(SeededRng::new(seed)), state: Mutex::default() })
     }
 
     pub(super) fn place(&self, replica: ReplicaId, node: i32) {
@@ -107,7 +107,7 @@ impl Network {
         lock(&self.state).cut.contains(&(from, to))
     }
 
-    /// Cuts one direction of a link, or mends it.
+    /// Cuts or restores one direction of a link.
     pub(super) fn cut(&self, from: i32, to: i32, cut: bool) {
         let mut state = lock(&self.state);
         if cut {
@@ -131,7 +131,8 @@ impl Network {
         lock(&self.state).blocked.contains(&call)
     }
 
-    /// Silences for good the connections that have been idle for so long, as a firewall does that forgets them. New ones work.
+    /// Permanently drops traffic on connections that have been idle for `idle`, like a firewall that expires its state.
+    /// New connections work.
     pub(super) fn silence_connections(&self, idle: Duration) {
         lock(&self.state).silenced = Some(Instant::now() - idle);
     }
@@ -148,12 +149,12 @@ impl Network {
         lock(&self.state).small_frames_only == Some(from)
     }
 
-    /// Has the name of a node lead to another.
+    /// Makes the host name of node `name` resolve to node `to`.
     pub(super) fn misdirect(&self, name: i32, to: i32) {
         lock(&self.state).names.insert(name, to);
     }
 
-    /// Has lookups of a node's name wait, or none.
+    /// Blocks DNS lookups for a node; `None` unblocks them.
     pub(super) fn delay_lookups(&self, name: Option<i32>) {
         lock(&self.state).unresolved = name;
     }
@@ -165,12 +166,12 @@ impl Network {
         lock(&self.state).names.get(&name).copied().unwrap_or(name)
     }
 
-    /// Makes each answer of a node take so long.
+    /// Delays every response from `node` by `time`.
     pub(super) fn slow(&self, node: i32, time: Duration) {
         lock(&self.state).slow = Some((node, time));
     }
 
-    /// Has so many of a hundred messages get lost.
+    /// Drops this percentage of messages.
     pub(super) fn lose(&self, percent: u64) {
         lock(&self.state).lost = percent;
     }
@@ -181,12 +182,13 @@ impl Network {
         lost > 0 && lock(&self.chance).below(100) < lost
     }
 
-    /// Whether the next message, or a part of a stream, meets something as rare as one in so many.
+    /// Returns `true` with probability 1/`times`.
     pub(super) fn one_in(&self, times: u64) -> bool {
         lock(&self.chance).one_in(times)
     }
 
-    /// A corrupt frame length silences a connection until its timeout. That is a second fault, in a history that allows one.
+    /// Disables frame corruption. A corrupt frame length stalls a connection until it times out, which would be a
+    /// second fault in a single-fault test.
     pub(super) fn corrupt_no_frames(&self) {
         lock(&self.state).is_clean = true;
     }
@@ -208,7 +210,7 @@ impl Network {
         !lock(&self.state).is_clean
     }
 
-    pub(super) fn mend(&self) {
+    pub(super) fn heal_all(&self) {
         let mut state = lock(&self.state);
         state.cut.clear();
         state.blocked.clear();
@@ -220,13 +222,13 @@ impl Network {
         state.lost = 0;
     }
 
-    /// The replica of a topic's only partition on each living node.
+    /// The replica of a topic's only partition on each running node.
     pub(super) fn replicas(&self, topic: Uuid) -> Vec<Arc<Partition>> {
         lock(&self.state).nodes.values().filter_map(|replicas| replicas.partition(topic, 0)).collect()
     }
 
-    /// The replica that serves in the highest epoch. None may serve before it has applied an entry of its epoch: until then it does
-    /// not know what is committed.
+    /// The serving leader with the highest epoch. Asserts that no leader serves before applying an entry from its own
+    /// epoch, since it cannot know the commit index until then.
     pub(super) fn leader(&self, topic: Uuid) -> Option<Arc<Partition>> {
         let replicas = self.replicas(topic).into_iter();
         let serving = replicas.filter_map(|it| {
@@ -255,7 +257,7 @@ impl Network {
     }
 }
 
-/// A node's access to the network, from its start to its end.
+/// One node incarnation's Raft transport over the simulated network.
 pub(super) struct Wire {
     pub(super) node: i32,
     pub(super) network: Arc<Network>,
@@ -268,12 +270,12 @@ impl fmt::Debug for Wire {
 }
 
 impl Wire {
-    /// Now and then has a request arrive once more, much later.
+    /// Occasionally delivers a duplicate of a request much later.
     fn repeat<F>(&self, peer: ReplicaId, ask: impl FnOnce(Arc<Replicas>) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        if !self.network.one_in(REPEATED) {
+        if !self.network.one_in(DUPLICATE_ONE_IN) {
             return;
         }
         let (from, network) = (self.node, Arc::clone(&self.network));
@@ -287,7 +289,7 @@ impl Wire {
         });
     }
 
-    /// Has `ask` answered by the peer's node.
+    /// Simulates an RPC: runs `ask` on the peer's node and returns the result.
     fn ask<T, F>(
         &self,
         peer: ReplicaId,
@@ -304,8 +306,8 @@ impl Wire {
             tokio::time::sleep(network.latency()).await;
             if let Some(replicas) = network.connects(from, to).filter(|_| !network.loses()) {
                 lock(&network.state).requests += 1;
-                // the peer goes on even if this node dies
-                let answer = tokio::spawn(ask(replicas)).await;
+                // Spawned, so that the peer finishes the request even if this node dies.
+                let response = tokio::spawn(ask(replicas)).await;
                 let slow = lock(&network.state).slow;
                 if let Some((_, time)) = slow.filter(|(node, _)| *node == to) {
                     tokio::time::sleep(time).await;
@@ -315,17 +317,17 @@ impl Wire {
                     && network.connects(to, to).is_some()
                     && !network.loses()
                 {
-                    return answer.unwrap_or_else(|error| Err(Unreachable::new(&AnyError::error(error))));
+                    return response.unwrap_or_else(|error| Err(Unreachable::new(&AnyError::error(error))));
                 }
             }
-            tokio::time::sleep(GIVES_UP).await;
+            tokio::time::sleep(RPC_TIMEOUT).await;
             Err(Unreachable::new(&AnyError::error(format!("no answer from node {to}"))))
         }
         .boxed()
     }
 }
 
-/// The same request once more.
+/// Copies a request for duplicate delivery.
 fn again(request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequest<TypeConfig>> {
     let entries = request.entries.iter().map(|RaftEntry { log_id, payload }| {
         let payload = match payload {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Cluster, Fall, Member, Mutation, contents, on_virtual_time, pass, seeds, simulate_all};
+use super::{Cluster, CrashKind, Member, Mutation, contents, on_virtual_time, seeds, simulate_all, sleep_ms};
 use crate::{Loss, NotElected, ReplicationError, UncleanElection, lock, tests::batch};
 
 impl Cluster {
-    /// Five nodes that all vote about the metadata, with the topics on `nodes`, and a few records.
+    /// Starts five metadata voters, creates the topics on `nodes`, and writes a few records.
     async fn of_five(seed: u64, nodes: &[i32]) -> Self {
         let mut cluster = Self::unstarted(seed, 5, Mutation::None);
         cluster.network.corrupt_no_frames();
@@ -16,27 +16,28 @@ impl Cluster {
         cluster
     }
 
-    /// Asks the controller among the first three nodes about the first topic.
+    /// Requests an unclean election for the first topic, once one of the first three nodes is the controller.
     async fn elect_unclean(&self, preview: bool) -> Result<UncleanElection, NotElected> {
         loop {
             if let Some(controller) = (0..3).map(|at| self.node(at)).find(|it| it.is_active_controller()) {
                 return controller.elect_unclean(vec![(self.topics[0].id, 0)], preview).await.remove(0);
             }
-            pass(100).await;
+            sleep_ms(100).await;
         }
     }
 }
 
-/// Two of three replicas are cut off, and go on by themselves. The third is elected uncleanly. Then the network heals.
+/// Two of three replicas are partitioned from the cluster and continue on their own. The third wins an unclean
+/// election. Then the network heals.
 async fn old_majority_returns(seed: u64) -> String {
     let mut cluster = Cluster::of_five(seed, &[1, 4, 5]).await;
     let topic = cluster.topics[0].id;
     let healthy = cluster.elected().await.elect_unclean(vec![(topic, 0)], false).await;
     assert!(matches!(healthy[..], [Err(NotElected::NotNeeded)]), "seed {seed}");
     (1..=3).for_each(|node| [4, 5].into_iter().for_each(|other| cluster.network.sever(node, other)));
-    pass(1000).await;
+    sleep_ms(1000).await;
     assert!(cluster.elect_unclean(false).await.is_err(), "seed {seed}: a short silence is no loss");
-    pass(4000 + cluster.chance.below(3000)).await;
+    sleep_ms(4000 + cluster.chance.below(3000)).await;
     assert_eq!(cluster.node(1).leader(&cluster.topics[0], 0), None, "seed {seed}");
     let old = || [3, 4].map(|at| cluster.node(at).partition(topic, 0).unwrap()).into_iter();
     let old_leader = old().find(|it| it.offsets().is_ok()).unwrap();
@@ -55,21 +56,21 @@ async fn old_majority_returns(seed: u64) -> String {
     lock(&cluster.acknowledged).push((topic, offset, "after".to_owned()));
     drop(winner);
     if seed % 2 == 1 {
-        // the old members reach a term above the winner's
+        // Push the old majority's term above that of the uncleanly elected leader.
         for _ in 0..2 {
             old().next().unwrap().lead_alone().await.unwrap();
         }
     }
     if seed.is_multiple_of(3) {
-        cluster.end_node(0, Fall::PowerCut).await;
+        cluster.crash_node(0, CrashKind::PowerCut).await;
     }
     cluster.recover().await;
     cluster.settle().await;
     cluster.assert_nothing_lost().await;
-    let leader = cluster.led(0).await;
+    let leader = cluster.wait_for_leader(0).await;
     assert_eq!(contents(&leader).pop(), Some((offset, "after".to_owned())), "seed {seed}");
     drop(leader);
-    pass(6000).await;
+    sleep_ms(6000).await;
     for at in [3, 4] {
         assert_eq!(cluster.set_aside(at), ["orders-0"], "seed {seed}: the lost record is kept");
     }
@@ -87,13 +88,13 @@ fn an_unclean_election_outlasts_the_old_majority() {
 fn empty_nodes_elect_nobody() {
     on_virtual_time(async {
         let mut cluster = Cluster::of_five(7, &[1, 4, 5]).await;
-        pass(1000).await;
+        sleep_ms(1000).await;
         for at in [3, 4] {
-            cluster.end_node(at, Fall::PowerCut).await;
+            cluster.crash_node(at, CrashKind::PowerCut).await;
             cluster.members[at] = Member::new(at as i32 + 1);
         }
         cluster.heal().await;
-        pass(20_000).await;
+        sleep_ms(20_000).await;
         for at in 0..5 {
             assert_eq!(cluster.node(at).assess().offline.len(), 2, "node {}", at + 1);
             assert_eq!(cluster.write(at, cluster.topics[0].id).await, None);
@@ -112,15 +113,15 @@ fn a_fenced_directory_does_not_return() {
     on_virtual_time(async {
         let mut cluster = Cluster::found(8, 3, Mutation::None).await;
         cluster.longest_gap(usize::MAX, Duration::from_secs(1)).await;
-        cluster.end_node(2, Fall::Killed).await;
+        cluster.crash_node(2, CrashKind::Killed).await;
         let old = std::mem::replace(&mut cluster.members[2], Member::new(3));
         cluster.recover().await;
         cluster.assert_nothing_lost().await;
-        cluster.end_node(2, Fall::Killed).await;
+        cluster.crash_node(2, CrashKind::Killed).await;
         let new = std::mem::replace(&mut cluster.members[2], old);
         let rejected = cluster.try_boot(2).await;
         assert!(
-            matches!(&rejected, Err(ReplicationError::Refused(why)) if why.contains("Keep it")),
+            matches!(&rejected, Err(ReplicationError::Rejected(reason)) if reason.contains("Keep it")),
             "{rejected:?}"
         );
         cluster.members[2] = new;

@@ -1,5 +1,5 @@
-//! Connections over the simulated network, for nodes that speak their real protocol: bytes take time, wait where a link is bad or cut,
-//! get damaged now and then, and end with the node.
+//! Simulated connections for nodes that use the real peer protocol. Data is delayed, stalls on lossy or cut links, and
+//! is occasionally corrupted. Connections close when their node stops.
 
 use std::{fmt, io, sync::Arc};
 
@@ -13,18 +13,18 @@ use tokio::{
 use super::{faults::LARGE_FRAME, network::Network};
 use crate::peers::net::{Net, Stream};
 
-/// Bytes that are on their way in one direction.
+/// Maximum bytes in flight in each direction.
 const WINDOW: usize = 256 << 10;
 
-/// How long a sender waits before it sends again what got lost.
-const SENT_AGAIN: Duration = Duration::from_millis(200);
-/// One in so many pieces of a stream arrives with a wrong byte.
-const DAMAGED: u64 = 5000;
+/// Delay before lost data is retransmitted.
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
+/// One in this many stream chunks arrives with a corrupt byte.
+const CORRUPT_ONE_IN: u64 = 5000;
 
-/// Where a node's port sends the connections of others.
+/// The channel that delivers incoming connections to a node's listener.
 pub(super) type Arriving = mpsc::UnboundedSender<Box<dyn Stream>>;
 
-/// A node's access to the network, from its start to its end.
+/// One node incarnation's endpoint for opening and accepting simulated connections.
 pub(super) struct Port {
     node: i32,
     network: Arc<Network>,
@@ -37,7 +37,7 @@ impl fmt::Debug for Port {
     }
 }
 
-/// The address of a node. Later nodes come first in the order of addresses.
+/// The address of a node. Addresses sort in reverse order of node ID.
 pub(super) fn address(node: i32) -> String {
     format!("node-{:02}:1", 99 - node)
 }
@@ -80,7 +80,7 @@ impl Net for Port {
     }
 }
 
-/// Carries the bytes of one direction of a connection. `call` is the node that opened it, and the other one.
+/// Forwards one direction of a connection. `call` is the (client, server) node pair.
 async fn carry(
     network: Arc<Network>,
     call: (i32, i32),
@@ -96,7 +96,7 @@ async fn carry(
         last_used = Instant::now();
         sleep(network.latency() + network.transfer_time(read)).await;
         while network.loses() {
-            sleep(SENT_AGAIN).await;
+            sleep(RETRANSMIT_DELAY).await;
         }
         while network.is_cut(from, to)
             || network.is_blocked(call)
@@ -104,7 +104,7 @@ async fn carry(
         {
             sleep(Duration::from_millis(20)).await;
         }
-        if network.one_in(DAMAGED) && network.may_corrupt_frames() {
+        if network.one_in(CORRUPT_ONE_IN) && network.may_corrupt_frames() {
             bytes[read / 2] ^= 1;
         }
         if sink.write_all(&bytes[..read]).await.is_err() {

@@ -1,14 +1,15 @@
-//! Evens out what the nodes hold and lead.
+//! Balances replicas and preferred leaders across nodes.
 //!
 //! | replicas | preferred leaders |
 //! | --- | --- |
-//! | the number of users' replicas | the number of users' partitions |
-//! | the same for each topic | the same for each topic |
+//! | replica count, excluding internal topics | leader count, excluding internal topics |
+//! | replica count per topic | leader count per topic |
 //! | bytes | produce traffic |
 //!
-//! In each of these six dimensions a node may deviate from the mean by a tenth, and beyond that it costs the square of its relative
-//! excess. A move is planned only if it lowers the sum of all costs, so moves come to an end. Bytes and traffic fluctuate, so a gain in
-//! them counts only above some friction. Internal partitions count by their bytes and traffic alone.
+//! In each of these six dimensions, a node may deviate 10% from the mean at no cost; beyond that, the cost is the
+//! square of the relative excess. A move must lower the total cost, which guarantees convergence. Bytes and traffic
+//! fluctuate, so gains in them count only above a threshold (`FRICTION`). Internal partitions count only toward bytes
+//! and traffic.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,24 +23,25 @@ use crate::{
 };
 
 const TOLERANCE: f64 = 0.1;
-/// With this friction, a node that is 15 % from the mean sheds load to one within the tolerance.
+/// Hysteresis for bytes and traffic. With this value, a node that is 15% from the mean sheds load to one within the
+/// tolerance.
 const FRICTION: f64 = 0.1;
-/// Smaller means of bytes, and of bytes per second, are not worth a move.
-const LEAST_BYTES: f64 = 256.0 * 1024.0;
-const LEAST_RATE: f64 = 4096.0;
-/// A partition with a smaller part of the mean is not moved for its bytes or traffic.
-const LEAST_PART: f64 = 0.001;
-/// How much more traffic counts than the number of leaders.
+/// Size and traffic are not balanced while the mean per node is below these values (bytes, and bytes per second).
+const MIN_BYTES: f64 = 256.0 * 1024.0;
+const MIN_RATE: f64 = 4096.0;
+/// A partition below this fraction of the mean node load is not moved to balance bytes or traffic.
+const MIN_PART: f64 = 0.001;
+/// The weight of traffic relative to the leader count.
 const TRAFFIC_WEIGHT: f64 = 16.0;
 /// A smaller gain is a rounding error.
-const LEAST_GAIN: f64 = 1e-12;
+const MIN_GAIN: f64 = 1e-12;
 
 type Loads = BTreeMap<i32, f64>;
 
 struct Dimension {
     loads: Loads,
     mean: f64,
-    /// The loads that cost nothing.
+    /// The (min, max) range of loads that have zero cost.
     tolerated: (f64, f64),
     friction: f64,
 }
@@ -49,7 +51,7 @@ fn mean(loads: &Loads) -> f64 {
 }
 
 impl Dimension {
-    /// Whole numbers. Those next to the mean are tolerated, and those within `slack` of it.
+    /// A dimension of counts. Tolerates the integers adjacent to the mean and those within `slack` of it.
     fn of_counts(loads: Loads, slack: f64) -> Self {
         let mean = mean(&loads);
         let slack = slack.max(mean * TOLERANCE);
@@ -57,11 +59,11 @@ impl Dimension {
         Self { loads, mean: mean.max(1.0), tolerated, friction: 0.0 }
     }
 
-    /// Measured amounts. All are tolerated if the mean is below `least`.
-    fn of_amounts(loads: Loads, least: f64) -> Self {
+    /// A dimension of measured amounts. Any imbalance is tolerated if the mean is below `min`.
+    fn of_amounts(loads: Loads, min: f64) -> Self {
         let mean = mean(&loads);
-        let slack = if mean < least { f64::INFINITY } else { mean * TOLERANCE };
-        Self { loads, mean: mean.max(least), tolerated: (mean - slack, mean + slack), friction: FRICTION }
+        let slack = if mean < min { f64::INFINITY } else { mean * TOLERANCE };
+        Self { loads, mean: mean.max(min), tolerated: (mean - slack, mean + slack), friction: FRICTION }
     }
 
     fn cost(&self, load: f64) -> f64 {
@@ -80,7 +82,7 @@ impl Dimension {
         let gain = self.cost(from) + self.cost(to) - self.cost(from - amount) - self.cost(to + amount);
         let part = amount / self.mean;
         let friction =
-            if self.friction > 0.0 && part < LEAST_PART { f64::INFINITY } else { self.friction * part };
+            if self.friction > 0.0 && part < MIN_PART { f64::INFINITY } else { self.friction * part };
         gain - gain.clamp(0.0, friction)
     }
 
@@ -90,16 +92,16 @@ impl Dimension {
     }
 }
 
-/// The dimensions of replicas, or those of preferred leaders.
+/// The three balancing dimensions of either replicas or preferred leaders.
 struct Side {
     count: Dimension,
     amount: Dimension,
     amount_weight: f64,
-    /// By the topics' positions in the image.
+    /// Per-topic counts, indexed by the topic's position in the image.
     topics: Vec<Dimension>,
 }
 
-/// What a partition adds to the dimensions of a side.
+/// One partition's contribution to the dimensions of a `Side`.
 #[derive(Clone, Copy)]
 struct Share {
     topic: usize,
@@ -108,13 +110,13 @@ struct Share {
 }
 
 impl Side {
-    /// `shares` has each replica, or each leader, with its node.
+    /// `shares` yields (node, contribution) for each replica or leader.
     fn new(
         empty: &Loads,
         topics: usize,
         shares: impl Iterator<Item = (i32, Share)>,
         slack: f64,
-        least: f64,
+        min: f64,
     ) -> Self {
         let (mut count, mut amount, mut topics) = (empty.clone(), empty.clone(), vec![empty.clone(); topics]);
         for (node, share) in shares {
@@ -124,7 +126,7 @@ impl Side {
         }
         Self {
             count: Dimension::of_counts(count, slack),
-            amount: Dimension::of_amounts(amount, least),
+            amount: Dimension::of_amounts(amount, min),
             amount_weight: 1.0,
             topics: topics.into_iter().map(|loads| Dimension::of_counts(loads, 0.0)).collect(),
         }
@@ -156,18 +158,18 @@ struct Item<'a> {
     of_leader: Share,
 }
 
-/// Which changes are tried. A later kind is tried only if no earlier one helps.
+/// The kinds of change, in order of preference. Each is tried only if no earlier kind helps.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// A replica moves, and that evens out the replicas.
+    /// Move a replica to balance replicas.
     Replica,
     /// Another replica becomes the preferred leader. No record is copied.
     Leader,
-    /// A replica moves only so that its node can lead.
+    /// Move a replica only to balance leaders.
     ReplicaToLead,
 }
 
-/// A replica's old and new node, which may be the same, and the node that is to lead.
+/// A candidate change: a replica's (source, target) nodes, which may be equal, and the new preferred leader.
 struct Change {
     gain: f64,
     replica: (i32, i32),
@@ -181,13 +183,14 @@ fn led_by(mut nodes: Vec<i32>, leader: i32) -> Vec<i32> {
 }
 
 impl Plan {
-    /// Plans moves that even out the nodes. Returns why they move; `None` if nothing does.
+    /// Plans balancing moves. Returns the reason for them, or `None` if nothing moves.
     pub(super) fn balance(&mut self, meter: &Meter) -> Option<&'static str> {
         let image = self.image.clone();
         let Self { presence, load, .. } = &*self;
-        // the shares change when a node comes back or has left
+        // Do not balance while a node is temporarily down or being decommissioned: the target loads are about to
+        // change.
         let is_settled = |node: &i32| {
-            let is_up = presence.there.contains(node);
+            let is_up = presence.alive.contains(node);
             presence.lost.contains(node) || is_up && image.node_state(*node) != NodeState::Leaves
         };
         if load.len() < 2 || !image.brokers.keys().all(is_settled) {
@@ -206,10 +209,10 @@ impl Plan {
         let empty: Loads = load.keys().map(|node| (*node, 0.0)).collect();
         let held = items.iter().flat_map(|it| it.nodes.iter().map(|node| (*node, it.of_replica)));
         let led = items.iter().filter_map(|it| Some((*it.nodes.first()?, it.of_leader)));
-        let mut replicas = Side::new(&empty, image.topics.len(), held, 0.0, LEAST_BYTES);
+        let mut replicas = Side::new(&empty, image.topics.len(), held, 0.0, MIN_BYTES);
         let mut leaders = Side {
             amount_weight: TRAFFIC_WEIGHT,
-            ..Side::new(&empty, image.topics.len(), led, 1.0, LEAST_RATE)
+            ..Side::new(&empty, image.topics.len(), led, 1.0, MIN_RATE)
         };
         if replicas.is_even() && leaders.is_even() {
             return None;
@@ -220,7 +223,7 @@ impl Plan {
                 && it.nodes.iter().all(|node| empty.contains_key(node))
         });
         for kind in [Kind::Replica, Kind::Leader, Kind::ReplicaToLead] {
-            // until replicas have arrived, it is not known which of them can lead
+            // Wait for ongoing reassignments, which determine the replicas that can lead.
             if kind == Kind::ReplicaToLead && image.topics.values().any(|it| !it.is_settled()) {
                 break;
             }
@@ -264,7 +267,7 @@ impl Plan {
         let swaps = ways().filter_map(|((from, to), busy)| {
             let idle = idlest.get(&(busy.of_leader.topic, (to, from)))?;
             let gain = leaders.amount.gain((from, to), busy.of_leader.amount - idle.of_leader.amount);
-            (busy.of_leader.amount > idle.of_leader.amount && gain > LEAST_GAIN)
+            (busy.of_leader.amount > idle.of_leader.amount && gain > MIN_GAIN)
                 .then_some((gain, [(busy, to), (*idle, from)]))
         });
         for (item, leader) in swaps.max_by(|a, b| a.0.total_cmp(&b.0)).into_iter().flat_map(|it| it.1) {
@@ -272,7 +275,7 @@ impl Plan {
         }
     }
 
-    /// The change of this kind that gains most for a partition, if any gains.
+    /// The most beneficial change of this kind for a partition, if any lowers the cost.
     fn best(&self, kind: Kind, item: &Item<'_>, replicas: &Side, leaders: &Side) -> Option<Change> {
         let (nodes, leader) = (&item.nodes, *item.nodes.first()?);
         let mut ways = Vec::new();
@@ -289,13 +292,13 @@ impl Plan {
         let mut best: Option<Change> = None;
         for replica in ways {
             let of_replica = replicas.gain(replica, item.of_replica);
-            if kind == Kind::Replica && of_replica <= LEAST_GAIN {
+            if kind == Kind::Replica && of_replica <= MIN_GAIN {
                 continue;
             }
             // the current leader comes first, and wins a tie
             for next in replaced(nodes, replica.0, replica.1) {
                 let gain = of_replica + leaders.gain((leader, next), item.of_leader);
-                if gain > LEAST_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
+                if gain > MIN_GAIN + best.as_ref().map_or(0.0, |best| best.gain) {
                     best = Some(Change { gain, replica, leader: next });
                 }
             }
@@ -313,10 +316,11 @@ mod tests {
 
     use super::super::tests::{cluster, presence};
     use super::*;
-    use crate::membership::replica_stats::{Holding, Survey};
+    use crate::membership::replica_stats::{ReplicaStats, Survey};
 
-    /// A topic whose partitions have written so many MiB within a minute. Returns the assignment at rest, and the replicas that were copied.
-    fn at_rest(
+    /// Balances a topic whose partitions received `sizes` MiB in one minute. Returns the converged assignment and the
+    /// number of replicas copied.
+    fn converged(
         racks: &str,
         mut placed: Vec<Vec<i32>>,
         sizes: &[u64],
@@ -325,7 +329,7 @@ mod tests {
         let (mut meter, image) = (Meter::new(internal), cluster(racks, placed.clone()));
         let (topic, now) = (&image.topics["orders"], Instant::now());
         for minutes in 0..2 {
-            let holding = |size: u64| Holding {
+            let holding = |size: u64| ReplicaStats {
                 offsets: 0..1000 * minutes as i64,
                 bytes: (size * minutes) << 20,
                 compacted_upto: 0,
@@ -341,7 +345,7 @@ mod tests {
         let mut copied = 0;
         for _ in 0..100 {
             let image = cluster(racks, placed.clone());
-            let mut plan = Plan::new(&image, presence(&image.takers(), &[]), &Survey::default());
+            let mut plan = Plan::new(&image, presence(&image.eligible_nodes(), &[]), &Survey::default());
             if plan.balance(&meter).is_none() {
                 return (placed, copied);
             }
@@ -356,7 +360,8 @@ mod tests {
         (0..partitions as i32).map(|at| (0..3).map(|step| (at + step) % 3 + 1).collect()).collect()
     }
 
-    /// The largest relative distance of one of five nodes from the mean. `take` is how many replicas of each partition count.
+    /// The largest relative deviation from the mean among five nodes, counting the first `take` replicas of each
+    /// partition.
     fn deviation(placed: &[Vec<i32>], sizes: &[u64], take: usize) -> f64 {
         let load = |node| {
             placed
@@ -374,7 +379,7 @@ mod tests {
     fn growth_copies_only_the_share_of_the_new_nodes() {
         for (partitions, needed) in [(5, 6), (12, 14), (15, 18)] {
             let sizes = vec![10; partitions];
-            let (placed, copied) = at_rest("     ", on_three_nodes(partitions), &sizes, &[]);
+            let (placed, copied) = converged("     ", on_three_nodes(partitions), &sizes, &[]);
             assert_eq!(copied, needed, "{placed:?}");
             assert!(deviation(&placed, &sizes, 3) < 0.12, "{placed:?}");
             assert!(deviation(&placed, &sizes, 1) <= if partitions == 12 { 0.25 } else { 0.0 }, "{placed:?}");
@@ -383,12 +388,12 @@ mod tests {
 
     #[test]
     fn empty_internal_partitions_stay() {
-        assert_eq!(at_rest("     ", on_three_nodes(50), &[0; 50], &["orders"]), (on_three_nodes(50), 0));
+        assert_eq!(converged("     ", on_three_nodes(50), &[0; 50], &["orders"]), (on_three_nodes(50), 0));
     }
 
     #[test]
     fn leaders_even_out_without_copies() {
-        let (placed, copied) = at_rest("   ", vec![vec![1, 2, 3]; 300], &[], &[]);
+        let (placed, copied) = converged("   ", vec![vec![1, 2, 3]; 300], &[], &[]);
         let leads = [1, 2, 3].map(|node| placed.iter().filter(|it| it[0] == node).count());
         assert!(copied == 0 && leads.iter().all(|count| (90..=110).contains(count)), "{leads:?}");
     }
@@ -396,16 +401,17 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 1, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
-        /// The search is greedy, and misses an aim by a few points in about one cluster of a thousand. So this judges many clusters at once.
+        /// The greedy search misses a target by a few percentage points in about one cluster in a thousand, so the test
+        /// evaluates many clusters together.
         #[test]
         fn growth_evens_out_replicas_bytes_and_traffic(clusters in vec(vec(prop_oneof![3 => 1..10_u64, 1 => 20..40_u64], 40..120), 200)) {
             let mut misses = Vec::new();
             for sizes in &clusters {
-                let (placed, copied) = at_rest("     ", on_three_nodes(sizes.len()), sizes, &[]);
+                let (placed, copied) = converged("     ", on_three_nodes(sizes.len()), sizes, &[]);
                 let [replicas, bytes, traffic] = [(&vec![1; sizes.len()], 3), (sizes, 3), (sizes, 1)].map(|(sizes, take)| deviation(&placed, sizes, take));
                 // one partition may be more than a fifth of a node's traffic
                 let largest = 5.0 * *sizes.iter().max().unwrap() as f64 / sizes.iter().sum::<u64>() as f64;
-                // the even share of two nodes is 1.2 replicas of each partition
+                // The fair share of two new nodes out of five is 1.2 replicas per partition.
                 let excess = copied as f64 / (1.2 * sizes.len() as f64) - 1.0;
                 let beyond = [replicas - 0.2, bytes - 0.2, traffic - largest.max(0.2), excess - 0.1];
                 prop_assert!(beyond.iter().all(|it| *it < 0.2), "{beyond:?} with {sizes:?}");
@@ -417,12 +423,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_cluster_comes_to_rest(
+        fn balancing_always_converges(
             racks in "[ ab]{5,7}",
             partitions in vec((proptest::sample::subsequence(vec![1, 2, 3, 4, 5], 1..4), 0..1000_u64), 1..40),
         ) {
             let (placed, sizes): (_, Vec<_>) = partitions.into_iter().unzip();
-            at_rest(&racks, placed, &sizes, &[]);
+            converged(&racks, placed, &sizes, &[]);
         }
     }
 }
